@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::stats::micros;
 
 /// The state "running" in SwarmKit's numbering.
-const RUNNING: u32 = 512;
+const RUNNING: i32 = 512;
 /// Maximum time to connect.
 const CONNECT: Duration = Duration::from_secs(30);
 /// Maximum size of an update in bytes.

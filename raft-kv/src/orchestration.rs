@@ -93,7 +93,7 @@ pub use raft_kv_orchestration::{
     ChangedItem, Clock, Controller, Fence, FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext,
     ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem,
     Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, WatchStream, Worker, WorkerState,
-    run_while_leader, session,
+    describe, is_index_key, run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};

@@ -95,6 +95,9 @@ const ALL: &[Step] = &[
     Step("tests for past bugs of etcd", &[&GO], |run| run.clients(&["bugs"])),
     Step("etcd client for Go during CA rotations", &[&GO], |run| run.clients(&["go"])),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
+    Step("managers and workers in Python and Go", &[&PYTHON, &GO, &PROTOC], |run| {
+        run.clients(&["python-managers", "go-managers"])
+    }),
     Step("manifests of the Helm chart", &[&GO], |run| run.against_shipped("chart", &["manifests"])),
     Step("pods of the Helm chart", &[&ROOT, &GO, &NETWORK_TOOLS], |run| {
         run.against_shipped("chart", &["pods"])

@@ -4,6 +4,7 @@
 pub mod bugs;
 pub mod etcdctl;
 pub mod go;
+pub mod managers;
 pub mod rust;
 pub mod scripts;
 

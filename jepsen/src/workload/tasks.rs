@@ -86,7 +86,7 @@ async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task)
         }
     }
     if let Some(channel) = client.channel().await {
-        let (id, desired) = (task.id.clone(), TaskState::Complete.number());
+        let (id, desired) = (task.id.clone(), messages::state(TaskState::Complete));
         let request = SetDesiredRequest { id, desired, ..Default::default() };
         let operation =
             async |_| Ok((Header::default(), grpc(TasksClient::new(channel).set_desired(request)).await?));

@@ -29,10 +29,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .skip_debug(SECRETS.map(|name| format!(".etcdserverpb.{name}")))
         .compile_fds(descriptors)?;
+    // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go unnoticed.
+    pbjson_build::Builder::new()
+        .register_descriptors(&encoded)?
+        .preserve_proto_field_names()
+        .build(&[".raftkv"])?;
     pbjson_build::Builder::new()
         .register_descriptors(&encoded)?
         .preserve_proto_field_names()
         .ignore_unknown_fields()
-        .build(&[".mvccpb", ".authpb", ".etcdserverpb", ".v3lockpb", ".v3electionpb", ".raftkv"])?;
+        .build(&[".mvccpb", ".authpb", ".etcdserverpb", ".v3lockpb", ".v3electionpb"])?;
     Ok(())
 }

@@ -153,7 +153,7 @@ fn auth(why: &AuthRejection) -> Status {
         }
         AuthRejection::PermissionMissing => (InvalidArgument, "etcdserver: permission not given"),
         // etcd has no such error: without authentication, every client is an administrator.
-        AuthRejection::NotAdministrator | AuthRejection::ReservedKeys => {
+        AuthRejection::NotAdministrator | AuthRejection::NotOrchestrator | AuthRejection::ReservedKeys => {
             return Status::permission_denied(why.to_string());
         }
     };

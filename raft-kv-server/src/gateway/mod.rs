@@ -227,6 +227,7 @@ pub fn tasks<T: Tasks>(tasks: &Arc<T>) -> Vec<Route> {
         ("raftkv/task/trim", one_response!(tasks.trim)),
         ("raftkv/node/get", one_response!(tasks.get_node)),
         ("raftkv/node/list", one_response!(tasks.list_nodes)),
+        ("raftkv/node/watch", response_stream!(tasks.watch_nodes)),
         ("raftkv/node/update", one_response!(tasks.update_node)),
         ("raftkv/node/delete", one_response!(tasks.delete_node)),
     ]

@@ -9,8 +9,8 @@ use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateTaskRequest, DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest,
     GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse, NodeResponse,
-    SetDesiredRequest, SetTaskStatusRequest, StateResponse, TaskResponse, TasksChanged, TrimTasksRequest,
-    TrimTasksResponse, UpdateNodeRequest, WatchTasksRequest,
+    NodesChanged, SetDesiredRequest, SetTaskStatusRequest, StateResponse, TaskResponse, TasksChanged,
+    TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -135,6 +135,14 @@ impl Tasks for EtcdApi {
             revision: listed.revision,
             next: listed.next.unwrap_or_default(),
         }))
+    }
+
+    type WatchNodesStream = ReceiverStream<Result<NodesChanged, Status>>;
+
+    async fn watch_nodes(&self, request: Request<WatchNodesRequest>) -> RpcResult<Self::WatchNodesStream> {
+        let orchestrator = service::reading(self, &request)?;
+        let after = request.into_inner().after_revision;
+        Ok(service::stream(self, &orchestrator, FollowTarget::Workers, after, messages::nodes_changed))
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {

@@ -47,11 +47,11 @@ impl Ca {
         }
         check_name(&name)?;
         pki::request_public_key(&request)?;
-        let (role, issued_for, id) = match token.role {
-            // The log counts the uses of a token only for its own role. The cluster token has no limit.
-            Role::Manager => (Role::Client, IssuedFor::Administrator, String::new()),
-            role => (role, token.issued_for.clone(), token.id.clone()),
+        let (role, issued_for) = match token.role {
+            Role::Manager => (Role::Client, IssuedFor::Administrator),
+            role => (role, token.issued_for.clone()),
         };
+        let id = token.id.clone();
         let node = NodeId(random());
         let wanted = CertificateSpec { issued_for, token: id, ..CertificateSpec::new(node, role, name) };
         let issued = self.issue_request(&wanted, &request).await?;

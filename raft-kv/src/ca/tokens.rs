@@ -77,7 +77,7 @@ fn bad(why: impl Into<String>) -> Error {
 /// The error for every unknown secret.
 fn unknown() -> Error {
     bad("it is unknown or was replaced; on a member, `raft-kv join-token` creates a new one, and `raft-kv \
-         token add` adds a cluster token")
+         token rotate cluster` a new cluster token")
 }
 
 /// Why a token with a correct secret can't be used.

@@ -129,6 +129,7 @@ const JOINING_NODE: &str = "joining node";
 fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
     let owner = match issued_for {
         IssuedFor::Anyone => kind.to_owned(),
+        IssuedFor::Orchestrator => "orchestrator".to_owned(),
         IssuedFor::Administrator => "administrator".to_owned(),
         IssuedFor::User { name, .. } => format!("user {name}, {kind}"),
     };
@@ -214,6 +215,7 @@ impl Service {
         let acts_for = match &origin.caller {
             Caller::User { name, .. } => IssuedFor::user(name),
             Caller::Administrator => IssuedFor::Administrator,
+            Caller::Orchestrator => IssuedFor::Orchestrator,
             Caller::Internal | Caller::Anonymous | Caller::Bearer { .. } => IssuedFor::Anyone,
         };
         if let Some(name) = &origin.common_name {

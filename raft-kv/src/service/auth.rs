@@ -160,8 +160,9 @@ impl Service {
         if authorize_on == AuthorizeOn::UpToDate {
             self.member.barrier(timeout).await?;
         }
-        // The cluster is protected even while authentication is disabled.
-        if !self.member.runtime.auth_enabled() && !permission.is_privileged() {
+        // The cluster and the leases of workers are protected even while authentication is disabled.
+        let is_protected = permission.is_privileged() || matches!(permission, AccessRequest::LeaseRenewal(_));
+        if !self.member.runtime.auth_enabled() && !is_protected {
             return Ok(());
         }
         let refused = self.member.read(|view| match call {
@@ -403,6 +404,7 @@ impl Service {
         };
         match issued_for {
             IssuedFor::Administrator => Ok(Caller::Administrator),
+            IssuedFor::Orchestrator => Ok(Caller::Orchestrator),
             IssuedFor::User { name, created } if self.member.runtime.auth_enabled() => {
                 self.member.read(|view| certificate_user(view, name, *created))
             }

@@ -299,7 +299,13 @@ impl Service {
         }
         let admission = self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
         if !admission.is_empty() {
-            Box::pin(self.charge_work(&admission, origin, &command, timeout)).await;
+            match Box::pin(self.charge_work(&admission, origin, &command, timeout)).await {
+                // A rejection that is not stored would be wrong for a retry.
+                Err(Error::Rejected(_)) if idempotency_key.is_some() => {
+                    return Err(Error::NotDone(raft_kv_types::error::NotDone::Busy));
+                }
+                charged => charged?,
+            }
         }
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };

@@ -58,7 +58,7 @@ impl Service {
         let plain = match self.may_orchestrate(origin, timeout).await {
             Ok(()) => self.decrypted(id, &SealedSecret(sealed), timeout).await?,
             Err(Error::Rejected(Rejection::Auth(
-                AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotAdministrator,
+                AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
             ))) => None,
             Err(error) => return Err(error),
         };

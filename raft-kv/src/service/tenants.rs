@@ -100,23 +100,34 @@ impl Service {
         Ok(admission)
     }
 
-    /// Counts an admitted command once more for every [`REQUEST_WORK_BYTES`] of its work.
+    /// Counts an admitted command once more for every [`REQUEST_WORK_BYTES`] of its work. Fails if the work can't be
+    /// measured: the command could become valid a moment later, and would then be free.
     pub(crate) async fn charge_work(
         &self,
         admission: &Admission,
         origin: &RequestOrigin,
         command: &Command,
         timeout: Duration,
-    ) {
+    ) -> Result<(), Error> {
         let mut bytes = command.size() as u64;
         if read::has_hidden_work(command) && raft_kv_store::validate(command).is_ok() {
-            let (caller, command) = (origin.caller.clone(), command.clone());
-            let work = move |view: &dyn StateView| read::hidden_work(view, &caller, &command);
-            // If the command is rejected, it causes no work.
-            bytes += read_state(&self.member.runtime, origin.node, timeout, work).await.unwrap_or_default();
+            let measure = || {
+                let (caller, command) = (origin.caller.clone(), command.clone());
+                let work = move |view: &dyn StateView| read::hidden_work(view, &caller, &command);
+                read_state(&self.member.runtime, origin.node, timeout, work)
+            };
+            bytes += match measure().await {
+                // This member may be behind.
+                Err(Error::Rejected(_)) => {
+                    self.member.barrier(timeout).await?;
+                    measure().await?
+                }
+                measured => measured?,
+            };
         }
         let requests = u32::try_from(bytes / REQUEST_WORK_BYTES).unwrap_or(u32::MAX);
         self.rates.charge(admission, requests, Instant::now());
+        Ok(())
     }
 
     /// The name in the caller's certificate, if any tenant is a certificate.

@@ -244,7 +244,7 @@ async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
         by(name).members().await.unwrap();
         refused(by(name).join_token(Role::Manager).await, AuthRejection::NotAdministrator);
         refused(by(name).may_manage().await, AuthRejection::NotAdministrator);
-        refused(by(name).may_orchestrate().await, AuthRejection::NotAdministrator);
+        refused(by(name).may_orchestrate().await, AuthRejection::NotOrchestrator);
         let reserved = by(name).put("_rk/x", "1").await.unwrap_err();
         assert_eq!(reserved, Error::from(Rejection::ReservedPrefix));
     }
@@ -352,4 +352,27 @@ async fn the_history_shows_only_what_a_user_may_read() {
     let authors: Vec<_> = page.changes.into_iter().map(|change| change.by.unwrap().author).collect();
     assert_eq!(Vec::from_iter(authors.iter().map(ToString::to_string)), ["user alice on member a"; 4]);
     assert_eq!(authors[1].reason, "why");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
+    use raft_kv_orchestration::KeyValueStore;
+
+    use crate::tests::support::new_client;
+
+    let cluster = crate::testing::cluster(1).await.unwrap();
+    let own = cluster.node(0).client();
+    let manager = new_client(cluster.node(0), "manager", IssuedFor::Orchestrator).await;
+    let plain = new_client(cluster.node(0), "app", IssuedFor::Anyone).await;
+    // Sealing a secret needs the same permission as each change through the services.
+    manager.seal_secret("db", "text".into()).await.unwrap();
+    refused(plain.seal_secret("db", "text".into()).await, AuthRejection::NotOrchestrator);
+    refused(manager.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
+    refused(manager.raise_revision(100).await, AuthRejection::NotAdministrator);
+
+    let session = own.session_lease_grant(std::time::Duration::from_secs(60)).await.unwrap();
+    own.put_with(crate::PutRequest::new("_rk/a/5", "").with_lease(session)).await.unwrap();
+    refused(plain.lease_keep_alive(session).await, AuthRejection::ReservedKeys);
+    let (denied, allowed) = tokio::join!(plain.lease_revoke(session), manager.lease_revoke(session));
+    assert!(denied.is_err() && allowed.is_ok(), "{denied:?} {allowed:?}");
 }

@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcdctl, go, rust, scripts};
+use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcdctl, go, managers, rust, scripts};
 
-const ALL: [&str; 11] = [
+const ALL: [&str; 13] = [
     "etcdctl",
     "rust",
     "python",
@@ -20,6 +20,8 @@ const ALL: [&str; 11] = [
     "bugs",
     "go",
     "kubernetes",
+    "python-managers",
+    "go-managers",
 ];
 
 /// Run real etcd clients against real members.
@@ -35,7 +37,7 @@ struct Arguments {
     #[arg(long)]
     replica: bool,
     /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console, object-storage,
-    /// bugs, go, kubernetes [default: all].
+    /// bugs, go, kubernetes, python-managers, go-managers [default: all].
     names: Vec<String>,
 }
 
@@ -60,6 +62,8 @@ async fn main() -> ExitCode {
             "bugs" => bugs::run(&setting).await,
             "go" => go::rotation(&setting),
             "kubernetes" => go::kubernetes(&setting),
+            "python-managers" => managers::python(&setting),
+            "go-managers" => managers::go(&setting),
             other => Err(format!("unknown client {other:?}")),
         };
         let seconds = began.elapsed().as_secs_f64();

@@ -156,15 +156,18 @@ fn first_member(server: &Server) -> Option<u32> {
 
 /// The Python interpreter of a virtual environment with the packages that `name` needs.
 fn venv(tools: &Path, name: &str) -> Result<PathBuf, String> {
-    let dir = tools.join(name);
-    let requirements = scripts_dir().join(name).join("requirements.txt");
-    let wanted = fs::read_to_string(&requirements).map_err(|error| error.to_string())?;
-    install_once(&dir, &wanted, || {
+    venv_for(&tools.join(name), &scripts_dir().join(name).join("requirements.txt"))
+}
+
+/// The Python interpreter of a virtual environment in `dir`, with these requirements.
+pub(super) fn venv_for(dir: &Path, requirements: &Path) -> Result<PathBuf, String> {
+    let wanted = fs::read_to_string(requirements).map_err(|error| error.to_string())?;
+    install_once(dir, &wanted, || {
         run_command(Command::new("python3").args(["-m", "venv", "--clear"]).arg(dir.join("venv")))?;
         let mut pip = Command::new(dir.join("venv/bin/python"));
         run_command(
             pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "-r"])
-                .arg(&requirements),
+                .arg(requirements),
         )
     })?;
     Ok(dir.join("venv/bin/python"))
@@ -186,7 +189,7 @@ fn install_once(dir: &Path, wanted: &str, make: impl FnOnce() -> Result<(), Stri
     fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))
 }
 
-fn run_command(command: &mut Command) -> Result<(), String> {
+pub(super) fn run_command(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
         return Ok(());

@@ -94,6 +94,19 @@ mod tests {
     use crate::etcdserverpb::*;
 
     #[test]
+    fn only_our_own_messages_reject_unknown_fields() {
+        use crate::json::{Bounds, decode};
+
+        let bounds = Bounds { bytes: 100, values: 100 };
+        decode::<PutRequest>(br#"{"fense": 3}"#, bounds).unwrap();
+        let rejected = decode::<crate::raftkv::CreateTaskRequest>(br#"{"fense": 3}"#, bounds).unwrap_err();
+        assert!(format!("{rejected:?}").contains("unknown field `fense`"), "{rejected:?}");
+        for desired in [r#"{"desired": 512}"#, r#"{"desired": "TASK_RUNNING"}"#] {
+            assert_eq!(decode::<crate::raftkv::TaskRecord>(desired.as_bytes(), bounds).unwrap().desired, 512);
+        }
+    }
+
+    #[test]
     fn debug_output_contains_no_password() {
         let (name, password) = (String::from("alice"), String::from("secret"));
         let login = AuthenticateRequest { name: name.clone(), password: password.clone() };

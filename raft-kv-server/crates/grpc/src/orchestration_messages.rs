@@ -15,8 +15,9 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::raftkv::{
-    AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, ObjectsChanged, StateLabel,
-    StateObject, StateRef, TaskRecord, TaskState as TaskStateMessage, TasksChanged, change, changed,
+    AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged, ObjectsChanged,
+    StateLabel, StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage, TasksChanged, change,
+    changed,
 };
 
 type Read<T> = Result<T, Rejection>;
@@ -108,12 +109,17 @@ pub fn to_object(object: Option<StateObject>) -> Read<Object> {
     })
 }
 
+/// A task state as a value of its enum.
+pub fn state(state: TaskState) -> i32 {
+    state.number().cast_signed()
+}
+
 /// The task state with this number, which SwarmKit defines.
 ///
 /// # Errors
 /// [`Rejection::Invalid`] for an unknown number.
-pub fn to_state(number: u32) -> Read<TaskState> {
-    let known = TaskState::of_number(number);
+pub fn to_state(number: i32) -> Read<TaskState> {
+    let known = TaskState::of_number(number.cast_unsigned());
     known.ok_or_else(|| Rejection::invalid("task's state", format!("unknown state {number}")))
 }
 
@@ -121,8 +127,8 @@ pub fn to_state(number: u32) -> Read<TaskState> {
 ///
 /// # Errors
 /// [`Rejection::Invalid`] for an unknown state.
-pub fn to_status(status: Option<TaskStateMessage>) -> Read<TaskStatus> {
-    let TaskStateMessage { state, message, error, exit_code, at } = status.unwrap_or_default();
+pub fn to_status(status: Option<TaskStatusMessage>) -> Read<TaskStatus> {
+    let TaskStatusMessage { state, message, error, exit_code, at } = status.unwrap_or_default();
     Ok(TaskStatus { state: to_state(state)?, message, error, exit_code, at: to_time(at) })
 }
 
@@ -146,8 +152,14 @@ pub fn task(task: Task) -> TaskRecord {
         labels: task.labels.into_iter().collect(),
         refs: task.refs.into_iter().map(reference).collect(),
         spec: task.spec,
-        desired: task.desired.number(),
-        status: Some(TaskStateMessage { state: state.number(), message, error, exit_code, at: time(at) }),
+        desired: self::state(task.desired),
+        status: Some(TaskStatusMessage {
+            state: self::state(state),
+            message,
+            error,
+            exit_code,
+            at: time(at),
+        }),
         version: task.version,
         created: time(task.created),
         updated: time(task.updated),
@@ -286,6 +298,16 @@ pub fn tasks_changed(step: ChangeStep) -> TasksChanged {
         more: step.more,
         tasks: step.tasks.into_iter().map(task).collect(),
         removed: step.removed_tasks,
+    }
+}
+
+/// A change of workers as a message.
+pub fn nodes_changed(step: ChangeStep) -> NodesChanged {
+    NodesChanged {
+        revision: step.revision,
+        more: step.more,
+        nodes: step.workers.into_iter().map(node).collect(),
+        removed: step.removed_workers.iter().map(NodeId::to_string).collect(),
     }
 }
 

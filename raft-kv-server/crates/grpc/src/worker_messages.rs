@@ -4,7 +4,7 @@ use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate
 use raft_kv_orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
 use raft_kv_types::error::{Error, Rejection};
 
-use crate::orchestration_messages::{time, to_time};
+use crate::orchestration_messages::{self as messages, time, to_time};
 use crate::raftkv::{
     WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
 };
@@ -50,8 +50,8 @@ fn task(task: AssignedTask) -> WorkerTask {
         slot: task.slot,
         labels: task.labels.into_iter().collect(),
         spec: task.spec,
-        desired: task.desired.number(),
-        reported: task.reported.number(),
+        desired: messages::state(task.desired),
+        reported: messages::state(task.reported),
         refs: task.refs.into_iter().map(reference).collect(),
     }
 }
@@ -65,8 +65,8 @@ fn to_task(task: WorkerTask) -> Option<AssignedTask> {
         slot: task.slot,
         labels,
         spec: task.spec,
-        desired: TaskState::of_number(task.desired)?,
-        reported: TaskState::of_number(task.reported)?,
+        desired: messages::to_state(task.desired).ok()?,
+        reported: messages::to_state(task.reported).ok()?,
         refs: task.refs.into_iter().map(to_reference).collect(),
     })
 }
@@ -83,7 +83,7 @@ fn to_object(object: WorkerObject) -> Option<RequiredObject> {
 /// it.
 pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
     let WorkerTaskStatus { id, state, message, error, exit_code, at } = status;
-    let state = TaskState::of_number(state)?;
+    let state = messages::to_state(state).ok()?;
     let may = state > TaskState::Assigned && state < TaskState::Remove;
     may.then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
 }
@@ -91,7 +91,7 @@ pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
 /// A status as a message.
 pub fn status(id: String, status: TaskStatus) -> WorkerTaskStatus {
     let TaskStatus { state, message, error, exit_code, at } = status;
-    WorkerTaskStatus { id, state: state.number(), message, error, exit_code, at: time(at) }
+    WorkerTaskStatus { id, state: messages::state(state), message, error, exit_code, at: time(at) }
 }
 
 /// The result of a reported status.

@@ -1,4 +1,4 @@
-//! A stream of objects or tasks: first all existing ones, then every change. Each step contains the
+//! A stream of objects, tasks or workers: first all existing ones, then every change. Each step contains the
 //! state of a single revision.
 //!
 //! The last change of an object or task is never missed, whatever fails in between. Memory is
@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 
 use futures_util::stream::{self, Stream};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{Event, KeyRange, Revision, WatchBatch, WatchRequest};
+use raft_kv_types::{Event, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 
 use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE};
 use crate::object_records::opened;
 use crate::orchestrator::Orchestrator;
 use crate::page::Page;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::stored::{object_of, task_of};
-use crate::types::{Object, ObjectKey, Task};
+use crate::stored::{node_of, object_of, task_of};
+use crate::types::{Object, ObjectKey, Task, Worker};
 use crate::{ObjectBy, TaskBy, layout, page};
 
 /// One step of the stream.
@@ -35,6 +35,10 @@ pub struct ChangeStep {
     pub tasks: Vec<Task>,
     /// Deleted tasks.
     pub removed_tasks: Vec<String>,
+    /// Workers that were created or changed.
+    pub workers: Vec<Worker>,
+    /// Deleted workers.
+    pub removed_workers: Vec<NodeId>,
 }
 
 /// What to follow.
@@ -45,12 +49,15 @@ pub enum FollowTarget {
     Objects(String),
     /// All tasks, including changes of their status.
     Tasks,
+    /// All workers, including whether they are connected.
+    Workers,
 }
 
 impl FollowTarget {
     fn range(&self) -> KeyRange {
         match self {
             Self::Objects(kind) => layout::objects(kind),
+            Self::Workers => layout::nodes(),
             Self::Tasks if crate::mutation!(WatchOmitsStatus) => layout::tasks(),
             // The two prefixes are adjacent.
             Self::Tasks => {
@@ -65,7 +72,7 @@ impl FollowTarget {
         let mut parts = layout::parts(&event.kv.key)?;
         let ours = match (self, parts.len(), parts[0].as_str()) {
             (Self::Objects(kind), 3, "o") => parts[1] == *kind,
-            (Self::Tasks, 2, "t" | "s") => true,
+            (Self::Tasks, 2, "t" | "s") | (Self::Workers, 2, "w") => true,
             _ => false,
         };
         parts.pop().filter(|_| ours)
@@ -88,7 +95,7 @@ pub struct ChangeStream<S: KeyValueStore, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Follows objects or tasks. The stream continues after the revision `after`, or starts with
+    /// Follows objects, tasks or workers. The stream continues after the revision `after`, or starts with
     /// all existing ones if it is 0.
     pub fn follow(&self, subject: FollowTarget, after: Revision) -> ChangeStream<S, C> {
         let listing = (after <= 0).then(|| Page::first(MAX_OBJECTS_PER_WATCH_STEP));
@@ -141,6 +148,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             FollowTarget::Tasks => {
                 let listed = self.orchestrator.tasks(TaskBy::All, page).await?;
                 followed.tasks = listed.items;
+                (listed.revision, listed.next)
+            }
+            FollowTarget::Workers => {
+                let listed = self.orchestrator.workers(page).await?;
+                followed.workers = listed.items;
                 (listed.revision, listed.next)
             }
         };
@@ -226,6 +238,17 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                     match pair {
                         [Some(kv), status] => followed.tasks.push(task_of(kv, status.as_ref())?),
                         _ => followed.removed_tasks.push(id),
+                    }
+                }
+            }
+            FollowTarget::Workers => {
+                let ids: Vec<_> =
+                    ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok()).map(NodeId).collect();
+                let keys: Vec<_> = ids.iter().copied().map(layout::node).collect();
+                for (id, kv) in ids.into_iter().zip(page::read_all(store, &keys, at).await?) {
+                    match kv {
+                        Some(kv) => followed.workers.push(node_of(&kv)?),
+                        None => followed.removed_workers.push(id),
                     }
                 }
             }

@@ -4,6 +4,7 @@
 //! | module | content |
 //! |---|---|
 //! | `types`, `stored`, `layout` | objects, tasks and nodes; their encoding; their keys |
+//! | `describe` | their values for people |
 //! | `rules` | which changes are valid, as pure functions |
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
@@ -37,6 +38,7 @@ mod commit;
 mod commit_state;
 mod controller;
 mod counts;
+mod describe;
 mod fence;
 mod index;
 mod layout;
@@ -69,6 +71,7 @@ pub use cached_state::{CachedState, ChangedItem};
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
 pub use controller::{Controller, Leader, Next};
 pub use counts::ObjectCounts;
+pub use describe::{describe, is_index_key};
 pub use fence::{Fence, acquire_store_fence};
 pub use index::Index;
 pub use leadership::{LeaderContext, run_while_leader};

@@ -289,6 +289,17 @@ pub enum Availability {
 }
 wire_enum!(Availability { 0 => Active, 1 => Pause, 2 => Drain });
 
+impl Availability {
+    /// The lowercase name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "pause",
+            Self::Drain => "drain",
+        }
+    }
+}
+
 /// Whether a node is connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WorkerState {
@@ -300,6 +311,17 @@ pub enum WorkerState {
     Down,
 }
 wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down });
+
+impl WorkerState {
+    /// The lowercase name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::Ready => "ready",
+            Self::Down => "down",
+        }
+    }
+}
 
 /// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere.
 #[derive(Clone, PartialEq, Eq, Debug)]

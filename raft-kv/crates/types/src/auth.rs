@@ -28,9 +28,12 @@ pub enum Caller {
     },
     /// An external client with an administrator's certificate. Permissions are not checked.
     Administrator,
+    /// Like [`Anonymous`](Self::Anonymous), but while authentication is disabled, it may also change tasks and state.
+    Orchestrator,
 }
 wire_enum!(Caller {
     1 => Internal, 2 => Anonymous, 3 => User { name, revision }, 4 => Bearer { token }, 5 => Administrator,
+    6 => Orchestrator,
 });
 
 impl Caller {

@@ -751,13 +751,19 @@ pub enum AuthRejection {
         certificate that was issued with `--admin`)"
     )]
     ReservedKeys,
+    /// The request changes tasks or state, and authentication is disabled.
+    #[error(
+        "only managers can change tasks and state: use a certificate that was issued with `--orchestrator` or \
+        `--admin`, or the data directory of a member (`--data-dir`)"
+    )]
+    NotOrchestrator,
 }
 wire_enum!(AuthRejection {
     1 => Denied, 2 => NoUser, 3 => InvalidToken, 4 => OldRevision, 5 => Failed, 6 => NotEnabled,
     7 => RootMissing, 8 => RootRoleMissing, 9 => InvalidAuthManagement, 10 => UserExists, 11 => UserNotFound,
     12 => UserEmpty, 13 => RoleExists, 14 => RoleNotFound, 15 => RoleEmpty, 16 => RoleNotGranted,
     17 => PermissionNotGranted, 18 => PermissionMissing, 19 => NoPassword, 20 => NotAdministrator,
-    21 => ReservedKeys,
+    21 => ReservedKeys, 22 => NotOrchestrator,
 });
 
 impl From<AuthRejection> for Rejection {

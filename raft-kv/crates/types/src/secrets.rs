@@ -170,7 +170,7 @@ impl Role {
             Self::Manager => "everything: all of them are fully trusted, and hold all data and secrets",
             Self::Witness => {
                 "see the members, nodes, users and roles, but no key, value or secret, and change only its own \
-                 record. With a changed program, it can lie as a voter: that can stop the cluster, or lose \
+                 record. With a changed program, it can lie as a voter: that can stop the cluster while it runs, or lose \
                  acknowledged writes if a member fails, too. If it can redirect traffic, it can pose as a member \
                  towards clients"
             }

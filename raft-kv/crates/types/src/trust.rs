@@ -283,8 +283,11 @@ pub enum IssuedFor {
         /// again, it has another one.
         created: u64,
     },
+    /// A manager that is no member. Like [`Anyone`](Self::Anyone), but it can also change tasks and state, and read
+    /// secrets.
+    Orchestrator,
 }
-wire_enum!(IssuedFor { 1 => Anyone, 2 => Administrator, 3 => User { name, created } });
+wire_enum!(IssuedFor { 1 => Anyone, 2 => Administrator, 3 => User { name, created }, 4 => Orchestrator });
 
 impl IssuedFor {
     /// A user, for a request. The member that receives the request adds the revision.
@@ -296,7 +299,7 @@ impl IssuedFor {
     pub fn user_name(&self) -> &str {
         match self {
             Self::User { name, .. } => name,
-            Self::Anyone | Self::Administrator => "",
+            Self::Anyone | Self::Administrator | Self::Orchestrator => "",
         }
     }
 }

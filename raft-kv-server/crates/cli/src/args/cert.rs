@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 use super::ConnectArgs;
 
@@ -16,13 +16,10 @@ pub struct CertArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum CertCommand {
-    /// Create a private key and have the cluster issue a certificate for it
+    /// Create a private key and have the cluster issue a client certificate for it
     Issue {
         /// Name in the certificate; it need not be unique
         name: String,
-        /// Role of the certificate
-        #[arg(long, value_enum, default_value = "client")]
-        role: CertRole,
         #[command(flatten)]
         issued_for: IssuedForArgs,
         /// Directory to write cacert.pem, cert.pem and key.pem to, or `-` to print them as a tar archive
@@ -49,16 +46,10 @@ pub struct IssuedForArgs {
     /// Let the certificate administer the cluster
     #[arg(long, conflicts_with = "user")]
     pub admin: bool,
+    /// Let the certificate change tasks and state while authentication is disabled
+    #[arg(long, conflicts_with_all = ["admin", "user"])]
+    pub orchestrator: bool,
     /// User that the certificate acts as while authentication is enabled; must exist
     #[arg(long)]
     pub user: Option<String>,
-}
-
-/// The roles that a certificate can be issued for. A manager gets its certificate when it joins.
-#[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CertRole {
-    /// A process or tool that uses the store
-    Client,
-    /// A node that runs tasks
-    Worker,
 }

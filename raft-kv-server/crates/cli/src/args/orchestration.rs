@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
+use raft_kv::Revision;
 use raft_kv::orchestration::{AlertKind, Availability, TaskState};
-use raft_kv::{NodeId, Revision};
 
 use super::ConnectArgs;
 
@@ -117,13 +117,12 @@ pub enum TaskCommand {
         #[arg(value_parser = parse_state)]
         state: TaskState,
     },
-    /// Assign a task to a node; a task is assigned only once
+    /// Assign a task to a worker; a task is assigned only once
     Assign {
         /// ID of the task
         id: String,
-        /// ID of the node
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
+        /// Name or ID of the worker
+        worker: String,
     },
     /// Delete a task, whatever its state
     #[command(visible_alias = "remove")]
@@ -136,11 +135,11 @@ pub enum TaskCommand {
 #[derive(Args, Debug, Clone, Default)]
 #[group(multiple = false)]
 pub struct TaskFilterArgs {
-    /// ID of the node that the tasks are assigned to
-    #[arg(long, value_name = "ID", value_parser = parse_node)]
-    pub node: Option<NodeId>,
-    /// ID of the service that the tasks belong to
-    #[arg(long, value_name = "ID")]
+    /// Name or ID of the worker that the tasks are assigned to
+    #[arg(long)]
+    pub worker: Option<String>,
+    /// Name or ID of the service that the tasks belong to
+    #[arg(long)]
     pub service: Option<String>,
     /// Desired state of the tasks
     #[arg(long, value_name = "STATE", value_parser = parse_state)]
@@ -165,15 +164,13 @@ pub enum WorkerCommand {
     Ls,
     /// Show a worker
     Get {
-        /// ID of the worker
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
+        /// Name or ID of the worker
+        worker: String,
     },
     /// Change the availability and the labels of a worker
     Set {
-        /// ID of the worker
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
+        /// Name or ID of the worker
+        worker: String,
         /// Availability for tasks
         #[arg(long, value_enum)]
         availability: Option<AvailabilityArg>,
@@ -185,9 +182,8 @@ pub enum WorkerCommand {
     /// `node rm`)
     #[command(visible_alias = "remove")]
     Rm {
-        /// ID of the worker
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
+        /// Name or ID of the worker
+        worker: String,
     },
 }
 
@@ -247,11 +243,6 @@ fn parse_state(given: &str) -> Result<TaskState, String> {
     let known = TaskState::ALL.into_iter().find(|state| state.as_str() == given);
     let words = || TaskState::ALL.map(TaskState::as_str).join(", ");
     known.ok_or_else(|| format!("expected one of {}", words()))
-}
-
-fn parse_node(given: &str) -> Result<NodeId, String> {
-    let number = u64::from_str_radix(given, 16).ok().filter(|_| given.len() <= 16);
-    number.map(NodeId).ok_or_else(|| "expected a hexadecimal ID, as shown by `raft-kv worker ls`".to_owned())
 }
 
 fn parse_cause(given: &str) -> Result<AlertKind, String> {

@@ -170,7 +170,10 @@ impl RotationProgress {
             names => format!("; {what}: {}", names.join(", ")),
         };
         match self.phase {
-            "waiting" => format!("waiting    root {root} was stolen; its rotation has not begun yet\n"),
+            "waiting" => format!(
+                "waiting    root {root} was stolen; its rotation begins when a majority of the members with data has \
+                 the new data key. If this lasts, start the missing ones, or name them with --remove\n"
+            ),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
                 let kept = list("still with an old certificate", &self.pending);

@@ -15,7 +15,7 @@ use raft_kv::tls::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Credentials, Error, Role};
 
-use crate::args::{CertArgs, CertCommand, CertRole, ConnectArgs, IssuedForArgs};
+use crate::args::{CertArgs, CertCommand, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;
 use crate::connect::{connect, renewal_target};
 use crate::failure::{Failure, Kind};
@@ -32,8 +32,8 @@ const MAX_REJECTIONS: u32 = 6;
 
 pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
-        CertCommand::Issue { name, role, issued_for, out } => {
-            issue(&args.connect, name, *role, to_issued_for(issued_for), out, output).await
+        CertCommand::Issue { name, issued_for, out } => {
+            issue(&args.connect, name, to_issued_for(issued_for), out, output).await
         }
         CertCommand::Renew { watch, token_file } => {
             renew(&args.connect, *watch, token_file.as_deref(), output).await
@@ -44,15 +44,10 @@ pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
 async fn issue(
     connection: &ConnectArgs,
     name: &str,
-    role: CertRole,
     issued_for: IssuedFor,
     out: &Path,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let role = match role {
-        CertRole::Client => Role::Client,
-        CertRole::Worker => Role::Worker,
-    };
     let client = connect(connection).await?;
     let endpoints = join_endpoints(&client.members().await?.1);
     // Check the destination before the certificate is issued: without its files a certificate is
@@ -65,7 +60,8 @@ async fn issue(
         false => Some(create_directory(out)?),
     };
     let key = NodeKey::generate();
-    let (chain, roots) = client.issue_certificate(name, role, issued_for, key.request().into()).await?;
+    let (chain, roots) =
+        client.issue_certificate(name, Role::Client, issued_for, key.request().into()).await?;
     let credentials = Credentials::new(&key, &chain, &roots);
     credentials.check()?;
     let Some(folder) = folder else { return output.write_bytes(&archive(&credentials)) };
@@ -91,6 +87,7 @@ fn archive(credentials: &Credentials) -> Vec<u8> {
 pub(super) fn to_issued_for(args: &IssuedForArgs) -> IssuedFor {
     match args {
         IssuedForArgs { admin: true, .. } => IssuedFor::Administrator,
+        IssuedForArgs { orchestrator: true, .. } => IssuedFor::Orchestrator,
         IssuedForArgs { user: Some(user), .. } => IssuedFor::user(user),
         IssuedForArgs { .. } => IssuedFor::Anyone,
     }

@@ -20,6 +20,7 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::kept_keys::{KeptJson, kept_json, kept_summary, kept_text};
+use crate::output::state_keys::{hidden_note, is_hidden};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 use crate::output::{Output, lease_json};
@@ -44,7 +45,10 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     let compacted = loop {
         request.limit = args.limit.saturating_sub(listed);
         let (_, page) = client.history(request.clone()).await?;
-        for change in &page.changes {
+        let is_text = !output.json();
+        for change in
+            page.changes.iter().filter(|change| !(is_text && is_hidden(&change.key, &request.range)))
+        {
             let is_first = std::mem::replace(&mut last, change.revision) != change.revision;
             let heading =
                 || if is_first { heading(change.revision, change.by.as_ref()) } else { String::new() };
@@ -86,6 +90,7 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
     let client = connect(&args.connect).await?;
     let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, DiffCounts::default());
+    let mut hidden = 0;
     let (from, to) = loop {
         let (_, page) = client.diff(request.clone()).await?;
         let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
@@ -96,6 +101,10 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
         if request.page.is_none() || bytes > SORT_BYTES {
             unsorted.sort_by(|one, other| one.key.cmp(&other.key));
             for change in unsorted.drain(..) {
+                if !output.json() && is_hidden(&change.key, &request.range) {
+                    hidden += 1;
+                    continue;
+                }
                 output.print(|| change_json(&change), || change_text(&change, "") + &last_change(&change))?;
             }
             bytes = 0;
@@ -107,7 +116,12 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let DiffCounts { created, changed, deleted, .. } = counts;
     output.print(
         || Summary::Diff { created, changed, deleted, from, to },
-        || format!("{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"),
+        || {
+            hidden_note(hidden)
+                + &format!(
+                    "{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"
+                )
+        },
     )
 }
 

@@ -18,6 +18,7 @@ use crate::bytes_arg::{BytesEncoding, escape};
 use crate::commands::rollback;
 use crate::connect::{connect, connect_without_leader};
 use crate::failure::Failure;
+use crate::output::state_keys::{hidden_note, is_hidden};
 use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
 
 /// The longest text for the largest value: four characters for each byte, as in `\x00`.
@@ -188,7 +189,9 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
     if request.count_only {
         return response.count.to_string();
     }
-    let mut text = kvs_text(&response.kvs, !request.keys_only);
+    let shown: Vec<_> =
+        response.kvs.iter().filter(|kv| !is_hidden(&kv.key, &request.range)).cloned().collect();
+    let mut text = kvs_text(&shown, !request.keys_only) + &hidden_note(response.kvs.len() - shown.len());
     if response.more {
         text.push_str(&format!("# {} of {} keys, limited by --limit\n", response.kvs.len(), response.count));
     }

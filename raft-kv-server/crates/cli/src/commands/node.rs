@@ -73,6 +73,7 @@ struct NodeJson<'a> {
     #[serde(flatten)]
     certificate: CertificateJson<'a>,
     admin: bool,
+    orchestrator: bool,
     user: Option<&'a str>,
     member: Option<&'a str>,
     leader: bool,
@@ -183,6 +184,7 @@ impl NodeList {
         NodeJson {
             certificate: CertificateJson { name: node.name(), role: node.role(), ..certificate },
             admin: record.issued_for == IssuedFor::Administrator,
+            orchestrator: record.issued_for == IssuedFor::Orchestrator,
             user: json::unless_empty(record.issued_for.user_name()),
             member: node.member.map(role_word),
             leader: self.leader == Some(node.id()),
@@ -243,6 +245,7 @@ pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
     match issued_for {
         IssuedFor::Anyone => role.to_string(),
         IssuedFor::Administrator => format!("{role} (administrator)"),
+        IssuedFor::Orchestrator => format!("{role} (orchestrator)"),
         IssuedFor::User { name, .. } => format!("{role} (user {name})"),
     }
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
-    SystemClock, Task, TaskBy, Worker, WorkerState,
+    SystemClock, Task, TaskBy, Worker,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, NodeId, Revision};
@@ -37,6 +37,9 @@ use crate::output::text::{Text, labels_text, relative_time, table};
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
+/// The kind of the objects that tasks usually belong to.
+const SERVICE: &str = "service";
+
 pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
@@ -48,6 +51,9 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
                 None => ObjectBy::All,
             };
             let objects = orchestrator.objects(kind, by, Page::all()).await?.items;
+            if objects.is_empty() && label.is_none() {
+                output.advise(&format!("# no object has the kind {kind:?}; `raft-kv info` lists the kinds"));
+            }
             output.print(|| json::list("objects", objects.iter().map(object_json)), || objects_text(&objects))
         }
         StateCommand::Get { kind, name } => {
@@ -193,8 +199,10 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
     let services = async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
     match &args.command {
         TaskCommand::Ls { filter } => {
-            let tasks = orchestrator.tasks(task_filter(filter), Page::all()).await?.items;
-            output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks))
+            let tasks =
+                orchestrator.tasks(task_filter(&orchestrator, filter).await?, Page::all()).await?.items;
+            let names = Names::read(&orchestrator).await?;
+            output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks, &names))
         }
         TaskCommand::Get { id } => {
             let found = orchestrator.task(id).await?;
@@ -202,10 +210,12 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
                 let why = format!("no task has the ID {id:?}; `raft-kv task ls` lists them");
                 Failure::not_found(why)
             })?;
-            output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task)))
+            let names = Names::read(&orchestrator).await?;
+            output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task), &names))
         }
         TaskCommand::Desired { id, state } => {
-            let request = SetDesiredRequest { id: id.clone(), desired: state.number(), ..Default::default() };
+            let request =
+                SetDesiredRequest { id: id.clone(), desired: messages::state(*state), ..Default::default() };
             let task = services().await?.set_desired(request).await.map_err(service_error)?.into_inner().task;
             let task = messages::to_task(task)?;
             output.print(
@@ -213,11 +223,12 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
                 || format!("desired state of task {id} set to {}\n", state.as_str()),
             )
         }
-        TaskCommand::Assign { id, node } => {
+        TaskCommand::Assign { id, worker } => {
+            let node = find_worker(&orchestrator, worker).await?.id;
             let request = AssignTaskRequest { id: id.clone(), node: node.to_string(), ..Default::default() };
             let task = services().await?.assign(request).await.map_err(service_error)?.into_inner().task;
             let task = messages::to_task(task)?;
-            output.print(|| task_json(&task), || format!("task {id} assigned to node {node}\n"))
+            output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
         }
         TaskCommand::Rm { id } => {
             let request = DeleteTaskRequest { id: id.clone(), ..Default::default() };
@@ -227,13 +238,64 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
-fn task_filter(filter: &TaskFilterArgs) -> TaskBy {
-    match filter.clone() {
-        TaskFilterArgs { node: Some(node), .. } => TaskBy::Worker(node),
-        TaskFilterArgs { service: Some(service), .. } => TaskBy::Service(service),
+async fn task_filter(orchestrator: &ClusterOrchestrator, filter: &TaskFilterArgs) -> Result<TaskBy, Failure> {
+    Ok(match filter.clone() {
+        TaskFilterArgs { worker: Some(worker), .. } => {
+            TaskBy::Worker(find_worker(orchestrator, &worker).await?.id)
+        }
+        TaskFilterArgs { service: Some(service), .. } => {
+            TaskBy::Service(service_id(orchestrator, service).await?)
+        }
         TaskFilterArgs { desired: Some(desired), .. } => TaskBy::Desired(desired),
         TaskFilterArgs { label: Some((name, value)), .. } => TaskBy::Label(name, value),
         _ => TaskBy::All,
+    })
+}
+
+/// The ID of a service. Tasks can also name one that was deleted, or an object of another kind.
+async fn service_id(orchestrator: &ClusterOrchestrator, given: String) -> Result<String, Failure> {
+    let tasks = orchestrator.tasks(TaskBy::Service(given.clone()), Page::first(1)).await?;
+    if !tasks.items.is_empty() {
+        return Ok(given);
+    }
+    Ok(find(orchestrator, SERVICE, &given).await?.key.id)
+}
+
+/// The names of services and workers, which tasks and alerts know only by ID.
+#[derive(Default)]
+struct Names {
+    services: BTreeMap<String, String>,
+    workers: BTreeMap<NodeId, String>,
+}
+
+impl Names {
+    async fn read(orchestrator: &ClusterOrchestrator) -> Result<Self, Error> {
+        let services = orchestrator.objects(SERVICE, ObjectBy::All, Page::all());
+        match tokio::try_join!(services, orchestrator.workers(Page::all())) {
+            Ok((services, workers)) => Ok(Self {
+                services: services.items.into_iter().map(|service| (service.key.id, service.name)).collect(),
+                workers: workers.items.into_iter().map(|worker| (worker.id, worker.name)).collect(),
+            }),
+            // A user who can read only tasks sees IDs.
+            Err(Error::Rejected(raft_kv::Rejection::Auth(_))) => Ok(Self::default()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn service<'a>(&'a self, id: &'a str) -> &'a str {
+        self.services.get(id).map_or(id, String::as_str)
+    }
+
+    fn worker(&self, id: NodeId) -> String {
+        self.workers.get(&id).filter(|name| !name.is_empty()).cloned().unwrap_or_else(|| id.to_string())
+    }
+
+    /// The subject of one of `alerts` that has the name `given`; otherwise `given` itself.
+    fn id_of(&self, given: &str, alerts: &[Alert]) -> String {
+        let services = self.services.iter().map(|(id, name)| (id.clone(), name));
+        let mut all = services.chain(self.workers.iter().map(|(id, name)| (id.to_string(), name)));
+        let found = all.find(|(id, name)| *name == given && alerts.iter().any(|alert| alert.subject == *id));
+        found.map_or_else(|| given.to_owned(), |(id, _)| id)
     }
 }
 
@@ -275,19 +337,19 @@ fn task_json(task: &Task) -> TaskJson<'_> {
     }
 }
 
-fn tasks_text(tasks: &[Task]) -> Text {
+fn tasks_text(tasks: &[Task], names: &Names) -> Text {
     let row = |task: &Task| {
         [
             task.id.clone(),
-            task.service.clone(),
+            names.service(&task.service).to_owned(),
             task.slot.to_string(),
-            task.node.map_or("-".into(), |node| node.to_string()),
+            task.node.map_or("-".into(), |node| names.worker(node)),
             task.desired.as_str().to_owned(),
             task.status.state.as_str().to_owned(),
             task.status.error.clone(),
         ]
     };
-    table(["ID", "SERVICE", "SLOT", "NODE", "DESIRED", "STATUS", "ERROR"], tasks.iter().map(row))
+    table(["ID", "SERVICE", "SLOT", "WORKER", "DESIRED", "STATUS", "ERROR"], tasks.iter().map(row))
 }
 
 pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failure> {
@@ -299,12 +361,12 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             let nodes = orchestrator.workers(Page::all()).await?.items;
             output.print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
-        WorkerCommand::Get { node } => {
-            let record = find_worker(&orchestrator, *node).await?;
+        WorkerCommand::Get { worker } => {
+            let record = find_worker(&orchestrator, worker).await?;
             output.print(|| node_json(&record), || nodes_text(std::slice::from_ref(&record)))
         }
-        WorkerCommand::Set { node, availability, label } => {
-            let mut record = find_worker(&orchestrator, *node).await?;
+        WorkerCommand::Set { worker, availability, label } => {
+            let mut record = find_worker(&orchestrator, worker).await?;
             record.availability = availability.map_or(record.availability, Availability::from);
             if !label.is_empty() {
                 record.labels.clone_from(label);
@@ -312,37 +374,38 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             let request =
                 UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
             services().await?.update_node(request).await.map_err(service_error)?;
-            output.print(|| node_json(&record), || format!("worker {node} updated\n"))
+            output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
         }
-        WorkerCommand::Rm { node } => {
+        WorkerCommand::Rm { worker } => {
+            let node = find_worker(&orchestrator, worker).await?.id;
             let request = DeleteNodeRequest { id: node.to_string(), ..Default::default() };
             services().await?.delete_node(request).await.map_err(service_error)?;
             let id = &node.to_string();
-            output.print(|| Summary::Removed { id, removed: true }, || format!("worker {id} removed\n"))
+            output.print(|| Summary::Removed { id, removed: true }, || format!("worker {worker} removed\n"))
         }
     }
 }
 
-async fn find_worker(orchestrator: &ClusterOrchestrator, id: NodeId) -> Result<Worker, Failure> {
-    orchestrator.worker(id).await?.ok_or_else(|| {
-        Failure::not_found(format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
-    })
-}
-
-pub fn availability_word(availability: Availability) -> &'static str {
-    match availability {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
+/// The worker with this ID or name. Workers choose their names, so several can have the same.
+async fn find_worker(orchestrator: &ClusterOrchestrator, given: &str) -> Result<Worker, Failure> {
+    if let Ok(id) = messages::to_node(given)
+        && let Some(worker) = orchestrator.worker(id).await?
+    {
+        return Ok(worker);
     }
-}
-
-pub fn presence_word(state: WorkerState) -> &'static str {
-    match state {
-        WorkerState::Unknown => "unknown",
-        WorkerState::Ready => "ready",
-        WorkerState::Down => "down",
+    let mut named = orchestrator.workers(Page::all()).await?.items;
+    named.retain(|worker| worker.name == given);
+    if named.len() > 1 {
+        let ids: Vec<_> = named.iter().map(|worker| worker.id.to_string()).collect();
+        return Err(Failure::rejected(format!(
+            "several workers have the name {given:?}; use one of the IDs {}",
+            ids.join(", ")
+        )));
     }
+    let none = || {
+        Failure::not_found(format!("no worker has the name or ID {given:?}; `raft-kv worker ls` lists them"))
+    };
+    named.pop().ok_or_else(none)
 }
 
 #[derive(Serialize)]
@@ -360,7 +423,7 @@ struct WorkerJson<'a> {
 
 fn node_json(node: &Worker) -> WorkerJson<'_> {
     let Worker { id, ref name, since, version, .. } = *node;
-    let (state, availability) = (presence_word(node.state), availability_word(node.availability));
+    let (state, availability) = (node.state.as_str(), node.availability.as_str());
     let (labels, description) = (labels_json(&node.labels), json::bytes("description", &node.description));
     WorkerJson { id, name, state, since: to_millis(since), availability, labels, description, version }
 }
@@ -370,8 +433,8 @@ fn nodes_text(nodes: &[Worker]) -> Text {
         [
             node.id.to_string(),
             node.name.clone(),
-            presence_word(node.state).to_owned(),
-            availability_word(node.availability).to_owned(),
+            node.state.as_str().to_owned(),
+            node.availability.as_str().to_owned(),
             labels_text(node.labels.clone()),
         ]
     };
@@ -399,6 +462,8 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
         AlertCommand::End { cause, subject } => {
             let word = AlertKind::as_str(*cause);
             let known = Alerts::new(client.clone(), SystemClock).all().await?;
+            let subject =
+                &Names::read(&Orchestrator::new(client.clone(), SystemClock)).await?.id_of(subject, &known);
             if !known.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all alerts, and those \

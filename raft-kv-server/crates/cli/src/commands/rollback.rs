@@ -21,7 +21,9 @@ use crate::output::json::{self, BytesField, Summary};
 use crate::output::kept_keys::{kept_json, kept_summary, kept_text};
 use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
+use crate::output::state_keys::{hidden_note, shown_value};
 use crate::output::text::{Text, both_times, count, exact, fields, relative_time, table, text_or};
+use raft_kv::orchestration::is_index_key;
 
 /// Schedules whose names imply their interval.
 const NAMED_INTERVALS: [(&str, Duration); 3] = [
@@ -167,8 +169,13 @@ async fn preview(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut pages = DiffPages::new(client, point, prefix, false);
+    let mut hidden = 0;
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
+            if !output.json() && is_index_key(&difference.key) {
+                hidden += 1;
+                continue;
+            }
             output.print(|| difference_json(difference), || difference_text(difference))?;
         }
         for kept in &page.kept {
@@ -184,7 +191,7 @@ async fn preview(
             to,
         },
         || {
-            kept_summary("would keep", kept) + &pause_warning(created + changed + deleted) + &format!(
+            hidden_note(hidden) + &kept_summary("would keep", kept) + &pause_warning(created + changed + deleted) + &format!(
                 "would create {deleted}, change {changed} and delete {created} to return to revision {to}; \
                  nothing was changed\n"
             )
@@ -246,7 +253,7 @@ fn difference_json(difference: &KeyChange) -> DifferenceJson {
 }
 
 fn difference_text(difference: &KeyChange) -> String {
-    let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&kv.value)).unwrap_or_default();
+    let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
     let (old, new) = (value(&difference.new), value(&difference.old));
     let key = escape(&difference.key);
     match change(difference) {

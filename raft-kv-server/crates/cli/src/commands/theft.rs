@@ -101,7 +101,7 @@ pub(super) async fn run(
         || {
             let unlock_key = if report.autolock { ", the unlock key" } else { "" };
             format!(
-                "\nreplaced: the root, the certificates, the data key, the login key{unlock_key}\n{}{}",
+                "\nreplaced: the root, the certificates, the data key, the login key, the object key{unlock_key}\n{}{}",
                 removed_text(&report, "removed"),
                 advice_text(&report, since)
             )
@@ -178,8 +178,7 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
     if plan.other_nodes > 0 {
         text += &format!("  {}\n", count(plan.other_nodes, "other node"));
     }
-    text +=
-        "Every member that is kept gets the new secrets. If its disk was copied, name it with --remove.\n";
+    text += "Every kept member but a witness gets the new secrets. If its disk was copied, name it with --remove.\n";
     if since.is_none() {
         text += "Without --since, the members, clients and users that the thief has added are kept, too.\n";
     }

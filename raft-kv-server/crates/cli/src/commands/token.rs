@@ -176,6 +176,7 @@ struct TokenJson<'a> {
     expires: Option<i64>,
     uses_left: Option<u64>,
     admin: bool,
+    orchestrator: bool,
     user: Option<&'a str>,
 }
 
@@ -185,7 +186,18 @@ fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
             let (created, expires) = (to_seconds(*created), expires.map(to_seconds));
             let (admin, user) =
                 (*issued_for == IssuedFor::Administrator, json::unless_empty(issued_for.user_name()));
-            TokenJson { id, role: *role, label, created, expires, uses_left: *uses, admin, user }
+            let orchestrator = *issued_for == IssuedFor::Orchestrator;
+            TokenJson {
+                id,
+                role: *role,
+                label,
+                created,
+                expires,
+                uses_left: *uses,
+                admin,
+                orchestrator,
+                user,
+            }
         });
     json::list("tokens", tokens)
 }
@@ -228,9 +240,9 @@ mod tests {
             serde_json::from_str::<Value>(
                 r#"{"tokens":[
                 {"id":"worker-0b","role":"worker","label":"autoscaler","created":1767225600,
-                 "expires":null,"uses_left":null,"admin":false,"user":null},
+                 "expires":null,"uses_left":null,"admin":false,"orchestrator":false,"user":null},
                 {"id":"client-0a","role":"client","label":"ci","created":1767225600,
-                 "expires":1767225660,"uses_left":2,"admin":true,"user":null}]}"#
+                 "expires":1767225660,"uses_left":2,"admin":true,"orchestrator":false,"user":null}]}"#
             )
             .unwrap()
         );

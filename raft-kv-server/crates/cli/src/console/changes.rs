@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use raft_kv::Revision;
 use raft_kv::history::{Attribution, KeyChange};
+use raft_kv::orchestration::is_index_key;
 
 use super::html::{key_link, link, text, time};
 use crate::bytes_arg::escape;
@@ -37,8 +38,9 @@ pub fn summary(change: &KeyChange) -> Markup {
 /// The differences of the first changes. `all` is the number of changes, including those not in the list.
 pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
     let shown = &changes[..changes.len().min(MAX_CHANGES)];
+    let has_only_index = shown.iter().all(|change| is_index_key(&change.key));
     html! {
-        @for change in shown {
+        @for change in shown.iter().filter(|change| has_only_index || !is_index_key(&change.key)) {
             section.change {
                 p { (summary(change)) }
                 @if with_authors && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }

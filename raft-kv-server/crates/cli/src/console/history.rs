@@ -17,6 +17,7 @@ use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
 use crate::failure::Failure;
+use crate::output::state_keys::is_hidden;
 use crate::output::text::count;
 
 /// The most requests for one page. Each examines 10,000 changes.
@@ -100,6 +101,7 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let start = PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
     let start = Some(Bytes::from(start)).filter(|start| !start.is_empty());
     let request = HistoryRequest::new(scope.range.clone()).by(by).since(after).page(start);
+    let range = request.range.clone();
     let page = read(console, request, |page| page.changes.len() >= MAX_CHANGES / 5).await?;
     let older = page.next.map(|next| {
         let next = PAGE_ENCODING.encode(next);
@@ -115,8 +117,9 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
             @for changes in page.changes.chunk_by(|one, next| one.revision == next.revision) {
                 li {
                     p { a href=(scope.link("change", changes[0].revision)) { "Revision " (changes[0].revision) } ", " (author(changes[0].by.as_ref())) }
-                    @for change in changes.iter().take(KEYS_PER_REVISION) { p { (summary(change)) } }
-                    @if changes.len() > KEYS_PER_REVISION { p.dim { "and more keys" } }
+                    @let shown: Vec<_> = changes.iter().filter(|change| !is_hidden(&change.key, &range)).collect();
+                    @for change in shown.iter().take(KEYS_PER_REVISION) { p { (summary(change)) } }
+                    @if shown.len() > KEYS_PER_REVISION { p.dim { "and more keys" } }
                 }
             }
         }

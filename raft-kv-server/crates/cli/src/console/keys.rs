@@ -16,8 +16,10 @@ use super::html::{KEYS, hidden, input, key_link, link, table, text};
 use crate::bytes_arg::{BytesEncoding, escape};
 use crate::failure::Failure;
 use crate::output::lease_text;
+use crate::output::state_keys::shown_value;
 use crate::output::text::size;
 use crate::terminal_text::escape_hidden;
+use raft_kv::limits::ORCHESTRATION_PREFIX;
 
 /// The most requests for one page of a search. Each reads 100,000 keys.
 const MAX_SEARCH_REQUESTS: usize = 10;
@@ -183,25 +185,27 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
     };
     let last = HistoryRequest::new(KeyRange::key(key.clone())).revision(kv.mod_revision).limit(1);
     let by = console.client.history(last).await?.1.changes.pop().and_then(|change| change.by);
+    let shown = shown_value(&kv);
+    // Only the typed layer can change tasks and state.
+    let is_editable = !console.read_only && !key.starts_with(ORCHESTRATION_PREFIX.as_bytes());
+    let show = |format: Format| format.show(if format == Format::Hex { &kv.value } else { &shown });
     let wanted =
         Format::named(fields.text("format")).into_iter().chain([Format::Json, Format::Text, Format::Hex]);
-    let (format, value) = wanted
-        .filter_map(|format| Some((format, format.show(&kv.value)?)))
-        .next()
-        .expect("all bytes have a hex form");
+    let (format, value) =
+        wanted.filter_map(|format| Some((format, show(format)?))).next().expect("all bytes have a hex form");
     let KeyValue { mod_revision, version, lease, .. } = kv;
     Ok(html! {
         h1 { (path(&key)) }
         p { (revision_link(mod_revision, by.as_ref(), &key)) }
         p.dim { (size(kv.value.len() as u64)) ", version " (version) @if lease != 0 { ", lease " (lease_text(lease)) } }
         nav.tabs aria-label="Format" {
-            @for other in Format::ALL.into_iter().filter(|other| *other == Format::Hex || other.show(&kv.value).is_some()) {
+            @for other in Format::ALL.into_iter().filter(|other| show(*other).is_some()) {
                 a href=(link("key", &[("key", fields.text("key")), ("format", other.name())]))
                     aria-current=[(other == format).then_some("true")] { (other.name()) }
             }
             a href=(history) { "History" }
         }
-        @if console.read_only { pre { "\n" (value) } } @else { (editor(fields.text("key"), mod_revision, format, &value, "")) }
+        @if !is_editable { pre { "\n" (value) } } @else { (editor(fields.text("key"), mod_revision, format, &value, "")) }
     })
 }
 

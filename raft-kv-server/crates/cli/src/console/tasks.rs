@@ -12,7 +12,6 @@ use super::changes::revision_link;
 use super::context::{Fields, Shared};
 use super::html::{TASKS, facts, link, status, table, text, time};
 use super::task_cache::Orchestration;
-use crate::commands::orchestration::{availability_word, presence_word};
 
 /// The most rows of a table.
 const MAX_ROWS: usize = 100;
@@ -105,8 +104,8 @@ fn content(state: &Orchestration, fields: &Fields) -> Markup {
     let worker_row = |worker: &&Worker| {
         [
             filter("node", &worker.id.to_string(), &worker.name),
-            status(presence_word(worker.state)),
-            text(availability_word(worker.availability)),
+            status(worker.state.as_str()),
+            text(worker.availability.as_str()),
             nodes.get(&Some(worker.id)).copied().unwrap_or_default().show(),
         ]
     };

@@ -7,6 +7,7 @@ pub mod printed_commands;
 pub mod progress;
 pub mod retention;
 pub mod secret_output;
+pub mod state_keys;
 pub mod text;
 pub mod value_diff;
 
@@ -19,6 +20,7 @@ use raft_kv::monitoring::{Info, TransferStatus};
 use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision};
 use serde::Serialize;
 
+use self::state_keys::shown_value;
 use self::text::{Text, labels_text, table, wrap};
 use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
@@ -104,6 +106,9 @@ pub struct KvJson {
     key: BytesField,
     #[serde(flatten)]
     value: Option<BytesField>,
+    /// The decoded value of a key of tasks and state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fields: Option<serde_json::Value>,
     create_revision: Revision,
     mod_revision: Revision,
     version: i64,
@@ -114,7 +119,8 @@ pub struct KvJson {
 pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
     let KeyValue { create_revision, mod_revision, version, .. } = *kv;
     let (key, value) = (json::bytes("key", &kv.key), with_value.then(|| json::bytes("value", &kv.value)));
-    KvJson { key, value, create_revision, mod_revision, version, lease: lease_json(kv.lease) }
+    let fields = raft_kv::orchestration::describe(kv).and_then(|fields| fields.parse().ok());
+    KvJson { key, value, fields, create_revision, mod_revision, version, lease: lease_json(kv.lease) }
 }
 
 /// Key-value pairs in JSON.
@@ -126,7 +132,7 @@ pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Vec<KvJson> {
 /// contain none.
 pub fn kv_text(kv: &KeyValue, with_value: bool) -> String {
     if with_value {
-        format!("{}\t{}\n", escape(&kv.key), escape(&kv.value))
+        format!("{}\t{}\n", escape(&kv.key), escape(&shown_value(kv)))
     } else {
         format!("{}\n", escape(&kv.key))
     }
@@ -170,10 +176,11 @@ pub fn event_json(revision: Revision, Event { kind, kv, prev }: &Event) -> Event
 
 /// An event as a line of text: revision, type, key and value.
 pub fn event_text(revision: Revision, event: &Event) -> String {
-    let prev = event.prev.as_ref().map_or(String::new(), |prev| format!("\t(was {})", escape(&prev.value)));
+    let prev =
+        event.prev.as_ref().map_or(String::new(), |prev| format!("\t(was {})", escape(&shown_value(prev))));
     match event.kind {
         EventKind::Put => {
-            format!("{revision}\tPUT\t{}\t{}{prev}\n", escape(&event.kv.key), escape(&event.kv.value))
+            format!("{revision}\tPUT\t{}\t{}{prev}\n", escape(&event.kv.key), escape(&shown_value(&event.kv)))
         }
         EventKind::Delete => format!("{revision}\tDELETE\t{}{prev}\n", escape(&event.kv.key)),
     }

@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, from_str};
 use similar::{DiffTag, TextDiff};
 
+use super::state_keys::shown_value;
 use crate::bytes_arg::escape;
 use crate::output::lease_text;
 
@@ -81,8 +82,8 @@ impl ChangeKind {
 /// The parts of the value that a change made different, and its lease if that changed. If there are more
 /// than [`MAX_PARTS`], not all of them are returned.
 pub fn parts_of(change: &KeyChange) -> Vec<Part> {
-    let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(|kv| &kv.value[..]));
-    let mut parts = parts(old, new);
+    let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(shown_value));
+    let mut parts = parts(old.as_deref(), new.as_deref());
     if let Some((old, new)) =
         change.old.as_ref().zip(change.new.as_ref()).filter(|(old, new)| old.lease != new.lease)
     {

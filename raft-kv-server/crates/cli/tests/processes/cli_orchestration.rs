@@ -61,12 +61,12 @@ fn task_and_alert_commands_follow_the_rules() {
     let listed = member.cli(&["task", "ls", "--service", "web"]).json();
     let task = &listed["tasks"][0];
     assert_eq!((task["id"].as_str(), task["state"].as_str()), (Some(id.as_str()), Some("new")), "{listed}");
-    assert_eq!(member.cli(&["task", "assign", &id, "2a"]).json()["node"], "000000000000002a");
-    member.cli(&["task", "assign", &id, "2b"]).assert_fails(1, &[&id]);
+    member.cli(&["task", "assign", &id, "2a"]).assert_fails(6, &["worker ls"]);
+    member.cli(&["task", "ls", "--service", "wbe"]).assert_fails(6, &["state ls service"]);
     assert_eq!(member.cli(&["task", "desired", &id, "shutdown"]).json()["desired"], "shutdown");
     member.cli(&["task", "desired", &id, "running"]).assert_fails(1, &[&id]);
     member.cli(&["task", "desired", &id, "walking"]).assert_fails(2, &["running"]);
-    assert_eq!(member.cli(&["task", "ls", "--node", "2a"]).json()["tasks"].as_array().unwrap().len(), 1);
+    member.cli(&["task", "ls", "--worker", "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["task", "rm", &id]).json();
     member.cli(&["task", "get", &id]).assert_fails(6, &["task ls"]);
     assert_eq!(member.cli(&["worker", "ls"]).json()["workers"], json!([]));
@@ -188,4 +188,56 @@ fn leader_raises_an_alert_for_a_silent_node() {
     wait_until("the alert has ended", || open().is_empty());
     assert!(member.metrics().contains("raft_kv_alerts{cause=\"node-down\"} 0"));
     again.abort();
+}
+
+#[test]
+fn keys_of_tasks_and_state_are_shown_as_fields() {
+    let (_folder, member) = one_member();
+    let deploy = |verb: &str, spec: &str| {
+        member
+            .cli_with_input(&["state", verb, "service", "web", "--spec", "-"], spec.as_bytes())
+            .assert_success();
+    };
+    deploy("create", "{\"replicas\": 3}\n");
+    member.cli(&["rollback-point", "create", "three"]).assert_success();
+    deploy("update", "{\"replicas\": 5}\n");
+    member.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2").assert_success();
+    let text = |words: &[&str]| member.cli_text(words).stdout;
+
+    let all = text(&["get", "_rk/", "--prefix"]);
+    assert!(all.contains(r#""spec":{"replicas":5}"#) && all.contains("(hidden)"), "{all}");
+    assert!(all.contains("2 index keys") && !all.contains("_rk/oi/"), "{all}");
+    assert!(text(&["get", "_rk/oi/", "--prefix"]).contains("_rk/oi/n/service/web"));
+    assert_eq!(member.cli(&["get", "_rk/o/service/", "--prefix"]).json()["kvs"][0]["fields"]["name"], "web");
+    for words in [&["history"][..], &["diff", "three"]] {
+        let shown = text(words);
+        assert!(shown.contains("replicas: 3 -> 5") && !shown.contains("_rk/oi/"), "{shown}");
+    }
+    let shown = text(&["rollback", "three", "--dry-run"]);
+    assert!(shown.contains(r#"{"replicas":3}"#) && !shown.contains("_rk/oi/"), "{shown}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn services_and_workers_are_named() {
+    use raft_kv::NodeId;
+    use raft_kv::orchestration::{AlertKind, Object, ObjectKey, Task};
+
+    let cluster = raft_kv::testing::cluster(1).await.unwrap();
+    let _listener = raft_kv_server::listener::ClientListener::open(cluster.node(0)).unwrap();
+    let orchestrator = cluster.node(0).orchestrator();
+    orchestrator.create(Object::new(ObjectKey::new("service", "1234"), "web", "")).await.unwrap();
+    orchestrator.create_task(Task::new("1234", 1, "").id("t1")).await.unwrap();
+    orchestrator.alerts().raise(AlertKind::NoCapacity, "1234", "full").await.unwrap();
+    for (id, name) in [(1, "rack7"), (2, "twin"), (3, "twin")] {
+        orchestrator.describe_worker(NodeId(id), name.into(), "".into()).await.unwrap();
+    }
+    let cli = |words: &[&str]| crate::process::cli_on(cluster.node(0).data_dir(), words);
+    cli(&["task", "assign", "t1", "twin"]).assert_fails(1, &["several workers", "0000000000000003"]);
+    assert_eq!(cli(&["task", "assign", "t1", "rack7"]).json()["node"], "0000000000000001");
+    cli(&["task", "assign", "t1", "2"]).assert_fails(1, &["t1"]);
+    for filter in [["--service", "web"], ["--service", "1234"], ["--worker", "rack7"]] {
+        assert_eq!(cli(&["task", "ls", filter[0], filter[1]]).json()["tasks"][0]["id"], "t1", "{filter:?}");
+    }
+    assert_eq!(cli(&["worker", "set", "rack7", "--availability", "drain"]).json()["availability"], "drain");
+    cli(&["alert", "end", "no-capacity", "web"]).assert_success();
 }

@@ -360,7 +360,7 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
     forged[20] ^= 1;
     let as_other = WorkerOpen { resume: Bytes::new(), description: Some(description("victim-of-it", 5)) };
     let ids = ["theirs", "nobodys", "", "%2F", "../t/theirs", "theirs/", "t\0h", "_rk/t/theirs"];
-    let states = [0, 64, 192, 800, 832, 1, u32::MAX];
+    let states = [0, 64, 192, 800, 832, 1, -1];
     let mut all = vec![
         ("another's token", open(fixture.token.clone())),
         ("a forged token", open(forged.into())),

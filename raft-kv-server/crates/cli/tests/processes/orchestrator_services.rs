@@ -15,7 +15,7 @@ use raft_kv_grpc::raftkv::{
     AlertCause, ApplyRequest, AssignTaskRequest, Change, CreateObjectRequest, CreateTaskRequest,
     DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
     ListAlertsRequest, ListObjectsRequest, ListTasksRequest, RaiseAlertRequest, SetDesiredRequest,
-    SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord, TaskState,
+    SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord, TaskStatus,
     TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest,
 };
 use tonic::transport::Channel;
@@ -141,7 +141,7 @@ fn tasks_follow_their_rules_over_grpc() {
         // After the assignment, only the node may change the task's status.
         let say = |state| SetTaskStatusRequest {
             id: made.id.clone(),
-            status: Some(TaskState { state, ..Default::default() }),
+            status: Some(TaskStatus { state, ..Default::default() }),
             ..Default::default()
         };
         assert_code(tasks.set_status(say(512)).await, Code::FailedPrecondition, "");
@@ -195,7 +195,7 @@ fn tasks_follow_their_rules_over_grpc() {
 async fn follow_tasks(
     mut tasks: TasksClient<Channel>,
     end: tokio::sync::watch::Receiver<Option<String>>,
-) -> BTreeMap<String, u32> {
+) -> BTreeMap<String, i32> {
     let (mut known, mut after, mut pending) = (BTreeMap::new(), 0, false);
     loop {
         let Ok(stream) = tasks.watch(WatchTasksRequest { after_revision: after }).await else {

@@ -23,7 +23,7 @@ fn usage_errors_are_printed_as_text_and_json() {
         (&["snapshot", "save", "f"], "`raft-kv backup create`"),
         (&["ca", "rotate", "--deadline", "soon"], "90s"),
         (&["cert", "renew", "--data-dir", "d"], "--cert-dir"),
-        (&["cert", "issue", "n", "--out", "d", "--role", "manager"], "manager"),
+        (&["cert", "issue", "n", "--out", "d", "--role", "worker"], "--role"),
         (&["start", "--data-dir", "d", "--listen-addr", "nowhere"], "expected IP:PORT"),
         (&["start", "--data-dir", "d", "--token-file", "Cargo.toml"], "add `--join HOST:PORT"),
         (&["start", "--data-dir", "d", "--token-file", "t", "--join", "h"], "no port"),

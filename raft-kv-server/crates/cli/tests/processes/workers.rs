@@ -303,7 +303,7 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
 /// not.
 async fn check_reports(entry: &str, own: &Credentials) {
     let (mut raw, _) = RawSession::opened(entry, own, Bytes::new()).await;
-    let of = |id: &str, state: u32| WorkerTaskStatus { id: id.into(), state, ..Default::default() };
+    let of = |id: &str, state: i32| WorkerTaskStatus { id: id.into(), state, ..Default::default() };
     let ids = ["theirs", "nobodys", "", "../mine", "mine/", "%2F", "mine"];
     let statuses = ids.iter().map(|id| of(id, 512)).collect();
     raw.send(Says::Report(WorkerReport { number: 5, statuses })).await;

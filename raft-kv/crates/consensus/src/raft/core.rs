@@ -555,6 +555,13 @@ impl<L: LogView> RaftCore<L> {
             }
             match message.get_msg_type() {
                 MessageType::MsgTimeoutNow if self.is_witness() => continue,
+                // Raft would commit the entry that such a response names, on the word of its sender alone.
+                MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
+                    if self.witness == Some(sender) =>
+                {
+                    message.set_commit(0);
+                    message.set_commit_term(0);
+                }
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
                     if self.is_witness() && mutation!(WitnessVotesForAnyLog) =>
                 {
@@ -574,8 +581,16 @@ impl<L: LogView> RaftCore<L> {
         Ok(())
     }
 
+    #[cfg(test)]
+    pub(super) fn raw_for_tests(&mut self) -> &mut RawNode<StorageAdapter<L>> {
+        &mut self.raw
+    }
+
     fn validate(&self, sender: NodeId, message: &Message) -> Result<(), MessageRejection> {
         let raft = &self.raw.raft;
+        if self.witness == Some(sender) && message.get_term() > raft.term + limits::MAX_WITNESS_TERM_STEP {
+            return Err(MessageRejection::OutOfRange);
+        }
         let view = ValidationContext {
             id: NodeId(raft.id),
             term: raft.term,

@@ -185,3 +185,19 @@ fn missing_status_changes_are_detected() {
     assert!(check(&steps));
     assert!(!with(Some(mutation::WatchOmitsStatus), || check(&steps)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn workers_are_followed() {
+    use futures_util::TryStreamExt;
+
+    use crate::WorkerState;
+
+    let orchestrator = Orchestrator::new(TestStore::new(), TestClock::new());
+    let first = orchestrator.describe_worker(NodeId(5), "five".into(), "".into()).await.unwrap();
+    let mut steps = orchestrator.follow(FollowTarget::Workers, 0).into_stream();
+    assert_eq!(steps.try_next().await.unwrap().unwrap().workers, [first]);
+    let down = orchestrator.set_worker_state(NodeId(5), WorkerState::Down).await.unwrap();
+    assert_eq!(steps.try_next().await.unwrap().unwrap().workers, [down]);
+    orchestrator.delete_worker(NodeId(5)).await.unwrap();
+    assert_eq!(steps.try_next().await.unwrap().unwrap().removed_workers, [NodeId(5)]);
+}

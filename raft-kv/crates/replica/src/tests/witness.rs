@@ -207,3 +207,17 @@ fn a_witness_can_neither_lead_nor_propose() {
     assert!(!is_any_accepted());
     assert!(crate::mutation::with(Some(crate::mutation::ObeyWitness), is_any_accepted));
 }
+
+#[test]
+fn a_witness_cannot_declare_a_directory_stale() {
+    let is_trusted = || {
+        let (mut cluster, leader, _) = with_witness();
+        let replica = &mut cluster.members.get_mut(&leader).unwrap().replica;
+        let verdict =
+            (replica.directory_check.run(), Some(raft_kv_types::StaleDirectory::Run { newest: 999 }), false);
+        replica.handle_run_reply(cluster.now, WITNESS, verdict, &mut ReplicaOutput::default());
+        replica.directory_check.is_passive()
+    };
+    assert!(!is_trusted());
+    assert!(crate::mutation::with(Some(mutation::ObeyWitness), is_trusted));
+}

@@ -103,6 +103,7 @@ fn label(view: &dyn StateView, id: NodeId) -> Result<String, StorageFailure> {
 fn rights(role: &str, issued_for: &IssuedFor) -> String {
     match issued_for {
         IssuedFor::Anyone => role.into(),
+        IssuedFor::Orchestrator => "orchestrator".into(),
         IssuedFor::Administrator => "administrator".into(),
         IssuedFor::User { name, .. } => format!("{role} of the user {name}:"),
     }

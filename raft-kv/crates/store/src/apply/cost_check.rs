@@ -91,7 +91,13 @@ pub fn hidden_work(view: &dyn StateView, caller: &Caller, command: &Command) -> 
     split_rejection((|| {
         let keys = match command {
             Command::Point(PointChange::Rollback { point, prefix, .. }) => {
-                check_client_rollback(view, point, prefix.as_ref())?
+                match check_client_rollback(view, point, prefix.as_ref()) {
+                    // It is too large to be counted, and allowed while authentication is disabled.
+                    Err(ApplyError::Rejected(_)) if crate::history::points::point(view, point)?.is_some() => {
+                        crate::limits::MAX_CLIENT_CHANGED_KEYS
+                    }
+                    counted => counted?,
+                }
             }
             _ if depends_on_keys(command) => check_cost(view, caller, command)??.unwrap_or_default(),
             _ => 0,

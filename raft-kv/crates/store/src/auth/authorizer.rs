@@ -14,7 +14,7 @@ use raft_kv_types::{
 
 use super::key_range_set::KeyRangeSet;
 use super::records::{ROOT, role, status, user};
-use super::reserved_keys::removes_reserved;
+use super::reserved_keys::{holds_reserved, removes_reserved};
 use crate::apply::error::ApplyError;
 use crate::command::Command;
 use crate::history::{feed_list, points};
@@ -91,6 +91,8 @@ enum Access {
     /// Everything that is not [privileged](AccessRequest::is_privileged), because authentication is
     /// disabled. Tasks and state are protected.
     Disabled,
+    /// The same, and tasks and state.
+    Orchestrator,
     /// All permissions.
     Root,
     /// No permissions, because the request names no user.
@@ -116,8 +118,9 @@ impl Authorizer {
         let revision = status.revision;
         let access = match caller {
             Caller::Internal | Caller::Administrator => Access::Unchecked,
+            Caller::Orchestrator if !status.enabled => Access::Orchestrator,
             _ if !status.enabled => Access::Disabled,
-            Caller::Anonymous => Access::NoUser,
+            Caller::Anonymous | Caller::Orchestrator => Access::NoUser,
             // Tokens are resolved when a request is received, so none should arrive here.
             Caller::Bearer { .. } => return Err(Rejection::Auth(AuthRejection::InvalidToken).into()),
             Caller::User { revision: checked, .. } if *checked != revision => {
@@ -136,13 +139,15 @@ impl Authorizer {
     /// Whether [`MAX_CLIENT_CHANGED_KEYS`](crate::limits::MAX_CLIENT_CHANGED_KEYS) applies to all requests of
     /// the caller: authentication is enabled, and it is not an administrator.
     pub fn is_limited(&self) -> bool {
-        !self.is_administrator() && !matches!(self.access, Access::Disabled) && !mutation!(SkipClientKeyLimit)
+        !self.is_administrator()
+            && !matches!(self.access, Access::Disabled | Access::Orchestrator)
+            && !mutation!(SkipClientKeyLimit)
     }
 
     /// Whether the caller may see a feed. To read it or move its position, it must also be able to read its keys.
     pub fn owns(&self, feed: &Feed) -> bool {
         match &self.access {
-            Access::Unchecked | Access::Root | Access::Disabled => true,
+            Access::Unchecked | Access::Root | Access::Disabled | Access::Orchestrator => true,
             Access::NoUser | Access::UnknownUser => false,
             Access::User { name, .. } => *name == feed.user,
         }
@@ -150,20 +155,35 @@ impl Authorizer {
 
     /// Whether permissions are checked, and belong to another revision than `revision`.
     pub fn has_other_revision(&self, revision: u64) -> bool {
-        !matches!(self.access, Access::Unchecked | Access::Disabled) && self.revision != revision
+        !matches!(self.access, Access::Unchecked | Access::Disabled | Access::Orchestrator)
+            && self.revision != revision
     }
 
     /// Rejects an operation that the caller may not perform. Leases are looked up in `view`.
     pub fn check(&self, view: &dyn StateView, operation: &AccessRequest) -> Result<(), ApplyError> {
         let may = match &self.access {
             _ if *operation == AccessRequest::Open => return Ok(()),
-            Access::Disabled if operation.is_privileged() && !mutation!(AdministerAsClient) => {
-                return Err(Rejection::Auth(AuthRejection::NotAdministrator).into());
+            Access::Orchestrator if *operation == AccessRequest::Orchestration => return Ok(()),
+            Access::Disabled | Access::Orchestrator
+                if operation.is_privileged() && !mutation!(AdministerAsClient) =>
+            {
+                return Err(Rejection::Auth(match operation {
+                    AccessRequest::Orchestration => AuthRejection::NotOrchestrator,
+                    _ => AuthRejection::NotAdministrator,
+                })
+                .into());
             }
+            Access::Orchestrator => return check_new_point(view, operation),
             Access::Disabled => {
-                if let AccessRequest::Command(command) = operation
-                    && removes_reserved(view, command)?
-                {
+                let covers_reserved = match operation {
+                    AccessRequest::Command(command) => removes_reserved(view, command)?,
+                    // It would keep a dead worker ready.
+                    AccessRequest::LeaseRenewal(id) => {
+                        holds_reserved(view, *id)? && !mutation!(RenewAnyLease)
+                    }
+                    _ => false,
+                };
+                if covers_reserved {
                     return Err(Rejection::Auth(AuthRejection::ReservedKeys).into());
                 }
                 return check_new_point(view, operation);

@@ -75,7 +75,7 @@ pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFai
 /// Whether a certificate with these rights is that of an administrator, or of a user with the role root.
 pub fn administers(view: &dyn StateView, issued_for: &IssuedFor) -> Result<bool, StorageFailure> {
     Ok(match issued_for {
-        IssuedFor::Anyone => false,
+        IssuedFor::Anyone | IssuedFor::Orchestrator => false,
         IssuedFor::Administrator => true,
         IssuedFor::User { name, created } => {
             user(view, name)?.is_some_and(|user| user.created == *created && user.is_root())
@@ -101,9 +101,15 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
     }
     let (name, checked) = match caller {
         Caller::User { name, revision } => (Some(name.clone()), Some(*revision)),
-        Caller::Internal | Caller::Administrator | Caller::Anonymous | Caller::Bearer { .. } => (None, None),
+        Caller::Internal
+        | Caller::Administrator
+        | Caller::Orchestrator
+        | Caller::Anonymous
+        | Caller::Bearer { .. } => (None, None),
     };
     let authorizer = match batch.authorizers.get(&name) {
+        // It has no name either, but other permissions than the callers that share this entry.
+        _ if *caller == Caller::Orchestrator => Rc::new(Authorizer::of(batch.view(), caller)?),
         Some(authorizer) => authorizer.clone(),
         None => {
             let authorizer = Rc::new(Authorizer::of(batch.view(), caller)?);

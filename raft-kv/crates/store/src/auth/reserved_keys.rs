@@ -5,7 +5,7 @@
 //! state; see `service/reserved_keys`.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{DESIRED_PREFIX, KeyRange, PointChange, Txn, TxnOp, point_range};
+use raft_kv_types::{DESIRED_PREFIX, KeyRange, LeaseId, PointChange, Txn, TxnOp, point_range};
 
 use super::key_range_set::KeyRangeSet;
 use crate::command::Command;
@@ -20,11 +20,7 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
     match command {
         Command::Delete(request) => deletes(view, &request.range),
         Command::Txn(request) => txn(view, request),
-        Command::LeaseRevoke { id } => {
-            let reserved = KeyRange::prefix(ORCHESTRATION_PREFIX);
-            let others = [KeyRange::span(&b"\0"[..], reserved.key), KeyRange::span(reserved.end, &b"\0"[..])];
-            Ok(!lease::is_within(view, *id, &KeyRangeSet::of(others.iter()))?)
-        }
+        Command::LeaseRevoke { id } => holds_reserved(view, *id),
         Command::Point(PointChange::Rollback { point, prefix, .. }) => {
             let Some(desired) = within(&point_range(prefix.as_ref()), DESIRED_PREFIX) else {
                 return Ok(false);
@@ -42,6 +38,13 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
         }
         _ => Ok(false),
     }
+}
+
+/// Whether a reserved key is attached to a lease.
+pub fn holds_reserved(view: &dyn StateView, id: LeaseId) -> Result<bool, StorageFailure> {
+    let reserved = KeyRange::prefix(ORCHESTRATION_PREFIX);
+    let others = [KeyRange::span(&b"\0"[..], reserved.key), KeyRange::span(reserved.end, &b"\0"[..])];
+    Ok(!lease::is_within(view, id, &KeyRangeSet::of(others.iter()))?)
 }
 
 /// Checks both branches, as permissions do.

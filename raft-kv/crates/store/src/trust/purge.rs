@@ -252,7 +252,7 @@ impl<'a> Suspects<'a> {
     fn suspicion(&self, record: &CertifiedNode) -> Result<Option<&'static str>, StorageFailure> {
         let is_kept_user = match &record.issued_for {
             IssuedFor::User { name, .. } => self.purge.keep_users.contains(name),
-            IssuedFor::Anyone | IssuedFor::Administrator => false,
+            IssuedFor::Anyone | IssuedFor::Administrator | IssuedFor::Orchestrator => false,
         };
         Ok(if is_since(self.purge, to_millis(record.enrolled)) && !mutation!(PurgeKeepsNewNodes) {
             Some("joined since the theft")

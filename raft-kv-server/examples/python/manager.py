@@ -1,0 +1,111 @@
+"""A manager that keeps the replicas of each service running. Usage: manager.py CERT_DIR HOST:2379..."""
+
+import itertools
+import json
+import logging
+import sys
+import threading
+import time
+
+import election_pb2, election_pb2_grpc, lease_pb2, lease_pb2_grpc
+import orchestration_pb2 as pb
+import orchestration_pb2_grpc as rpc
+from connection import connect
+
+NAME = "scheduler"
+TTL = 5
+TIMEOUT = 10
+
+
+def list_all(call, request, field):
+    items = []
+    while True:
+        page = call(request, timeout=TIMEOUT)
+        items += getattr(page, field)
+        if not page.next:
+            return items
+        request.after = page.next
+
+
+def decide(services, tasks, nodes):
+    """Returns the changes that bring the tasks closer to the services."""
+    load = {node.id: 0 for node in nodes if node.state == pb.NODE_READY}
+    wanted = {}
+    for service in services:
+        try:
+            spec = json.loads(service.spec)
+            slots = range(1, spec["replicas"] + 1)
+            wanted.update({(service.key.id, slot): spec["command"].encode() for slot in slots})
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            logging.warning("the service %s is left as it is: %r", service.name, error)
+            tasks = [task for task in tasks if task.service != service.key.id]
+    changes = []
+    for task in tasks:
+        is_alive = task.node in load and task.status.state <= pb.TASK_RUNNING
+        if is_alive and wanted.get((task.service, task.slot)) == task.spec:
+            del wanted[task.service, task.slot]
+            load[task.node] += 1
+        else:
+            changes.append(pb.Change(delete_task=task.id))
+    for (service, slot), spec in wanted.items() if load else []:
+        node = min(load, key=load.get)
+        load[node] += 1
+        task = pb.TaskRecord(service=service, slot=slot, spec=spec, node=node, desired=pb.TASK_RUNNING)
+        task.status.state = pb.TASK_ASSIGNED
+        changes.append(pb.Change(create_task=pb.CreateTaskRequest(task=task)))
+    return changes
+
+
+def lead(channel):
+    """Waits for the election, and then schedules tasks until any call fails."""
+    state, tasks, leases = rpc.StateStub(channel), rpc.TasksStub(channel), lease_pb2_grpc.LeaseStub(channel)
+    changed = threading.Event()
+
+    def follow(stream, on_message):
+        """Reads a stream in a thread. Its end closes the channel, which fails all other calls."""
+
+        def run():
+            try:
+                all(map(on_message, stream))
+            except Exception as error:
+                logging.debug("a stream has ended: %s", error)
+            channel.close()
+            changed.set()
+
+        threading.Thread(target=run, daemon=True).start()
+
+    lease = leases.LeaseGrant(lease_pb2.LeaseGrantRequest(TTL=TTL), timeout=TIMEOUT).ID
+    renewals = (time.sleep(TTL / 4) or lease_pb2.LeaseKeepAliveRequest(ID=lease) for _ in itertools.count())
+    follow(leases.LeaseKeepAlive(renewals), lambda response: response.TTL > 0)
+    campaign = election_pb2.CampaignRequest(name=NAME.encode(), lease=lease)
+    # The revision of the winner's key grows with each leader, so it is the term of the fence.
+    term = election_pb2_grpc.ElectionStub(channel).Campaign(campaign).leader.rev
+    state.AcquireFence(pb.AcquireFenceRequest(name=NAME, term=term), timeout=TIMEOUT)
+    logging.info("leading in term %d", term)
+
+    services = state.Watch(pb.WatchObjectsRequest(kind="service"))
+    for watch in services, tasks.Watch(pb.WatchTasksRequest()), tasks.WatchNodes(pb.WatchNodesRequest()):
+        follow(watch, lambda _: changed.set() or True)
+    while changed.wait():
+        changed.clear()
+        # Lists are linearizable, so they show the changes of the previous round.
+        changes = decide(
+            list_all(state.List, pb.ListObjectsRequest(kind="service"), "objects"),
+            list_all(tasks.List, pb.ListTasksRequest(), "tasks"),
+            list_all(tasks.ListNodes, pb.ListNodesRequest(), "nodes"),
+        )
+        if changes:
+            # A batch has a limited size. It is a change itself, so the rest follows in the next round.
+            state.Apply(pb.ApplyRequest(changes=changes[:32], fence_name=NAME, fence=term), timeout=TIMEOUT)
+            time.sleep(0.2)  # a task that keeps failing is not restarted at full speed
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)
+    for endpoint in itertools.cycle(sys.argv[2:]):
+        try:
+            with connect(sys.argv[1], endpoint) as channel:
+                lead(channel)
+        except Exception as error:
+            logging.warning("%s: %s", endpoint, error)
+        time.sleep(1)

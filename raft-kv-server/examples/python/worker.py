@@ -1,0 +1,100 @@
+"""A worker that runs the spec of each task as a command. Usage: worker.py CERT_DIR NAME HOST:2379..."""
+
+import itertools
+import logging
+import queue
+import shlex
+import subprocess
+import sys
+import threading
+import time
+
+import orchestration_pb2 as states
+import worker_pb2 as pb
+import worker_pb2_grpc as rpc
+from connection import connect
+
+# The process of each task that this worker has started; None if it could not be started.
+processes = {}
+
+
+def run(tasks):
+    """Starts and stops processes as `tasks` says. Returns the statuses that the managers don't have yet."""
+    for id, process in list(processes.items()):
+        if process and (id not in tasks or tasks[id].desired > states.TASK_RUNNING):
+            process.kill()
+            process.wait()
+        if id not in tasks:
+            del processes[id]
+    statuses = []
+    for task in tasks.values():
+        # A task runs at most once, so one that ran before this worker's start is not started again.
+        if task.id not in processes and task.reported < states.TASK_RUNNING and task.desired == states.TASK_RUNNING:
+            try:
+                processes[task.id] = subprocess.Popen(shlex.split(task.spec.decode()))
+            except (OSError, ValueError, IndexError) as error:
+                logging.warning("task %s: %s", task.id, error)
+                processes[task.id] = None
+        process = processes.get(task.id)
+        if task.desired > states.TASK_RUNNING:
+            state = states.TASK_SHUTDOWN
+        elif process and process.poll() is None:
+            state = states.TASK_RUNNING
+        else:
+            state = states.TASK_COMPLETE if process and process.returncode == 0 else states.TASK_FAILED
+        if state > task.reported:
+            # If the report is lost, the next session brings the stored state, and it is repeated.
+            task.reported = state
+            statuses.append(pb.WorkerTaskStatus(id=task.id, state=state, at=time.time_ns() // 1_000_000))
+    return statuses
+
+
+def work(channel, name):
+    """Runs one session. It asks for the complete state, so it needs no token of an earlier one."""
+    outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
+    outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=pb.WorkerDescription(name=name))))
+
+    def receive():
+        try:
+            for message in rpc.WorkerStub(channel).Session(iter(outgoing.get, None)):
+                incoming.put(message)
+        except Exception as error:
+            logging.warning("%s", error)
+        incoming.put(pb.ManagerSays(ended=pb.WorkerEnded()))
+
+    threading.Thread(target=receive, daemon=True).start()
+    tasks, is_complete, next_beat, heard = {}, False, None, time.monotonic()
+    try:
+        while time.monotonic() < heard + 20:
+            try:
+                message, heard = incoming.get(timeout=0.1), time.monotonic()
+            except queue.Empty:
+                message = pb.ManagerSays()
+            if message.HasField("ended"):
+                return message.ended.why
+            if message.HasField("beat"):
+                next_beat = heard + message.beat.milliseconds / 1000
+            if message.HasField("update"):
+                if not message.update.applies_to:
+                    tasks.clear()
+                for id in message.update.removed:
+                    tasks.pop(id, None)
+                tasks.update({task.id: task for task in message.update.tasks})
+                is_complete = not message.update.more
+            if next_beat and time.monotonic() >= next_beat:
+                outgoing.put(pb.WorkerSays(heartbeat=pb.WorkerHeartbeat()))
+                next_beat = None
+            for status in run(tasks) if is_complete else []:
+                outgoing.put(pb.WorkerSays(report=pb.WorkerReport(statuses=[status])))
+    finally:
+        outgoing.put(None)
+
+
+if __name__ == "__main__":
+    for endpoint in itertools.cycle(sys.argv[3:]):
+        with connect(sys.argv[1], endpoint) as channel:
+            why = work(channel, sys.argv[2])
+        if why in (pb.WORKER_ENDED_TAKEN, pb.WORKER_ENDED_MISTAKE):
+            run({})
+            sys.exit(f"the session has ended: {pb.WorkerEndedWhy.Name(why)}")
+        time.sleep(0.5)

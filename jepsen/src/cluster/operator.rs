@@ -71,7 +71,7 @@ impl Cluster {
     /// # Errors
     /// The command failed.
     pub fn join_token(&self, index: usize) -> Result<String, String> {
-        string_field(&self.run_json(index, &["join-token", "manager"])?, "token")
+        string_field(&self.run_json(index, &["token", "create", "manager"])?, "token")
     }
 }
 

@@ -118,13 +118,14 @@ fn leave_behind(context: &mut FaultContext, index: usize) -> Result<(), String> 
     let via = context.cluster.running_except(&[index])?;
     // This is read after the member was stopped, so the member has no later committed entry.
     let committed =
-        context.cluster.run_json(via, &["info"])?["committed"].as_i64().ok_or("no committed entry")?;
+        context.cluster.run_json(via, &["status"])?["committed"].as_i64().ok_or("no committed entry")?;
     context.cluster.set_autolock(via, true)?;
     let nodes = context.cluster.members().len();
     let cut = until(|| {
         let mut first = i64::MAX;
         for other in (0..nodes).filter(|other| *other != index) {
-            first = first.min(context.cluster.run_json(other, &["info"])?["log_first"].as_i64().unwrap_or(0));
+            first =
+                first.min(context.cluster.run_json(other, &["status"])?["log_first"].as_i64().unwrap_or(0));
         }
         let settled = context.cluster.run_json(via, &["autolock", "status"])?["settled"] == true;
         let behind = format!(
@@ -153,7 +154,7 @@ fn until(mut look: impl FnMut() -> Result<Result<(), String>, String>) -> Result
 fn await_snapshot(context: &mut FaultContext, index: usize) -> Result<(), String> {
     context.cluster.restart(&[index])?;
     until(|| {
-        let snapshots = &context.cluster.run_json(index, &["info"])?["snapshots"];
+        let snapshots = &context.cluster.run_json(index, &["status"])?["snapshots"];
         let came = snapshots["received_bytes"].as_i64().is_some_and(|bytes| bytes > 0);
         Ok(if came { Ok(()) } else { Err(format!("no snapshot arrived: {snapshots}")) })
     })

@@ -33,7 +33,7 @@ const EACH: usize = 100;
 const BYTES: usize = 900;
 
 fn write(context: &mut FaultContext) -> Result<(), String> {
-    context.cluster.run_on_any(&["rollback-point", "create", POINT])?;
+    context.cluster.run_on_any(&["rollback", "point", "create", POINT])?;
     let mark = format!("{}-", context.state.process());
     let directory = &context.state.directory;
     context.block_on(async {
@@ -52,14 +52,14 @@ fn roll_back_and_undo(context: &mut FaultContext) -> Result<(), String> {
     let undo = roll_back(context, POINT)?.ok_or("nothing was written after the rollback point")?;
     roll_back(context, &undo)?.ok_or("the undo changed nothing")?;
     roll_back(context, POINT)?;
-    context.cluster.run_on_any(&["rollback-point", "rm", POINT]).map(drop)
+    context.cluster.run_on_any(&["rollback", "point", "rm", POINT]).map(drop)
 }
 
 /// Rolls back to `point`. Returns the rollback point that undoes it, if anything differed.
 fn roll_back(context: &mut FaultContext, point: &str) -> Result<Option<String>, String> {
     let invoke = Event::new(Function::Rollback).with_key(PREFIX);
     context.record_action(invoke, |cluster, end| {
-        let done = cluster.run_on_any(&["rollback", point, "--prefix", PREFIX])?;
+        let done = cluster.run_on_any(&["rollback", "to", point, "--prefix", PREFIX])?;
         let number = |name: &str| done[name].as_i64().ok_or_else(|| format!("no {name} in {done}"));
         end.revision = Some(number("revision")?);
         end.detail = Some(Detail::new(&RollbackDetail { to: number("to")?, events: number("events")? }));

@@ -111,7 +111,7 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
     let made = context.cluster.run_json(via, &["token", "create", "client", "--label", "jepsen"])?;
     let (id, old) = (string_field(&made, "id")?, string_field(&made, "token")?);
     let new = string_field(&context.cluster.run_json(via, &["token", "rotate", &id])?, "token")?;
-    let made = context.cluster.run_json(via, &["join-token", "manager"])?;
+    let made = context.cluster.run_json(via, &["token", "create", "manager"])?;
     let (manager_id, old_manager) = (string_field(&made, "id")?, string_field(&made, "token")?);
     context.cluster.run_json(via, &["token", "rotate", &manager_id])?;
     let out_dir = context.cluster.dir().join("nobody");

@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: A background task of a member fails or makes no progress.
           description: >-
-            The task {{ $labels.task }} of {{ $labels.instance }} does not do its work. `raft-kv info`
+            The task {{ $labels.task }} of {{ $labels.instance }} does not do its work. `raft-kv status`
             and the log of the member say why.
           runbook: docs/src/operate/troubleshooting.md#a-background-task-is-failing
 
@@ -184,7 +184,7 @@ groups:
         annotations:
           summary: A member has other keys than the others.
           description: >-
-            `raft-kv info` names the member of the cluster {{ $labels.job }}, and how to replace it.
+            `raft-kv status` names the member of the cluster {{ $labels.job }}, and how to replace it.
           runbook: docs/src/operate/repair.md#members-are-compared
 
       - alert: RaftKvPointsNearLimit

@@ -16,7 +16,7 @@ use super::convert;
 use crate::api::status::{status, text};
 use crate::api::{EtcdApi, RpcResult};
 
-const HOW_TO_ADD: &str = "new members join with a token: create it with `raft-kv join-token manager`, then \
+const HOW_TO_ADD: &str = "new members join with a token: create it with `raft-kv token create manager`, then \
     run `raft-kv start --join HOST:PORT --token-file FILE` on the new machine";
 
 impl EtcdApi {

@@ -21,7 +21,7 @@ pub mod watch;
 
 /// The etcd version that this server reports. Clients enable features by it: Kubernetes requires
 /// 3.5.13 for consistent lists from its cache. It is the release whose behavior the services
-/// implement. `raft-kv info` shows the version of raft-kv itself.
+/// implement. `raft-kv status` shows the version of raft-kv itself.
 pub const ETCD_VERSION: &str = "3.7.4";
 /// The cluster version that this server reports to etcd clients.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";

@@ -62,7 +62,7 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     let tasks = metrics.background_tasks.iter();
     let tasks = tasks.map(|(name, is_failing)| ([("task", *name)], ConstGauge::new(u32::from(*is_failing))));
     let help =
-        "Whether a background task fails again and again, or makes no progress; `raft-kv info` says why";
+        "Whether a background task fails again and again, or makes no progress; `raft-kv status` says why";
     registry.register("raft_kv_background_task_failing", help, Labeled(tasks.collect()));
     peers(registry, own, &metrics.peers);
     if let Some(expires) = metrics.ca_expires {

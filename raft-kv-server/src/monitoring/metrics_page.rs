@@ -99,8 +99,7 @@ fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
             [("bytes", bytes), ("keys", keys), ("leases", leases), ("reads", reads), ("writes", writes)];
         limits.extend(all.into_iter().filter_map(|(resource, limit)| Some(sample(resource, limit?))));
     }
-    let help =
-        "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv usage` shows";
+    let help = "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv quota tenant ls` shows";
     registry.register("raft_kv_tenant_usage", help, Labeled(used));
     let help = "Limits of each prefix, user and certificate, with reads and writes per second";
     registry.register("raft_kv_tenant_limit", help, Labeled(limits));

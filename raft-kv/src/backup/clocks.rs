@@ -48,7 +48,7 @@ pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<S
     (stamped.abs_diff(dated) > SKEW.unsigned_abs()).then(|| {
         format!(
             "the leader has dated revision {revision} at {}, which is impossible, so the archive has it at {}; \
-             correct the leader's clock, and restore the changes from there on only with --to-revision",
+             correct the leader's clock, and restore the changes from there on only with --to",
             time_text(stamped),
             time_text(dated)
         )

@@ -249,7 +249,7 @@ impl Ca {
             }
         }
         if let Err(error) = serve_key(&dir, current).await {
-            tracing::warn!(%error, "`raft-kv unlock-key show` needs a certificate, because the local socket has failed");
+            tracing::warn!(%error, "`raft-kv autolock show-key` needs a certificate, because the local socket has failed");
         }
     }
 

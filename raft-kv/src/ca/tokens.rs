@@ -76,7 +76,7 @@ fn bad(why: impl Into<String>) -> Error {
 
 /// The error for every unknown secret.
 fn unknown() -> Error {
-    bad("it is unknown or was replaced; on a member, `raft-kv join-token` creates a new one, and `raft-kv \
+    bad("it is unknown or was replaced; on a member, `raft-kv token create` creates a new one, and `raft-kv \
          token rotate cluster` a new cluster token")
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn open_keystore(dir: &Path, unlocking: &UnlockMode) -> Result<
 async fn wait(dir: &Path) -> Result<Keystore, StartError> {
     let listener = local_socket::listen(dir, SOCKET).map_err(|error| failed(dir, &error))?;
     tracing::warn!(
-        "this member is locked and waits for the unlock key; run `raft-kv unlock --data-dir {}`",
+        "this member is locked and waits for the unlock key; run `raft-kv autolock unlock --data-dir {}`",
         dir.display()
     );
     loop {

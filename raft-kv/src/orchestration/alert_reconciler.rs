@@ -118,7 +118,7 @@ impl AlertReconciler {
         if let Some(limit) = self.leader.points_near_limit() {
             let text = format!(
                 "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest ones are \
-                 removed; remove some with `raft-kv rollback-point rm`, or raise the quota",
+                 removed; remove some with `raft-kv rollback point rm`, or raise the quota",
                 limit >> 20
             );
             active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
@@ -181,7 +181,7 @@ impl AlertReconciler {
             let Alert { subject, text, .. } = task_alert(id, name_in(members, id), failure);
             (subject, text)
         });
-        let see = "background tasks are failing; `raft-kv info` lists them";
+        let see = "background tasks are failing; `raft-kv status` lists them";
         combine(AlertKind::BackgroundTaskFailing, each.collect(), "members", see)
     }
 }
@@ -245,7 +245,7 @@ fn member_alerts(info: &Info, members: &[Member], down: &[Follower], up: &[Follo
         (AlertKind::MemberLagging, lagging, "members are lagging"),
         (AlertKind::DiskLow, full, "members have little disk space left"),
     ] {
-        active.extend(combine(kind, each, "members", &format!("{summary}; `raft-kv info` lists them")));
+        active.extend(combine(kind, each, "members", &format!("{summary}; `raft-kv status` lists them")));
     }
     active
 }

@@ -46,7 +46,7 @@ pub(crate) async fn join(
         if request.kind == Some(MemberKind::Witness) {
             tracing::warn!(
                 token = token.id,
-                "the witness has a token that also admits full members; give it one of `raft-kv join-token witness`"
+                "the witness has a token that also admits full members; give it one of `raft-kv token create witness`"
             );
         }
     }

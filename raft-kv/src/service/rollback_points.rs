@@ -31,7 +31,7 @@ pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
         }
         if !blocked.is_empty() {
             return Err(TaskError::Other(format!(
-                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv rollback-point rm`, \
+                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv rollback point rm`, \
                  so that these schedules can create theirs: {}",
                 blocked.join(", ")
             )));

@@ -447,7 +447,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     for to in [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))] {
         let refused = restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
         assert!(refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)), "{refused}");
-        assert!(refused.contains(&format!("at most --to-revision {} or --to 2", files[0].1)), "{refused}");
+        assert!(refused.contains(&format!("at most --to {} or --to 2", files[0].1)), "{refused}");
     }
     is_shortened().await;
     // A copy of another file under this name.

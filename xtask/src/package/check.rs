@@ -150,7 +150,7 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
         Ok(ready.then_some(()))
     })?;
     system.shell("raft-kv put greeting hello && raft-kv get greeting | grep hello")?;
-    system.shell("setpriv --reuid 65534 --clear-groups raft-kv info 2>&1 | grep 'use `sudo`'")?;
+    system.shell("setpriv --reuid 65534 --clear-groups raft-kv status 2>&1 | grep 'use `sudo`'")?;
     member.stop()?.success()?;
     if !is_reported(&notify, "STOPPING=1") {
         return Err("the member did not report that it stops".to_owned());

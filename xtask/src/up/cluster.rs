@@ -66,7 +66,7 @@ impl Cluster {
         self.spawn_new(&[])?;
         if nodes > 1 {
             let token = self.dir.join("manager.token").display().to_string();
-            self.call_as_member(&["join-token", "manager", "--out", &token])?;
+            self.call_as_member(&["token", "create", "manager", "--out", &token])?;
             let seed = self.record.members[0].addr.clone();
             for _ in 1..nodes {
                 let name = self.spawn_new(&["--join", &seed, "--token-file", &token])?;

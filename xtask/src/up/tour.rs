@@ -171,7 +171,7 @@ impl Tour {
         let follower = (self.leader + 1) % self.cluster.members().len();
         // The watch begins with the first write, which is already in the past.
         let first = self.first.to_string();
-        let words = ["watch", &self.prefix, "--prefix", "--from-revision", &first];
+        let words = ["watch", &self.prefix, "--prefix", "--rev", &first];
         let command = self.cluster.client_command(&self.url(follower), &words);
         self.watch = Some(Process::start_in(&self.dir, "watch", &command)?);
         let count = self.await_events(1)?;
@@ -355,14 +355,14 @@ impl Tour {
         // A member may still report a leader that was just killed, so only running members count.
         let running = || self.cluster.members().iter().enumerate().filter(|(_, it)| it.process.is_some());
         let leader_of = |url: &str| {
-            let info = self.cluster.call(url, &["info"]).ok()?;
+            let info = self.cluster.call(url, &["status"]).ok()?;
             running().find(|(_, member)| info["leader"] == member.id).map(|(index, _)| index)
         };
         wait_for("a leader", FAILOVER_LIMIT, || Ok(running().find_map(|(_, member)| leader_of(&member.url))))
     }
 
     fn revision(&self, index: usize) -> Result<u64, String> {
-        let info = self.cluster.call(&self.url(index), &["info"])?;
+        let info = self.cluster.call(&self.url(index), &["status"])?;
         info["revision"].as_u64().ok_or_else(|| format!("no revision in {info}"))
     }
 

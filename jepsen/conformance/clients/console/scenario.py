@@ -182,22 +182,41 @@ def revert_changes(page):
 
 
 def show_tasks(page):
-    cli("state", "create", "service", "web")
+    web = cli("state", "create", "service", "web", "--label", "tier=front")["id"]
     for slot in range(3):
-        post("raftkv/task/create", {"task": {"id": f"t{slot}", "service": "web", "slot": slot, "desired": 512}})
+        post("raftkv/task/create", {"task": {"id": f"t{slot}", "service": web, "slot": slot, "desired": 512}})
     visit(page, "Tasks and state")
     shows(page, "no manager has assigned it")
     shows(page, re.compile("serviceweb.*by client root"))
     look(page, "tasks")
     cli("task", "desired", "t0", "shutdown")
     shows(page, "its desired state is shutdown")
+    shows(page, "0 of 2")
+    page.get_by_label("Service, worker or task").fill("t1")
+    click(page, "Search")
+    shows(page, "No services.")
+    click(page, "t1")
+    shows(page, "It is not running, because no manager has assigned it")
+    look(page, "task")
+
+    # Find the change of a service, and roll it back.
+    cli("rollback", "point", "create", "before-back")
+    cli("state", "update", "service", "web", "--label", "tier=back")
+    click(page, "web")
+    shows(page, re.compile("by client root.*front.*back", re.S))
+    look(page, "service")
+    visit(page, "Rollback points")
+    shows(page, "before-back")
+    look(page, "points")
+    click(page, "Preview the rollback")
+    shows(page, "_rk/o/service/")
 
 
 def rotate_root(page):
     visit(page, "Trust")
     root = page.get_by_role("definition").first
     before = root.inner_text()
-    cli("join-token", "client")
+    cli("token", "create", "client")
     shows(page, "Uses left")
     cli("ca", "rotate", "--yes", "--detach")
     shows(page, "The root is being replaced")
@@ -230,7 +249,7 @@ def main():
             os.kill(victim, signal.SIGSTOP)
             shows(page, re.compile("Leadern[23].*not responding"))
             rotate_root(page)
-            cli("limit", "set", "--prefix", "other", "--keys", "100", "--writes", "500/s")
+            cli("quota", "tenant", "set", "--prefix", "other", "--keys", "100", "--writes", "500/s")
             visit(page, "Cluster")
             shows(page, "3 of 3")
             shows(page, re.compile("Usage and limits.*other.*1 of 100.*up to 500/s"))

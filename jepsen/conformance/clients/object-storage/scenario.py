@@ -140,7 +140,7 @@ def check_archive(processes, folder, server):
     assert (found["revision"], found["gaps"]) == (last, []), found
     assert '"gap"' not in (folder / "one.log").read_text(), "an outage was mistaken for damage"
     check_restore(folder, first, url, "--to", moment)
-    check_restore(folder, second - 1, url, "--to-revision", second - 1)
+    check_restore(folder, second - 1, url, "--to", second - 1)
     check_restore(folder, last, url)
 
     # One archiver removes the old files of all of them.

@@ -10,7 +10,7 @@
 //! | `settings` | the settings of a member from options, the environment and a file |
 //! | `etcd_command` | `raft-kv etcd`, which takes the options of etcd |
 //! | `console` | the web console |
-//! | `migration` | `import` and `mirror` from an etcd cluster |
+//! | `migration` | `import` from an etcd cluster |
 //! | `connect`, `secret`, `bytes_arg` | input: the connection, tokens and keys, and bytes in arguments |
 //! | `output` | text, tables, JSON and progress |
 //! | [`failure`] | errors and their exit codes |

@@ -15,7 +15,7 @@ use tracing_subscriber::{EnvFilter, Registry};
 use crate::args::{Cli, Command};
 use crate::commands::{
     autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, import, kv,
-    lease, limit, member, mirror, node, orchestration, quota, ready, recover, rollback, token, txn, watch,
+    lease, member, mirror, node, orchestration, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -192,25 +192,23 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         }
         Command::Recover(args) => recover::run(args, output).await,
         Command::Check(args) => check::run(&args, output).await,
-        Command::Info(args) => cluster::info(&args, output).await,
+        Command::Status(args) => match args.command {
+            Some(command) => endpoint::run(&args.connect, command, output).await,
+            None => cluster::status(&args, output).await,
+        },
         Command::Console(args) => console::run(&args, output).await,
-        Command::Endpoint(args) => endpoint::run(&args, output).await,
         Command::Token(args) => token::run(&args, output).await,
-        Command::JoinToken(args) => token::join_token(&args, output).await,
         Command::Enroll(args) => token::enroll(&args, output).await,
         Command::MoveLeader(args) => cluster::move_leader(&args, output).await,
         Command::Compact(args) => cluster::compact(&args, output).await,
         Command::Member(args) => member::run(&args, output).await,
         Command::Node(args) => node::run(&args, output).await,
-        Command::RollbackPoint(args) => rollback::points(&args, output).await,
         Command::Rollback(args) => rollback::run(&args, output).await,
         Command::State(args) => orchestration::state(&args, output).await,
         Command::Task(args) => orchestration::task(&args, output).await,
         Command::Worker(args) => orchestration::worker(&args, output).await,
         Command::Alert(args) => orchestration::alert(&args, output).await,
         Command::Quota(args) => quota::run(&args, output).await,
-        Command::Limit(args) => limit::run(&args, output).await,
-        Command::Usage(args) => limit::usage(&args, output).await,
         Command::Put(args) => kv::put(&args, output).await,
         Command::Get(args) => kv::get(&args, output).await,
         Command::Del(args) => kv::delete(&args, output).await,
@@ -221,12 +219,10 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Diff(args) => history::diff(&args, output).await,
         Command::Undo(args) => history::undo(&args, output).await,
         Command::Lease(args) => lease::run(&args, output).await,
-        Command::Autolock(args) => autolock::autolock(&args, output).await,
+        Command::Autolock(args) => autolock::run(&args, output).await,
         Command::Ready(args) => ready::run(&args, output).await,
-        Command::Unlock(args) => autolock::unlock(&args, output).await,
-        Command::UnlockKey(args) => autolock::unlock_key(&args, output).await,
+        Command::Import(args) if args.mirror => mirror::run(&args, output).await,
         Command::Import(args) => import::run(&args, output).await,
-        Command::Mirror(args) => mirror::run(&args, output).await,
         Command::Backup(args) => backup::run(args, output).await,
         Command::Cert(args) => cert::run(&args, output).await,
         Command::Ca(args) => ca::run(&args, output).await,

@@ -83,7 +83,7 @@ pub fn read_join_token(file: Option<&Path>) -> Result<Zeroizing<String>, Failure
 
 pub fn missing_join_token() -> Failure {
     Failure::usage(format!(
-        "the join token is missing: `raft-kv join-token` on a member creates one; give it with --token-file \
+        "the join token is missing: `raft-kv token create` on a member creates one; give it with --token-file \
          FILE, or in the environment variable {}",
         JOIN_TOKEN.variable
     ))

@@ -215,7 +215,7 @@ fn unlock_key(settings: &Settings, is_new: bool) -> Result<Option<UnlockKey>, Fa
     if may_be_needed { read_unlock_key(file) } else { Ok(None) }
 }
 
-/// How the member is unlocked: with the given key, or else by `raft-kv unlock`. In the second case,
+/// How the member is unlocked: with the given key, or else by `raft-kv autolock unlock`. In the second case,
 /// a message says that the member waits.
 fn unlocking(
     data_dir: &Path,
@@ -232,7 +232,7 @@ fn unlocking(
         let option = data_dir_option(data_dir);
         output.print(
             || Summary::Locked { event: "locked", data_dir: data_dir.display().to_string() },
-            || format!("locked: waiting for the unlock key; run `raft-kv unlock{option}`"),
+            || format!("locked: waiting for the unlock key; run `raft-kv autolock unlock{option}`"),
         )?;
     }
     Ok(UnlockMode::Wait)

@@ -95,7 +95,7 @@ impl Config {
             return Ok(read_credentials_in(&self.dir)?);
         }
         let missing =
-            || Rejection::invalid("token", "a new worker needs one; see `raft-kv join-token worker`");
+            || Rejection::invalid("token", "a new worker needs one; see `raft-kv token create worker`");
         let token = self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
         // Fail before a use of the token is spent.
         std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;

@@ -41,7 +41,7 @@ async fn errors_equal_those_of_etcd() {
     let add = MemberAddRequest { peer_ur_ls: vec!["https://h:1".into()], is_learner: true };
     let (code, text) = rejection(cluster.member_add(by_member(&one.etcd, add)).await);
     assert_eq!(code, Code::FailedPrecondition);
-    assert!(text.contains("raft-kv join-token") && text.contains("raft-kv start"), "{text}");
+    assert!(text.contains("raft-kv token create") && text.contains("raft-kv start"), "{text}");
 
     let unknown = etcd_error(Code::NotFound, "member not found");
     let remove = |id| by_member(&one.etcd, MemberRemoveRequest { id });

@@ -556,7 +556,7 @@ pub enum Rejection {
     /// The write would exceed a limit of a tenant.
     #[error(
         "the {tenant} would have too many {what} (the limit is {limit}); free some, or raise the limit with \
-        `raft-kv limit set`"
+        `raft-kv quota tenant set`"
     )]
     LimitExceeded {
         /// The prefix, user or certificate.

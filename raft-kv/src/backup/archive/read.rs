@@ -87,7 +87,7 @@ pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revisio
         why: format!("the archive was shortened: {why}"),
         next: format!(
             "get the files from another copy, or restart the archiver; to restore what is left, use at most \
-             --to-revision {revision} or --to {}, or a point from a later full backup on",
+             --to {revision} or --to {}, or a point from a later full backup on",
             time_text(time)
         ),
     }

@@ -1,30 +1,32 @@
-//! The options of `autolock`, `unlock` and `unlock-key`.
+//! The options of `autolock`.
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 use super::{ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SecretOutputArgs};
 
 #[derive(Args, Debug)]
 pub struct AutolockArgs {
-    /// Action to take
-    #[arg(default_value = "status")]
-    pub action: AutolockAction,
-    #[command(flatten)]
-    pub to: SecretOutputArgs,
-    #[command(flatten)]
-    pub connect: ConnectArgs,
+    #[command(subcommand)]
+    pub command: AutolockCommand,
 }
 
-#[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AutolockAction {
+/// The subcommands of `autolock`. All but `unlock` connect to the cluster.
+#[derive(Subcommand, Debug)]
+pub enum AutolockCommand {
     /// Protect the members' data keys with an unlock key, and print it
-    On,
+    On(UnlockKeyArgs),
     /// Let members start without an unlock key
-    Off,
+    Off(ConnectArgs),
     /// Show whether autolock is on
-    Status,
+    Status(ConnectArgs),
+    /// Unlock a member on this machine that waits for its unlock key
+    Unlock(UnlockArgs),
+    /// Print the unlock key
+    ShowKey(UnlockKeyArgs),
+    /// Replace the unlock key, and print the new one
+    RotateKey(UnlockKeyArgs),
 }
 
 #[derive(Args, Debug)]
@@ -42,21 +44,7 @@ pub struct UnlockArgs {
 #[derive(Args, Debug)]
 pub struct UnlockKeyArgs {
     #[command(flatten)]
+    pub to: SecretOutputArgs,
+    #[command(flatten)]
     pub connect: ConnectArgs,
-    #[command(subcommand)]
-    pub command: UnlockKeyCommand,
-}
-
-#[derive(Subcommand, Debug)]
-pub enum UnlockKeyCommand {
-    /// Print the unlock key
-    Show {
-        #[command(flatten)]
-        to: SecretOutputArgs,
-    },
-    /// Replace the unlock key, and print the new one
-    Rotate {
-        #[command(flatten)]
-        to: SecretOutputArgs,
-    },
 }

@@ -118,14 +118,11 @@ pub struct BackupRestoreArgs {
     /// repeated, in order
     #[arg(long, value_name = "FILE")]
     pub then: Vec<PathBuf>,
-    /// Point in time to restore with --then or from an archive, such as 2026-11-22T10:00Z; must not be after
-    /// their end
-    #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "to_revision")]
-    pub to: Option<SystemTime>,
-    /// Last revision of the old cluster to restore with --then or from an archive
-    #[arg(long, value_name = "REVISION")]
-    pub to_revision: Option<Revision>,
-    /// With --to or --to-revision: make valid again what was revoked later, such as a replaced root or a
+    /// Moment to restore with --then or from an archive: a revision of the old cluster, a time such as
+    /// 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after their end
+    #[arg(long, value_name = "MOMENT", value_parser = super::parse_moment)]
+    pub to: Option<raft_kv::history::Moment>,
+    /// With --to: make valid again what was revoked later, such as a replaced root or a
     /// deleted user [default: keep these revocations, or fail if one can't be kept]
     #[arg(long)]
     pub undo_revocations: bool,
@@ -164,7 +161,7 @@ fn parse_file_size(text: &str) -> Result<u64, String> {
 }
 
 /// Parses an RFC 3339 time, in which the seconds and the time of day are optional.
-pub fn parse_moment(text: &str) -> Result<SystemTime, String> {
+pub fn parse_time(text: &str) -> Result<SystemTime, String> {
     use time::format_description::well_known::Rfc3339;
     let bare = text.strip_suffix('Z').unwrap_or(text);
     let full = match bare.len() {
@@ -196,7 +193,7 @@ mod tests {
             ("", None),
         ] {
             let expect = expect.map(|millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis));
-            assert_eq!(parse_moment(text).ok(), expect, "{text}");
+            assert_eq!(parse_time(text).ok(), expect, "{text}");
         }
     }
 }

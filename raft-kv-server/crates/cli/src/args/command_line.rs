@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 use super::{Cli, connection_options};
 
 /// Commands that users know from other tools, and what to use instead.
-const KNOWN_ELSEWHERE: [(&[&str], &str); 19] = [
+const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
     (&["init", "join", "run", "agent", "server", "serve"], "`raft-kv start` runs a member"),
     (&["ls", "list", "members", "peers"], "`raft-kv member ls` lists the members"),
     (
@@ -26,29 +26,40 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 19] = [
         "`raft-kv member rm` removes a member; with an empty data directory, its machine can join again in \
          another role",
     ),
-    (&["status", "ps"], "`raft-kv info` and `raft-kv endpoint status` show the status"),
-    (&["health"], "`raft-kv endpoint health` checks all members"),
+    (&["info", "ps"], "`raft-kv status` shows the status"),
+    (&["endpoint"], "`raft-kv status health` and `raft-kv status members` ask each member"),
+    (&["join-token"], "`raft-kv token create` creates a join token"),
+    (
+        &["unlock", "unlock-key"],
+        "`raft-kv autolock unlock` unlocks a member; `raft-kv autolock show-key` prints the key",
+    ),
+    (&["make-mirror", "mirror"], "`raft-kv import` with --mirror follows an etcd cluster"),
+    (&["node inspect"], "`raft-kv node show` shows a node"),
+    (&["state get", "state inspect"], "`raft-kv state show` shows an object"),
+    (&["task get", "task inspect"], "`raft-kv task show` shows a task"),
+    (&["worker get", "worker inspect"], "`raft-kv worker show` shows a worker"),
+    (&["health"], "`raft-kv status health` checks all members"),
     (
         &["snapshot", "save", "restore"],
         "`raft-kv backup create`, `verify` and `restore` do the same as snapshots in etcd",
     ),
-    (&["limits", "limit ls", "limit list", "limit show"], "`raft-kv usage` lists the limits"),
+    (&["limits", "limit", "usage"], "`raft-kv quota tenant ls` lists the limits"),
     (&["delete"], "`raft-kv del` deletes keys"),
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),
     (&["compaction"], "`raft-kv compact` does the same"),
     (&["defrag"], "there is nothing to defragment: space is released by itself"),
-    (&["alarm"], "`raft-kv info` names disks that are nearly full; `etcdctl alarm` works as well"),
+    (&["alarm"], "`raft-kv status` names disks that are nearly full; `etcdctl alarm` works as well"),
     (&["user", "role", "auth"], "`etcdctl` manages users, roles and permissions of this cluster"),
     (&["elect"], "`etcdctl elect` works with this cluster"),
-    (&["swarm"], "`raft-kv start`, `join-token`, `ca`, `autolock` and `unlock` need no `swarm`"),
+    (&["swarm"], "`raft-kv start`, `token`, `ca` and `autolock` need no `swarm`"),
     (&["service", "stack", "secret"], "`raft-kv state` manages the objects of an orchestrator"),
 ];
 
 impl Cli {
     /// Parses a command line, whose first word is the program.
     pub fn read(words: &[OsString]) -> Result<Self, clap::Error> {
-        let mut root = Self::command();
+        let mut root = super::help::with_groups(Self::command());
         let parsed = root.try_get_matches_from_mut(words);
         let mut matches = parsed.map_err(|error| with_tip(error, &root, words))?;
         if let Some(why) = unused_option(&root, &matches) {
@@ -163,7 +174,7 @@ mod tests {
             ("--endpoints a:1 node demote x", "`raft-kv member rm`"),
             ("--endpoints a:1 members", "`raft-kv member ls`"),
             // Close to another command of this program.
-            ("status", "`raft-kv endpoint status`"),
+            ("info", "`raft-kv status`"),
         ] {
             let error = read(line).unwrap_err();
             assert!(error.contains(expect) && !error.contains("similar"), "{error}");

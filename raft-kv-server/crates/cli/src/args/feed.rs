@@ -67,9 +67,9 @@ pub struct FeedCreateArgs {
     /// Prefix of the keys to include [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Revision after which the feed begins; must not be compacted [default: the current revision]
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(Revision).range(1..))]
-    pub after: Option<Revision>,
+    /// Moment after which the feed begins, such as 1207 or 10m; must not be compacted [default: now]
+    #[arg(long, value_name = "MOMENT", value_parser = super::parse_moment)]
+    pub since: Option<raft_kv::history::Moment>,
     /// Number of revisions by which the feed may lag before compaction can remove its changes
     #[arg(long, value_name = "REVISIONS", default_value_t = DEFAULT_FEED_MAX_LAG)]
     pub max_lag: Revision,

@@ -1,13 +1,12 @@
 //! The options of `history`, `diff` and `undo`, and the reason that any change can have.
 
 use std::ffi::OsString;
-use std::time::SystemTime;
 
 use clap::Args;
+use raft_kv::Client;
 use raft_kv::history::Moment;
-use raft_kv::{Client, Revision};
 
-use super::{ConnectArgs, parse_duration, parse_moment};
+use super::{ConnectArgs, MOMENT_HELP, parse_moment};
 use crate::bytes_arg::BytesEncoding;
 
 #[derive(Args, Debug)]
@@ -28,21 +27,22 @@ impl ReasonArg {
 }
 
 #[derive(Args, Debug)]
+#[command(after_help = MOMENT_HELP)]
 pub struct HistoryArgs {
     /// Key whose changes to list [default: all keys]
     pub key: Option<OsString>,
     /// Match all keys that start with KEY
     #[arg(long, requires = "key")]
     pub prefix: bool,
-    /// Only changes after this time: 2h for the last two hours, or a time such as 2026-11-22T10:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_past)]
-    pub since: Option<SystemTime>,
+    /// Only changes after this moment
+    #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
+    pub since: Option<Moment>,
     /// Only changes of this author: the name of a user, client or member, or the ID of a node
     #[arg(long, value_name = "AUTHOR")]
     pub by: Option<String>,
-    /// Newest revision to list [default: the current revision]
-    #[arg(long, value_name = "REVISION")]
-    pub rev: Option<Revision>,
+    /// Only changes up to this moment [default: now]
+    #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
+    pub rev: Option<Moment>,
     /// Maximum number of changes; 0 for no limit
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub limit: u64,
@@ -56,13 +56,13 @@ pub struct HistoryArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = STATES_HELP)]
+#[command(after_help = MOMENT_HELP)]
 pub struct DiffArgs {
-    /// State with the old values
-    #[arg(value_parser = parse_state)]
+    /// Moment with the old values
+    #[arg(value_parser = parse_moment)]
     pub from: Moment,
-    /// State with the new values
-    #[arg(value_parser = parse_state, default_value = "now")]
+    /// Moment with the new values
+    #[arg(value_parser = parse_moment, default_value = "now")]
     pub to: Moment,
     /// Prefix of the keys to compare [default: all keys]
     #[arg(long, value_name = "PREFIX")]
@@ -72,14 +72,6 @@ pub struct DiffArgs {
     #[command(flatten)]
     pub connect: ConnectArgs,
 }
-
-const STATES_HELP: &str = "\
-A state is one of:
-  1207               a revision
-  2h                 the state two hours ago
-  2026-11-22T10:00Z  the state at this time
-  now                the current state
-  v41, point:41      a rollback point; `point:` is for names that look like one of the above";
 
 #[derive(Args, Debug)]
 pub struct UndoArgs {
@@ -101,52 +93,4 @@ pub struct UndoArgs {
     pub encoding: BytesEncoding,
     #[command(flatten)]
     pub connect: ConnectArgs,
-}
-
-/// Parses a time, or a duration before now.
-pub fn parse_past(text: &str) -> Result<SystemTime, String> {
-    if text.parse::<u64>().is_ok() {
-        return Err(format!(
-            "add a unit, as in {text}h; `raft-kv diff {text}` shows the changes since a revision"
-        ));
-    }
-    let ago = |time| SystemTime::now().checked_sub(time).unwrap_or(SystemTime::UNIX_EPOCH);
-    parse_duration(text)
-        .map(ago)
-        .or_else(|_| parse_moment(text))
-        .map_err(|_| "expected a duration such as 2h, or a time such as 2026-11-22T10:00Z".into())
-}
-
-fn parse_state(text: &str) -> Result<Moment, String> {
-    Ok(match (text.strip_prefix("point:"), text.parse(), parse_past(text)) {
-        (Some(name), ..) => Moment::Point(name.into()),
-        _ if text == "now" => Moment::Now,
-        (_, Ok(revision), _) => Moment::Revision(revision),
-        (.., Ok(at)) => Moment::Time { at },
-        _ => Moment::Point(text.into()),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    #[test]
-    fn states_are_revisions_times_or_points() {
-        let point = |name: &str| Moment::Point(name.into());
-        let day = SystemTime::UNIX_EPOCH + Duration::from_secs(24 * 3600);
-        for (text, expect) in [
-            ("now", Moment::Now),
-            ("41", Moment::Revision(41)),
-            ("1970-01-02", Moment::Time { at: day }),
-            ("v41", point("v41")),
-            ("point:41", point("41")),
-        ] {
-            assert_eq!(parse_state(text), Ok(expect));
-        }
-        let Ok(Moment::Time { at }) = parse_state("2h") else { panic!("2h is a time") };
-        assert!(at.elapsed().unwrap() >= Duration::from_secs(7200));
-    }
 }

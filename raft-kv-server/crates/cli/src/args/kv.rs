@@ -5,11 +5,13 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use raft_kv::LeaseId;
 use raft_kv::kv::{SortOrder, SortTarget};
-use raft_kv::{LeaseId, Revision};
 
+use super::parse_moment;
 use super::{ConnectArgs, ReasonArg, parse_lease};
 use crate::bytes_arg::BytesEncoding;
+use raft_kv::history::Moment;
 
 /// A key or a range of keys.
 #[derive(Args, Debug, Clone)]
@@ -68,9 +70,6 @@ pub struct PutArgs {
 pub struct GetCommand {
     #[command(flatten)]
     pub get: GetArgs,
-    /// Name of a rollback point to read at
-    #[arg(long, conflicts_with = "rev")]
-    pub point: Option<String>,
     /// Print only the values, as raw bytes
     #[arg(long, conflicts_with_all = ["json", "keys_only", "count_only"])]
     pub raw: bool,
@@ -93,15 +92,9 @@ pub struct GetArgs {
         allow_negative_numbers = true
     )]
     pub limit: i64,
-    /// Revision to read at; 0 for the latest
-    #[arg(
-        long,
-        value_name = "REVISION",
-        default_value_t = 0,
-        hide_default_value = true,
-        allow_negative_numbers = true
-    )]
-    pub rev: Revision,
+    /// Moment to read at, such as 1207, 10m or the name of a rollback point [default: now]
+    #[arg(long, value_name = "MOMENT", value_parser = parse_moment, allow_negative_numbers = true)]
+    pub rev: Option<Moment>,
     /// Return only the keys, without values
     #[arg(long)]
     pub keys_only: bool,
@@ -189,15 +182,9 @@ pub struct DeleteArgs {
 pub struct WatchCommand {
     #[command(flatten)]
     pub range: RangeArgs,
-    /// First revision to watch; 0 for new changes only
-    #[arg(
-        long,
-        value_name = "REVISION",
-        default_value_t = 0,
-        hide_default_value = true,
-        allow_negative_numbers = true
-    )]
-    pub from_revision: Revision,
+    /// First revision to watch, or a moment such as 10m for the changes after it [default: only new changes]
+    #[arg(long, value_name = "MOMENT", value_parser = parse_moment, allow_negative_numbers = true)]
+    pub rev: Option<Moment>,
     /// Also print the previous values
     #[arg(long)]
     pub prev_kv: bool,

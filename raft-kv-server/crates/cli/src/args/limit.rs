@@ -1,34 +1,23 @@
-//! The options of `limit` and `usage`.
+//! The options of `quota tenant`.
 
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
 
-use super::{ConnectArgs, parse_size};
+use super::parse_size;
 use crate::bytes_arg::BytesEncoding;
-
-#[derive(Args, Debug)]
-pub struct LimitArgs {
-    #[command(flatten)]
-    pub connect: ConnectArgs,
-    #[command(subcommand)]
-    pub command: LimitCommand,
-}
 
 #[derive(Subcommand, Debug)]
 pub enum LimitCommand {
+    /// List the limits of prefixes, users and certificates, and what these use
+    #[command(visible_alias = "list")]
+    Ls,
     /// Set limits of a prefix, user or certificate; its other limits stay. Without any, only its usage is
     /// counted
     Set(LimitSetArgs),
     /// Remove all limits of a prefix, user or certificate; its keys and leases stay
     #[command(visible_alias = "remove")]
     Rm(TenantArgs),
-}
-
-#[derive(Args, Debug)]
-pub struct UsageArgs {
-    #[command(flatten)]
-    pub connect: ConnectArgs,
 }
 
 /// Whose limits are meant.

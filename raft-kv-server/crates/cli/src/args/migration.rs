@@ -1,4 +1,4 @@
-//! The options of `import` and `mirror`.
+//! The options of `import`.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,6 @@ use raft_kv::Revision;
 
 use super::ConnectArgs;
 
-/// The options of `import`, which `mirror` shares.
 #[derive(Args, Debug)]
 pub struct ImportArgs {
     /// Comma-separated list of endpoints of the source etcd cluster, as http://HOST:PORT or
@@ -37,16 +36,12 @@ pub struct ImportArgs {
     /// deleted
     #[arg(long)]
     pub overwrite: bool,
+    /// Keep following the source's changes until the cut-over, which Ctrl-C begins
+    #[arg(long)]
+    pub mirror: bool,
+    /// With --mirror: exit as soon as this cluster has caught up with the source
+    #[arg(long, requires = "mirror")]
+    pub until_caught_up: bool,
     #[command(flatten)]
     pub connect: ConnectArgs,
-}
-
-#[derive(Args, Debug)]
-pub struct MirrorArgs {
-    /// Exit as soon as this cluster has caught up with the source
-    #[arg(long)]
-    pub until_caught_up: bool,
-    // The last field: later ones would be listed as options of the connection.
-    #[command(flatten)]
-    pub import: ImportArgs,
 }

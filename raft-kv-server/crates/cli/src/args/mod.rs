@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 
 use clap::{Args, Parser, Subcommand};
-use raft_kv::Revision;
+use raft_kv::history::Moment;
 
 mod autolock;
 mod backup;
@@ -16,16 +16,17 @@ mod command_line;
 mod completion;
 mod connection;
 mod console;
-mod endpoint;
 mod endpoint_list;
 pub mod etcd_options;
 mod feed;
+mod help;
 mod history;
 mod kv;
 mod lease;
 mod limit;
 mod member;
 mod migration;
+mod moment;
 mod monitoring;
 mod node;
 mod orchestration;
@@ -33,6 +34,7 @@ mod quota;
 mod recover;
 mod rollback;
 mod start;
+mod status;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -46,7 +48,6 @@ pub use check::*;
 pub use completion::*;
 pub use connection::*;
 pub use console::*;
-pub use endpoint::*;
 pub use endpoint_list::*;
 pub use feed::*;
 pub use history::*;
@@ -55,6 +56,7 @@ pub use lease::*;
 pub use limit::*;
 pub use member::*;
 pub use migration::*;
+pub use moment::*;
 pub use monitoring::*;
 pub use node::*;
 pub use orchestration::*;
@@ -62,6 +64,7 @@ pub use quota::*;
 pub use recover::*;
 pub use rollback::*;
 pub use start::*;
+pub use status::*;
 pub use token::*;
 pub use units::*;
 
@@ -101,20 +104,16 @@ pub enum Command {
     Check(CheckArgs),
     /// Check whether the member on this machine is ready, for probes; exits with 3 if it is not
     Ready(ReadyArgs),
-    /// Show the status of a member and of the cluster
-    Info(InfoArgs),
+    /// Show the status of the cluster, or check each member
+    Status(StatusArgs),
     /// Show the cluster, its keys and their history in a browser
     Console(ConsoleArgs),
-    /// Check whether the members respond and serve requests; exits with 1 if one does not
-    Endpoint(EndpointArgs),
     /// List, add, update, promote and remove members
     Member(MemberArgs),
-    /// List, inspect, remove and readmit the nodes that have a certificate
+    /// List, show, remove and readmit the nodes that have a certificate
     Node(NodeArgs),
     /// List, create, rotate and revoke join tokens
     Token(TokenArgs),
-    /// Create a join token that is valid for a day, and print it; short for `token create`
-    JoinToken(JoinTokenArgs),
     /// Get the first certificate of a client or worker with a join token
     #[command(alias = "enrol")]
     Enroll(EnrollArgs),
@@ -138,15 +137,13 @@ pub enum Command {
     Feed(FeedArgs),
     /// Grant, revoke, renew and list leases
     Lease(LeaseArgs),
-    /// Compact the history of keys up to a revision
+    /// Compact the history of keys up to a revision or a time
     Compact(CompactArgs),
-    /// Issue and renew certificates of clients and workers
+    /// Issue certificates of clients, and renew those of clients and workers
     Cert(CertArgs),
     /// Show the cluster's trusted root certificates, or replace the root without downtime
     Ca(CaArgs),
-    /// Create, list and remove rollback points: named revisions that stay readable
-    RollbackPoint(RollbackPointArgs),
-    /// Roll data and objects back to a rollback point, without downtime and as one new revision
+    /// Create rollback points, and roll data and objects back to one without downtime
     Rollback(RollbackArgs),
     /// Manage the desired state of an orchestrator: versioned objects of any kind
     State(StateArgs),
@@ -156,27 +153,17 @@ pub enum Command {
     Worker(WorkerArgs),
     /// List and end alerts
     Alert(AlertArgs),
-    /// Show or set the quota for keys and values, and how much history is kept
+    /// Show or set the quota, the limits of tenants, and how much history is kept
     Quota(QuotaArgs),
-    /// Set and remove the limits of a prefix, user or certificate
-    Limit(LimitArgs),
-    /// Show the limits of prefixes, users and certificates, and what these use
-    Usage(UsageArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),
     /// Transfer leadership to another member
     #[command(alias = "transfer")]
     MoveLeader(MoveLeaderArgs),
-    /// Turn autolock on or off, or show its status
+    /// Protect the members' disks with an unlock key, and unlock a member
     Autolock(AutolockArgs),
-    /// Unlock a member on this machine that waits for its unlock key
-    Unlock(UnlockArgs),
-    /// Show or rotate the unlock key
-    UnlockKey(UnlockKeyArgs),
-    /// Import the keys and leases of a running etcd cluster
+    /// Import the keys and leases of a running etcd cluster, once or until the cut-over
     Import(ImportArgs),
-    /// Mirror a running etcd cluster until the cut-over
-    Mirror(MirrorArgs),
     /// Show the version of this program and, if the cluster responds, those of the member and the
     /// cluster
     Version(VersionArgs),
@@ -196,22 +183,17 @@ pub struct EtcdArgs {
 }
 
 #[derive(Args, Debug)]
-pub struct InfoArgs {
-    #[command(flatten)]
-    pub connect: ConnectArgs,
-}
-
-#[derive(Args, Debug)]
 pub struct VersionArgs {
     #[command(flatten)]
     pub connect: ConnectArgs,
 }
 
 #[derive(Args, Debug)]
+#[command(after_help = MOMENT_HELP)]
 pub struct CompactArgs {
-    /// Oldest revision to keep readable
-    #[arg(allow_negative_numbers = true)]
-    pub revision: Revision,
+    /// Oldest moment to keep readable
+    #[arg(value_parser = parse_moment, allow_negative_numbers = true)]
+    pub moment: Moment,
     /// Wait until the old versions are removed from the member's disk
     #[arg(long)]
     pub physical: bool,

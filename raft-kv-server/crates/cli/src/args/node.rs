@@ -19,7 +19,7 @@ pub enum NodeCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Show the details of a node
-    Inspect {
+    Show {
         /// ID, prefix of the ID, or name of the node
         node: String,
     },

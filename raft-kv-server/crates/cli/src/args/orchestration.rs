@@ -29,7 +29,7 @@ pub enum StateCommand {
         label: Option<(String, String)>,
     },
     /// Show an object
-    Get {
+    Show {
         /// Kind of the object
         kind: String,
         /// Name or ID of the object
@@ -105,7 +105,7 @@ pub enum TaskCommand {
         filter: TaskFilterArgs,
     },
     /// Show a task
-    Get {
+    Show {
         /// ID of the task
         id: String,
     },
@@ -163,7 +163,7 @@ pub enum WorkerCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Show a worker
-    Get {
+    Show {
         /// Name or ID of the worker
         worker: String,
     },

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use raft_kv::history::HistoryBytes;
 
 use super::limit::{limit, parse_count};
-use super::{ConnectArgs, Limit, parse_period, parse_size};
+use super::{ConnectArgs, Limit, LimitCommand, parse_period, parse_size};
 
 #[derive(Args, Debug)]
 pub struct QuotaArgs {
@@ -27,6 +27,9 @@ pub enum QuotaCommand {
     /// Show the size of the history and its limits, or set some of them. What exceeds any limit is
     /// compacted at once
     History(HistoryLimitArgs),
+    /// List, set and remove the limits of a prefix, user or certificate
+    #[command(subcommand)]
+    Tenant(LimitCommand),
 }
 
 #[derive(Args, Debug)]

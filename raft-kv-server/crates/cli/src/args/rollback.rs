@@ -1,19 +1,29 @@
-//! The options of `rollback-point` and `rollback`.
+//! The options of `rollback`.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use raft_kv::history::Moment;
 
-use super::{ConnectArgs, ReasonArg, parse_period};
+use super::{ConnectArgs, ReasonArg, parse_moment, parse_period};
 use crate::bytes_arg::BytesEncoding;
 
 #[derive(Args, Debug)]
-pub struct RollbackPointArgs {
+pub struct RollbackArgs {
     #[command(flatten)]
     pub connect: ConnectArgs,
     #[command(subcommand)]
-    pub command: RollbackPointCommand,
+    pub command: RollbackCommand,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum RollbackCommand {
+    /// Roll data and objects back to a rollback point, as one new revision
+    To(RollbackToArgs),
+    /// Create, list and remove rollback points: named revisions that stay readable
+    #[command(subcommand)]
+    Point(RollbackPointCommand),
 }
 
 #[derive(Subcommand, Debug)]
@@ -23,9 +33,9 @@ pub enum RollbackPointCommand {
     Create {
         /// Name of the rollback point: a single word, unique in the cluster
         name: String,
-        /// Older revision that is still readable [default: the current revision]
-        #[arg(long, value_name = "REVISION")]
-        rev: Option<i64>,
+        /// Earlier moment that is still readable, such as 1207 or 10m [default: now]
+        #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
+        rev: Option<Moment>,
         /// Time after which the rollback point is removed, such as 12h or 7d [default: never]
         #[arg(long, value_name = "TIME", value_parser = parse_period)]
         expires: Option<Duration>,
@@ -66,7 +76,7 @@ pub enum RollbackPointCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct RollbackArgs {
+pub struct RollbackToArgs {
     /// Name of the rollback point
     pub point: String,
     /// Prefix of the keys to include [default: all keys]
@@ -80,6 +90,4 @@ pub struct RollbackArgs {
     pub reason: ReasonArg,
     #[command(flatten)]
     pub encoding: BytesEncoding,
-    #[command(flatten)]
-    pub connect: ConnectArgs,
 }

@@ -1,4 +1,4 @@
-//! The options of `token`, `join-token` and `enroll`.
+//! The options of `token` and `enroll`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -113,18 +113,8 @@ pub enum TokenRole {
 }
 
 #[derive(Args, Debug)]
-pub struct JoinTokenArgs {
-    /// Role of the nodes that join with the token
-    pub role: TokenRole,
-    #[command(flatten)]
-    pub to: SecretOutputArgs,
-    #[command(flatten)]
-    pub connect: ConnectArgs,
-}
-
-#[derive(Args, Debug)]
 pub struct EnrollArgs {
-    /// File with the join token for clients or workers, as created by `raft-kv join-token`, or `-`
+    /// File with the join token for clients or workers, as created by `raft-kv token create`, or `-`
     /// for standard input. With the cluster token, the client is an administrator [env:
     /// RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]

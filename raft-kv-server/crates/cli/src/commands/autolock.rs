@@ -1,4 +1,4 @@
-//! `autolock`, `unlock` and `unlock-key`.
+//! `autolock`: the unlock key, and the members that wait for it.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -7,34 +7,31 @@ use raft_kv::NodeId;
 use raft_kv::certificates::{AutolockStatus, DataKeyId, UnlockKey};
 use serde::Serialize;
 
-use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
+use crate::args::{AutolockArgs, AutolockCommand, UnlockArgs, UnlockKeyArgs};
 use crate::connect::{connect, member_dir};
 use crate::failure::Failure;
 use crate::output::secret_output::SecretOutput;
 use crate::output::{Output, json};
 use crate::secret::{UNLOCK_KEY, read_unlock_key};
 
-pub async fn autolock(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure> {
-    let out = args.to.out.as_deref();
-    let secret_output = match args.action {
-        AutolockAction::On => SecretOutput::open(out)?,
-        _ if out.is_some() => {
-            return Err(Failure::usage("--out is only for `autolock on`, which prints the unlock key"));
-        }
-        AutolockAction::Off | AutolockAction::Status => SecretOutput::default(),
+pub async fn run(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure> {
+    let status = match &args.command {
+        AutolockCommand::Status(connection) => connect(connection).await?.lock_status().await?,
+        AutolockCommand::Off(connection) => connect(connection).await?.autolock(false).await?,
+        AutolockCommand::On(args) => return turn_on(args, output).await,
+        AutolockCommand::Unlock(args) => return unlock(args, output).await,
+        AutolockCommand::ShowKey(args) => return show_key(args, output).await,
+        AutolockCommand::RotateKey(args) => return rotate_key(args, output).await,
     };
-    let client = connect(&args.connect).await?;
-    let status = match args.action {
-        AutolockAction::Status => client.lock_status().await?,
-        AutolockAction::On => client.autolock(true).await?,
-        AutolockAction::Off => client.autolock(false).await?,
-    };
-    print(status, secret_output, output)?;
-    if matches!(args.action, AutolockAction::On) {
-        output.advise(
-            "The cluster token and join tokens for members are now only valid together with the unlock key.",
-        );
-    }
+    print(status, SecretOutput::default(), output)
+}
+
+async fn turn_on(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
+    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    print(connect(&args.connect).await?.autolock(true).await?, secret_output, output)?;
+    output.advise(
+        "The cluster token and join tokens for members are now only valid together with the unlock key.",
+    );
     Ok(())
 }
 
@@ -59,7 +56,7 @@ fn print(
     Ok(())
 }
 
-pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
+async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
     let key = match read_unlock_key(args.unlock_key_file.as_deref())? {
         Some(key) => key,
         None => {
@@ -73,29 +70,30 @@ pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failur
     output.print(|| json::field("unlocked", true), || "unlocked; the member is starting".to_owned())
 }
 
-pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
-    let (UnlockKeyCommand::Show { to } | UnlockKeyCommand::Rotate { to }) = &args.command;
-    let secret_output = SecretOutput::open(to.out.as_deref())?;
+async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
+    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
     let connected = connect(&args.connect).await;
     // The member's certificate is locked with the key that is asked for.
-    if let (Err(_), UnlockKeyCommand::Show { .. }, Some(dir)) =
-        (&connected, &args.command, member_dir(&args.connect))
+    if let (Err(_), Some(dir)) = (&connected, member_dir(&args.connect))
         && let Some(key) = raft_kv::certificates::running_unlock_key(&dir).await
     {
         let text = key.to_text();
         let shown = (!secret_output.write(&text)?).then_some(text);
         return output.print(|| json::field("unlock_key", &shown), || shown.clone().unwrap_or_default());
     }
-    let client = connected?;
-    let status = match args.command {
-        UnlockKeyCommand::Show { .. } => client.unlock_key().await?,
-        UnlockKeyCommand::Rotate { .. } => client.rotate_unlock_key().await?,
-    };
-    if status.key.is_none() && to.out.is_some() {
+    let status = connected?.unlock_key().await?;
+    if status.key.is_none() && args.to.out.is_some() {
         let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` creates one";
         return Err(Failure::rejected(why));
     }
     print(status, secret_output, output)
+}
+
+async fn rotate_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
+    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    print(connect(&args.connect).await?.rotate_unlock_key().await?, secret_output, output)?;
+    output.advise("The unlock key was replaced.");
+    Ok(())
 }
 
 fn key_of(status: &AutolockStatus) -> Option<&str> {

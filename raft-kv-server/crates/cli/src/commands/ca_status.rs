@@ -223,8 +223,8 @@ impl<'a> RotationFollower<'a> {
                 return Err(Failure::new(Kind::NotDone, blocked_error(&progress)));
             }
             if status.rotation_requested && started.elapsed() >= DATA_KEY_TIMEOUT {
-                let why = "the new root has not been created yet; `raft-kv autolock` shows which members it waits \
-                           for, and `raft-kv info` what fails on the leader";
+                let why = "the new root has not been created yet; `raft-kv autolock status` shows which members it waits \
+                           for, and `raft-kv status` what fails on the leader";
                 return Err(Failure::new(Kind::NotDone, why));
             }
             if status.rotation.is_none() && progress.phase == "aborted" && !aborting {

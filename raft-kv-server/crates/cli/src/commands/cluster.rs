@@ -1,11 +1,12 @@
-//! Commands for the cluster as a whole: `info`, `version`, `move-leader`, `compact`.
+//! Commands for the cluster as a whole: `status`, `version`, `move-leader`, `compact`.
 
+use raft_kv::KeyRange;
 use raft_kv::monitoring::{Info, TransferCounts, TransferStatus};
 use raft_kv::quota::Usage;
 use raft_kv::{Error, NodeId, Rejection, Role};
 use serde::Serialize;
 
-use crate::args::{CompactArgs, ConnectArgs, InfoArgs, MoveLeaderArgs, VersionArgs};
+use crate::args::{CompactArgs, ConnectArgs, MoveLeaderArgs, StatusArgs, VersionArgs};
 use crate::commands::member::resolve;
 use crate::commands::overview::{self, Overview};
 use crate::connect::{LEADER_TIMEOUT, connect, connect_without_leader, info_after_election};
@@ -15,7 +16,7 @@ use crate::output::progress::{Measure, Progress};
 use crate::output::text::{date, fields, size, timestamp};
 use crate::output::{Output, TransferJson, transfer_json};
 
-pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
+pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect_without_leader(&args.connect).await?;
     let ask = async || client.info().await.map(|(_, info)| info);
     let info = match info_after_election(args.connect.timeout, ask).await {
@@ -167,13 +168,14 @@ pub async fn move_leader(args: &MoveLeaderArgs, output: &mut Output) -> Result<(
 
 pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
-    let compact = client.compact(args.revision, args.physical);
+    let revision = super::moment::revision_of(&client, &args.moment, KeyRange::all()).await?;
+    let compact = client.compact(revision, args.physical);
     let (header, compacted) = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
     output.print(
         || Summary::Compacted { revision: header.revision, compacted },
         || format!("compacted; the oldest readable revision is {compacted}"),
     )?;
-    if compacted < args.revision {
+    if compacted < revision {
         output.advise("A feed still needs the later revisions; see `raft-kv feed ls`.");
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `endpoint`: asks each member separately, as `etcdctl endpoint` does.
+//! `status health` and `status members`: ask each member separately, as `etcdctl endpoint` does.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use raft_kv::monitoring::Info;
 use raft_kv::{Error, NotDone, RangeRequest};
 use serde::Serialize;
 
-use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand, parse_endpoints};
+use crate::args::{ConnectArgs, StatusCommand, parse_endpoints};
 use crate::commands::cluster::{InfoJson, info_json};
 use crate::commands::member;
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader};
@@ -16,18 +16,22 @@ use crate::failure::Failure;
 use crate::output::text::{Text, size, table};
 use crate::output::{Output, json, role_word};
 
-pub async fn run(args: &EndpointArgs, output: &mut Output) -> Result<(), Failure> {
-    let endpoints = endpoints(&args.connect).await?;
-    let responses = connect_each(&args.connect, &endpoints).await?;
-    let unhealthy = match args.command {
-        EndpointCommand::Health => {
-            let limit = args.connect.timeout.unwrap_or(LEADER_TIMEOUT);
+pub async fn run(
+    connection: &ConnectArgs,
+    command: StatusCommand,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let endpoints = endpoints(connection).await?;
+    let responses = connect_each(connection, &endpoints).await?;
+    let unhealthy = match command {
+        StatusCommand::Health => {
+            let limit = connection.timeout.unwrap_or(LEADER_TIMEOUT);
             let checks = join_all(responses.into_iter().map(|response| check(response, limit))).await;
             let all: Vec<_> = endpoints.into_iter().zip(checks).collect();
             output.print(|| health_json(&all), || health_text(&all))?;
             all.iter().filter(|(_, check)| check.is_err()).count()
         }
-        EndpointCommand::Status => {
+        StatusCommand::Members => {
             let members = match responses.iter().flatten().next() {
                 Some((_, client)) => client.local_members().await.map(|(_, all)| all).unwrap_or_default(),
                 None => Vec::new(),

@@ -14,6 +14,7 @@ use raft_kv::unix_time::to_seconds;
 use raft_kv::{KeyRange, KeyValue, NodeId, Revision};
 use serde::Serialize;
 
+use super::moment::given_revision;
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
 use crate::bytes_arg::{BytesEncoding, escape, to_hex};
 use crate::connect::connect;
@@ -25,6 +26,7 @@ use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 use crate::output::{Output, lease_json};
 use crate::terminal_text::escape_hidden;
+use raft_kv::history::Moment;
 
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
@@ -35,16 +37,27 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         prefix => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
     let page = args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
-    let mut request = HistoryRequest::new(range)
-        .revision(args.rev.unwrap_or(0))
-        .since(args.since)
+    let client = connect(&args.connect).await?;
+    // A time may be earlier than the history that is left.
+    let (since, after) = match &args.since {
+        Some(Moment::Time { at }) => (Some(*at), None),
+        other => (None, given_revision(&client, other.as_ref(), range.clone()).await?),
+    };
+    let is_wanted = |change: &KeyChange| after.is_none_or(|after| change.revision > after);
+    let mut request = HistoryRequest::new(range.clone())
+        .revision(given_revision(&client, args.rev.as_ref(), range).await?.unwrap_or(0))
+        .since(since)
         .by(args.by.clone().unwrap_or_default())
         .page(page);
-    let client = connect(&args.connect).await?;
     let (mut listed, mut last) = (0, 0);
     let compacted = loop {
         request.limit = args.limit.saturating_sub(listed);
-        let (_, page) = client.history(request.clone()).await?;
+        let (_, mut page) = client.history(request.clone()).await?;
+        if !page.changes.iter().all(is_wanted) {
+            page.changes.retain(is_wanted);
+            page.next = None;
+            page.compacted = 0;
+        }
         let is_text = !output.json();
         for change in
             page.changes.iter().filter(|change| !(is_text && is_hidden(&change.key, &request.range)))

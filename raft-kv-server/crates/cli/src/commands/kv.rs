@@ -13,13 +13,14 @@ use raft_kv::{
 };
 use serde::Serialize;
 
+use super::moment::given_revision;
 use crate::args::{DeleteArgs, DeleteCommand, GetArgs, GetCommand, PutArgs, PutCommand, RangeArgs};
 use crate::bytes_arg::{BytesEncoding, escape};
-use crate::commands::rollback;
 use crate::connect::{connect, connect_without_leader};
 use crate::failure::Failure;
 use crate::output::state_keys::{hidden_note, is_hidden};
 use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
+use raft_kv::history::Moment;
 
 /// The longest text for the largest value: four characters for each byte, as in `\x00`.
 const MAX_VALUE_TEXT: usize = 4 * MAX_VALUE_BYTES + 64;
@@ -58,7 +59,11 @@ pub fn range_request(args: &GetArgs, encoding: BytesEncoding) -> Result<RangeReq
     Ok(RangeRequest {
         range: key_range(&args.range, encoding)?,
         limit: args.limit,
-        revision: args.rev,
+        revision: match args.rev {
+            None | Some(Moment::Now) => 0,
+            Some(Moment::Revision(revision)) => revision,
+            Some(_) => return Err(Failure::usage("in a transaction, --rev must be a revision")),
+        },
         // `--sort-by` alone sorts in ascending order.
         sort_order: match (args.order, args.sort_by) {
             (Some(order), _) => order.into(),
@@ -143,14 +148,13 @@ struct GetJson {
 /// `raft-kv get`. If a single key does not exist, the empty result is printed and the command fails
 /// with `NotFound`.
 pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> {
-    let mut request = range_request(&args.get, args.encoding)?;
+    let mut request = range_request(&GetArgs { rev: None, ..args.get.clone() }, args.encoding)?;
     let client = match request.serializable {
         true => connect_without_leader(&args.connect).await?,
         false => connect(&args.connect).await?,
     };
-    if let Some(point) = &args.point {
-        request.revision = rollback::find(&client, point).await?.revision;
-    }
+    request.revision =
+        given_revision(&client, args.get.rev.as_ref(), request.range.clone()).await?.unwrap_or(0);
     let is_missing_key = |response: &RangeResponse| request.range.is_single() && response.count == 0;
     let (header, response) = client.range(request.clone()).await.map_err(range_failure)?;
     if args.raw {

@@ -1,22 +1,21 @@
-//! `limit` and `usage`: set the limits of prefixes, users and certificates, and show what these use.
+//! `quota tenant`: sets the limits of prefixes, users and certificates, and shows what these use.
 
 use raft_kv::Client;
 use raft_kv::auth::{AuthQuery, AuthQueryResponse};
 use raft_kv::quota::{Tenant, TenantLimits, TenantStatus};
 use serde::Serialize;
 
-use crate::args::{Limit, LimitArgs, LimitCommand, LimitSetArgs, TenantArgs, UsageArgs};
+use crate::args::{Limit, LimitCommand, LimitSetArgs, TenantArgs};
 use crate::bytes_arg::escape;
-use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, BytesField};
 use crate::output::text::{size, table};
 
-pub async fn run(args: &LimitArgs, output: &mut Output) -> Result<(), Failure> {
-    let client = connect(&args.connect).await?;
-    match &args.command {
-        LimitCommand::Set(args) => set(&client, args, output).await,
+pub async fn run(client: &Client, command: &LimitCommand, output: &mut Output) -> Result<(), Failure> {
+    match command {
+        LimitCommand::Ls => list(client, output).await,
+        LimitCommand::Set(args) => set(client, args, output).await,
         LimitCommand::Rm(args) => {
             let tenant = tenant(args)?;
             client.limit_remove(tenant.clone()).await?;
@@ -25,11 +24,12 @@ pub async fn run(args: &LimitArgs, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
-pub async fn usage(args: &UsageArgs, output: &mut Output) -> Result<(), Failure> {
-    let (_, tenants) = connect(&args.connect).await?.tenants().await?;
+async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let (_, tenants) = client.tenants().await?;
     if tenants.is_empty() {
-        output
-            .advise("there are no limits; `raft-kv limit set --prefix PREFIX` counts the usage of a prefix");
+        output.advise(
+            "there are no limits; `raft-kv quota tenant set --prefix PREFIX` counts the usage of a prefix",
+        );
     }
     print(&tenants, output)
 }

@@ -13,7 +13,7 @@ use raft_kv_grpc::mvccpb::Event;
 use raft_kv_grpc::mvccpb::event::EventType;
 use tokio::time::MissedTickBehavior;
 
-use crate::args::MirrorArgs;
+use crate::args::ImportArgs;
 use crate::failure::{Failure, Kind};
 use crate::migration::reader::{KeyRecord, MARKER, source_failure};
 use crate::migration::target::Write;
@@ -31,9 +31,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A watch without any response for this long is opened again.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub async fn run(args: &MirrorArgs, output: &mut Output) -> Result<(), Failure> {
+pub async fn run(args: &ImportArgs, output: &mut Output) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
-    let mut migration = Migration::begin(&args.import, output).await?;
+    let mut migration = Migration::begin(args, output).await?;
     let mut stop_at = None;
     loop {
         let revision = tokio::select! {

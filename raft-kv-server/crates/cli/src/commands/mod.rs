@@ -19,6 +19,7 @@ pub mod lease;
 pub mod limit;
 pub mod member;
 pub mod mirror;
+mod moment;
 pub mod node;
 pub mod orchestration;
 mod overview;

@@ -19,7 +19,7 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
     let nodes = NodeList::load(&client).await?;
     match &args.command {
         NodeCommand::Ls => output.print(|| nodes.json(), || nodes.text()),
-        NodeCommand::Inspect { node } => {
+        NodeCommand::Show { node } => {
             let node = nodes.find(node)?;
             output.print(|| nodes.node_json(node), || nodes.node_text(node))
         }

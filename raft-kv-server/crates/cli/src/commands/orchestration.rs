@@ -52,11 +52,12 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             };
             let objects = orchestrator.objects(kind, by, Page::all()).await?.items;
             if objects.is_empty() && label.is_none() {
-                output.advise(&format!("# no object has the kind {kind:?}; `raft-kv info` lists the kinds"));
+                output
+                    .advise(&format!("# no object has the kind {kind:?}; `raft-kv status` lists the kinds"));
             }
             output.print(|| json::list("objects", objects.iter().map(object_json)), || objects_text(&objects))
         }
-        StateCommand::Get { kind, name } => {
+        StateCommand::Show { kind, name } => {
             let object = find(&orchestrator, kind, name).await?;
             output.print(|| object_json(&object), || object_text(&object))
         }
@@ -204,7 +205,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
             let names = Names::read(&orchestrator).await?;
             output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks, &names))
         }
-        TaskCommand::Get { id } => {
+        TaskCommand::Show { id } => {
             let found = orchestrator.task(id).await?;
             let task = found.ok_or_else(|| {
                 let why = format!("no task has the ID {id:?}; `raft-kv task ls` lists them");
@@ -361,7 +362,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             let nodes = orchestrator.workers(Page::all()).await?.items;
             output.print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
-        WorkerCommand::Get { worker } => {
+        WorkerCommand::Show { worker } => {
             let record = find_worker(&orchestrator, worker).await?;
             output.print(|| node_json(&record), || nodes_text(std::slice::from_ref(&record)))
         }

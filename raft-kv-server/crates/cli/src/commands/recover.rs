@@ -54,7 +54,7 @@ fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
         }
         _ => return String::new(),
     };
-    let unlock_key = if report.autolock { " Then run `raft-kv unlock-key rotate`." } else { "" };
+    let unlock_key = if report.autolock { " Then run `raft-kv autolock rotate-key`." } else { "" };
     format!(
         "When it starts, the member replaces the data key and the root; `raft-kv ca status --watch` waits for \
          that.{unlock_key}\n{}{}",

@@ -1,4 +1,4 @@
-//! `rollback-point` and `rollback`: named revisions, and the return to one. The preview of a rollback
+//! `rollback point` and `rollback`: named revisions, and the return to one. The preview of a rollback
 //! comes from the cluster, like the rollback itself.
 
 use std::time::{Duration, SystemTime};
@@ -12,7 +12,7 @@ use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, KeyValue};
 use serde::Serialize;
 
-use crate::args::{RollbackArgs, RollbackPointArgs, RollbackPointCommand};
+use crate::args::{RollbackArgs, RollbackCommand, RollbackPointCommand, RollbackToArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
 use crate::failure::Failure;
@@ -32,13 +32,21 @@ const NAMED_INTERVALS: [(&str, Duration); 3] = [
     ("weekly", Duration::from_secs(7 * 24 * 3600)),
 ];
 
-pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(), Failure> {
+pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
-    let now = SystemTime::now();
     match &args.command {
+        RollbackCommand::To(args) => roll_back(client, args, output).await,
+        RollbackCommand::Point(command) => points(client, command, output).await,
+    }
+}
+
+async fn points(client: Client, command: &RollbackPointCommand, output: &mut Output) -> Result<(), Failure> {
+    let now = SystemTime::now();
+    match command {
         RollbackPointCommand::Create { name, rev, expires, comment } => {
             let expires = expires.map(time_from_now);
-            let new = NewPoint::default().at(*rev).expires(expires).comment(comment);
+            let at = super::moment::given_revision(&client, rev.as_ref(), raft_kv::KeyRange::all()).await?;
+            let new = NewPoint::default().at(at).expires(expires).comment(comment);
             let (_, point) = client.point_create(name, new).await?;
             output.print(
                 || point_json(&point),
@@ -107,9 +115,8 @@ struct RollbackJson<'a> {
     done: &'a RollbackResult,
 }
 
-pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure> {
+async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -> Result<(), Failure> {
     let prefix = Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
-    let client = connect(&args.connect).await?;
     if args.dry_run {
         client.rollback_check(&args.point, prefix.clone()).await?;
         return preview(&client, &args.point, prefix, output).await;
@@ -123,7 +130,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
             kept_summary("kept", done.kept)
                 + &match &done.undo {
                     Some(undo) => format!(
-                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback {}`\n",
+                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback to {}`\n",
                         count(done.events, "key"),
                         done.to,
                         done.revision,
@@ -264,10 +271,10 @@ fn difference_text(difference: &KeyChange) -> String {
 }
 
 /// The rollback point with this name.
-pub async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
+async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
     let list = client.points().await?.1;
     list.points.into_iter().find(|point| point.name == name).ok_or_else(|| {
-        let why = format!("no rollback point has the name {name:?}; `raft-kv rollback-point ls` lists them");
+        let why = format!("no rollback point has the name {name:?}; `raft-kv rollback point ls` lists them");
         Failure::not_found(why)
     })
 }

@@ -56,7 +56,7 @@ pub(super) async fn run(
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
         let why = "rejected: the cluster knows this root already, so its key counts as stolen; give another one. If \
                    an earlier run has introduced it, that rotation completes by itself: wait with `raft-kv ca status \
-                   --watch`, and with autolock then run `raft-kv unlock-key rotate`";
+                   --watch`, and with autolock then run `raft-kv autolock rotate-key`";
         return Err(Failure::rejected(why));
     }
     let unattended = match args.yes {
@@ -127,7 +127,7 @@ async fn replace_unlock_key(
     client.set_unlock_key(&key).await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message +=
-            "; keep both unlock keys, and run `raft-kv unlock-key rotate` with the one that works";
+            "; keep both unlock keys, and run `raft-kv autolock rotate-key` with the one that works";
         failure
     })?;
     wait_for_data_key(&client).await
@@ -137,7 +137,7 @@ async fn wait_for_data_key(client: &Client) -> Result<(), Failure> {
     let until = Instant::now() + DATA_KEY_TIMEOUT;
     while !client.lock_status().await?.settled {
         if Instant::now() >= until {
-            let why = "the data key has not been replaced yet; `raft-kv autolock` shows which members it waits \
+            let why = "the data key has not been replaced yet; `raft-kv autolock status` shows which members it waits \
                        for. Start or remove them, and run the command again";
             return Err(Failure::new(Kind::NotDone, why));
         }

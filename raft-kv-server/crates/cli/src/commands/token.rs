@@ -1,4 +1,4 @@
-//! `token`, `join-token` and `enroll`: manages join tokens, and enrolls clients and workers. Only
+//! `token`, `token create` and `enroll`: manages join tokens, and enrolls clients and workers. Only
 //! commands that create a secret print it, alone on standard output, or write it to a file.
 
 use std::time::SystemTime;
@@ -7,12 +7,11 @@ use raft_kv::certificates::{
     CLUSTER_TOKEN_ID, ClusterToken, IssuedFor, TokenRecord, enroll_unlocked, replace_credentials,
     write_credentials,
 };
-use raft_kv::limits::JOIN_TOKEN_VALIDITY;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Role};
 use serde::Serialize;
 
-use crate::args::{EnrollArgs, JoinTokenArgs, TokenArgs, TokenCommand, TokenRole};
+use crate::args::{EnrollArgs, TokenArgs, TokenCommand, TokenRole};
 use crate::commands::cert::{create_directory, environment, files_json, to_issued_for};
 use crate::commands::member::join_endpoints;
 use crate::commands::node::role_text;
@@ -81,15 +80,6 @@ fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Fail
          raft-kv start --token-file token --join HOST:PORT,HOST:PORT,HOST:PORT",
     );
     Ok(())
-}
-
-pub async fn join_token(args: &JoinTokenArgs, output: &mut Output) -> Result<(), Failure> {
-    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
-    let client = connect(&args.connect).await?;
-    let role = role_of(args.role);
-    let (id, text) =
-        client.token_create(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?;
-    print_token(&client, &id, role, &text, secret_output, output).await
 }
 
 pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> {

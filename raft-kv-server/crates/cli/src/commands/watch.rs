@@ -11,13 +11,15 @@ use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
 use crate::output::json::Summary;
 use crate::output::{Output, event_json, event_text};
+use raft_kv::history::Moment;
 
 pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure> {
     let range = key_range(&args.range, args.encoding)?;
     let client = connect_for_long(&args.connect).await?;
-    let start_revision = match args.from_revision {
-        0 => current_revision(&client, &range).await? + 1,
-        given => given,
+    let start_revision = match &args.rev {
+        None | Some(Moment::Revision(0)) => current_revision(&client, &range).await? + 1,
+        Some(Moment::Revision(first)) => *first,
+        Some(moment) => super::moment::revision_of(&client, moment, range.clone()).await? + 1,
     };
     let request = WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
     let watch = client.watch(request).await?;
@@ -80,6 +82,6 @@ async fn print_events(
 /// The failure of a watch that no member continues, with the revision to resume from.
 fn interrupted(error: Error, next: Revision) -> Failure {
     let mut failure = Failure::from(error);
-    failure.message.push_str(&format!("; resume with --from-revision {next}"));
+    failure.message.push_str(&format!("; resume with --rev {next}"));
     failure
 }

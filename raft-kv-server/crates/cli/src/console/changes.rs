@@ -51,7 +51,8 @@ pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Marku
     }
 }
 
-fn parts(change: &KeyChange) -> Markup {
+/// The differences within one value.
+pub fn parts(change: &KeyChange) -> Markup {
     let parts = parts_of(change);
     html! {
         @for Part { place, old, new } in parts.iter().take(MAX_PARTS) {

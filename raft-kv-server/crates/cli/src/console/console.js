@@ -1,4 +1,4 @@
-// Keeps the element with `data-live` up to date. The attribute is the interval in seconds.
+// Keeps each element with `data-live` up to date. The attribute is the interval in seconds.
 "use strict";
 
 const outdated = document.getElementById("outdated");

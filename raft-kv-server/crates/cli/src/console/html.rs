@@ -17,6 +17,7 @@ pub type Section = (&'static str, &'static str);
 pub const CLUSTER: Section = ("cluster", "Cluster");
 pub const KEYS: Section = ("keys", "Keys");
 pub const HISTORY: Section = ("history", "History");
+pub const POINTS: Section = ("points", "Rollback points");
 pub const TASKS: Section = ("tasks", "Tasks and state");
 pub const TRUST: Section = ("trust", "Trust");
 pub const PERFORMANCE: Section = ("performance", "Performance");
@@ -100,7 +101,7 @@ impl Console {
                     header {
                         strong { "raft-kv" }
                         nav {
-                            @for section in [CLUSTER, KEYS, HISTORY, TASKS, TRUST, PERFORMANCE] {
+                            @for section in [CLUSTER, TASKS, KEYS, HISTORY, POINTS, TRUST, PERFORMANCE] {
                                 a href=(section.0) aria-current=[(section == current).then_some("page")] { (section.1) }
                             }
                         }

@@ -11,7 +11,9 @@ mod history;
 mod html;
 mod keys;
 mod performance;
+mod points;
 mod task_cache;
+mod task_list;
 mod tasks;
 mod trust;
 
@@ -52,7 +54,11 @@ fn pages(console: Console) -> Router {
         .route("/change", get(history::change))
         .route("/undo", get(history::undo_preview).post(history::undo))
         .route("/rollback", get(history::rollback_preview).post(history::rollback))
-        .route("/tasks", get(tasks::page))
+        .route("/points", get(points::page))
+        .route("/tasks", get(tasks::overview))
+        .route("/service", get(tasks::service))
+        .route("/task", get(tasks::task))
+        .route("/worker", get(tasks::worker))
         .route("/trust", get(trust::page))
         .route("/performance", get(performance::page))
         .route("/console.css", file("text/css", include_str!("console.css")))

@@ -1,4 +1,4 @@
-//! An orchestrator's tasks, workers and latest deployments, as the console has read them last.
+//! An orchestrator's objects, tasks, workers and alerts, as the console has read them last.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker};
+use raft_kv::orchestration::{
+    Alert, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker,
+};
 use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
 
+use crate::commands::orchestration::all_alerts;
 use crate::failure::Failure;
 
 /// How long the tasks are shown before they are read again.
@@ -24,8 +27,23 @@ pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 pub struct Orchestration {
     pub tasks: Vec<Task>,
     pub workers: BTreeMap<NodeId, Worker>,
+    /// The objects that tasks can belong to, by ID.
+    pub objects: BTreeMap<String, Object>,
+    /// The active alerts.
+    pub alerts: Vec<Alert>,
     /// The objects that changed last, with the author of that change.
     pub deployments: Vec<(Object, Option<Attribution>)>,
+}
+
+impl Orchestration {
+    pub fn worker_of(&self, task: &Task) -> Option<&Worker> {
+        self.workers.get(&task.node?)
+    }
+
+    /// The name of a service; its ID if it was deleted.
+    pub fn service_name<'a>(&'a self, id: &'a str) -> &'a str {
+        self.objects.get(id).map_or(id, |object| &object.name)
+    }
 }
 
 impl TaskCache {
@@ -46,14 +64,19 @@ impl TaskCache {
         }
         objects.sort_by_key(|object| -object.version);
         let mut deployments = Vec::new();
-        for object in objects.into_iter().take(DEPLOYMENTS) {
+        for object in objects.iter().take(DEPLOYMENTS) {
             let request =
                 HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX)).revision(object.version).limit(1);
             let change = client.history(request).await?.1.changes.pop();
-            deployments.push((object, change.and_then(|change| change.by)));
+            deployments.push((object.clone(), change.and_then(|change| change.by)));
         }
         let workers = workers.items.into_iter().map(|worker| (worker.id, worker)).collect();
-        let state = Arc::new(Orchestration { tasks: tasks.items, workers, deployments });
+        // If objects of several kinds have the same ID, tasks mean the service.
+        objects.sort_by_key(|object| object.key.kind == "service");
+        let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
+        let mut alerts = all_alerts(client).await?;
+        alerts.retain(|alert| alert.ended.is_none());
+        let state = Arc::new(Orchestration { tasks: tasks.items, workers, objects, alerts, deployments });
         *cached = Some((Instant::now(), state.clone()));
         Ok(state)
     }

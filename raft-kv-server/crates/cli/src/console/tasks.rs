@@ -1,182 +1,213 @@
-//! The page *Tasks and state*: an orchestrator's services, workers, tasks and latest deployments, and why a
-//! task is not running.
+//! The page *Tasks and state*, and those of one service, task or worker.
 
 use std::collections::BTreeMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::history::Attribution;
-use raft_kv::orchestration::{Availability, Object, Task, TaskState, Worker, WorkerState};
+use raft_kv::KeyRange;
+use raft_kv::history::{Attribution, HistoryRequest};
+use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::orchestration::{Object, Task, Worker, WorkerState};
 
-use super::changes::revision_link;
-use super::context::{Fields, Shared};
-use super::html::{TASKS, facts, link, status, table, text, time};
+use super::changes::{parts, revision_link};
+use super::context::{Console, Fields, Shared};
+use super::html::{TASKS, facts, input, link, status, text, time};
 use super::task_cache::Orchestration;
+use super::task_list::{
+    Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running, worker_link,
+};
+use crate::failure::Failure;
+use crate::output::text::labels_text;
 
-/// The most rows of a table.
-const MAX_ROWS: usize = 100;
+/// The number of changes on the page of a service.
+const SERVICE_CHANGES: u64 = 5;
 
-/// Why a task is not running; `None` if it runs. `worker` is the record of its node.
-fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
-    let status = &task.status;
-    let details = [&status.error, &status.message].into_iter().find(|text| !text.is_empty());
-    let cause = match (status.state, worker) {
-        (state, _) if state.is_final() => match status.exit_code {
-            Some(code) => format!("it ended with the exit code {code}"),
-            None => "it has ended".into(),
-        },
-        (_, Some(worker)) if worker.state != WorkerState::Ready => "its worker is not connected".into(),
-        (TaskState::Running, _) => return None,
-        _ if task.desired != TaskState::Running => format!("its desired state is {}", task.desired.as_str()),
-        _ if task.node.is_none() => "no manager has assigned it to a worker".into(),
-        (_, None) => "its worker has never connected".into(),
-        (_, Some(worker)) if worker.availability == Availability::Drain => {
-            "its worker is being drained".into()
-        }
-        (state, _) if state <= TaskState::Assigned => "its worker has not accepted it yet".into(),
-        _ => "its worker is starting it".into(),
-    };
-    Some(details.map_or(cause.clone(), |details| format!("{cause}: {details}")))
+pub async fn overview(console: Shared, fields: Fields) -> Response {
+    console
+        .page(TASKS, console.tasks.get(&console.client).await.map(|state| overview_content(&state, &fields)))
 }
 
-/// The numbers of tasks that run and that should run.
-#[derive(Clone, Copy, Default)]
-struct Replicas {
-    running: usize,
-    desired: usize,
-}
-
-impl Replicas {
-    fn add(&mut self, task: &Task, is_running: bool) {
-        self.running += usize::from(is_running);
-        self.desired += usize::from(task.desired == TaskState::Running);
+fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
+    let search = fields.text("search").to_lowercase();
+    let matches = |name: &str| name.to_lowercase().contains(&search);
+    let mut of_service = BTreeMap::<&str, Vec<&Task>>::new();
+    let mut of_worker = BTreeMap::<_, usize>::new();
+    for service in state.objects.values().filter(|object| object.key.kind == "service") {
+        of_service.entry(&service.key.id).or_default();
     }
-
-    fn show(self) -> Markup {
-        let is_complete = self.running >= self.desired;
-        html! { span.status.good[is_complete].unsettled[!is_complete] { (self.running) " of " (self.desired) } }
-    }
-}
-
-pub async fn page(console: Shared, fields: Fields) -> Response {
-    console.page(TASKS, console.tasks.get(&console.client).await.map(|state| content(&state, &fields)))
-}
-
-fn content(state: &Orchestration, fields: &Fields) -> Markup {
-    let [service, node, observed] = ["service", "node", "state"].map(|name| fields.text(name));
-    let worker_of = |task: &Task| state.workers.get(&task.node?);
-    let (mut all, mut services, mut nodes) =
-        (Replicas::default(), BTreeMap::<&str, Replicas>::new(), BTreeMap::<_, Replicas>::new());
-    let (mut states, mut selected) = (BTreeMap::<TaskState, usize>::new(), Vec::new());
     for task in &state.tasks {
-        let why = why_not_running(task, worker_of(task));
-        for replicas in
-            [&mut all, services.entry(&task.service).or_default(), nodes.entry(task.node).or_default()]
-        {
-            replicas.add(task, why.is_none());
-        }
-        *states.entry(task.status.state).or_default() += 1;
-        if (service.is_empty() || service == task.service)
-            && (node.is_empty() || task.node.is_some_and(|id| id.to_string() == node))
-            && (observed.is_empty() || observed == task.status.state.as_str())
-        {
-            selected.push((task, why));
-        }
+        of_service.entry(&task.service).or_default().push(task);
+        *of_worker.entry(task.node).or_default() += Replicas::of(state, [task]).running;
     }
+    let service_count = of_service.len();
+    of_service.retain(|id, _| matches(state.service_name(id)));
     // What needs attention comes first in each table.
-    selected.sort_by_key(|(task, why)| {
-        (why.is_none() || task.desired != TaskState::Running, &task.service, task.slot)
-    });
-    let mut services: Vec<_> = services.into_iter().collect();
-    services.sort_by_key(|(_, replicas)| replicas.running >= replicas.desired);
-    let mut workers: Vec<_> = state.workers.values().collect();
+    let mut services: Vec<_> =
+        of_service.into_iter().map(|(id, tasks)| (id, Replicas::of(state, tasks))).collect();
+    services.sort_by_key(|(id, replicas)| (replicas.is_complete(), state.service_name(id)));
+    let mut workers: Vec<_> = state.workers.values().filter(|worker| matches(&worker.name)).collect();
     workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
-    let filter = |name: &str, value: &str, label: &str| html! { a href=(link("tasks", &[(name, value)])) { (text(label)) } };
-    let task_row = |(task, why): &(&Task, Option<String>)| {
-        [
-            text(&task.id),
-            text(format!("{} #{}", task.service, task.slot)),
-            text(worker_of(task).map_or("-", |worker| &worker.name)),
-            status(task.status.state.as_str()),
-            text(why.as_deref().unwrap_or_default()),
-        ]
+    let is_found = |task: &&Task| {
+        matches(&task.id)
+            || matches(state.service_name(&task.service))
+            || state.worker_of(task).is_some_and(|worker| matches(&worker.name))
+    };
+    let service_row = |(id, replicas): &(&str, Replicas)| {
+        let changed = state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
+        [service_link(state, id), replicas.show(), changed]
     };
     let worker_row = |worker: &&Worker| {
+        let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
         [
-            filter("node", &worker.id.to_string(), &worker.name),
+            worker_link(Some(worker)),
             status(worker.state.as_str()),
             text(worker.availability.as_str()),
-            nodes.get(&Some(worker.id)).copied().unwrap_or_default().show(),
+            text(running),
         ]
     };
-    let service_row = |(name, replicas): &(&str, Replicas)| [filter("service", name, name), replicas.show()];
     let deployment_row = |(object, by): &(Object, Option<Attribution>)| {
         let change =
             if by.is_some() { revision_link(object.version, by.as_ref(), b"") } else { time(object.updated) };
         [text(&object.key.kind), text(&object.name), change]
     };
-    let ready = workers.iter().filter(|worker| worker.state == WorkerState::Ready).count();
+    let ready = state.workers.values().filter(|worker| worker.state == WorkerState::Ready).count();
     html! {
         h1 { "Tasks and state" }
-        #tasks data-live="5" {
+        #summary data-live="5" {
+            (alerts(state, |_| true))
             (facts([
-                ("Tasks running", format!("{} of {}", all.running, all.desired)),
-                ("Services", services.len().to_string()),
-                ("Workers ready", format!("{ready} of {}", workers.len())),
+                ("Tasks running", Replicas::of(state, &state.tasks).to_string()),
+                ("Services", service_count.to_string()),
+                ("Workers ready", format!("{ready} of {}", state.workers.len())),
             ]))
-            h2 { "Tasks" }
-            nav.tabs aria-label="State" {
-                a href="tasks" aria-current=[(selected.len() == state.tasks.len()).then_some("true")] { "all" }
-                @for (state, count) in &states {
-                    a href=(link("tasks", &[("state", state.as_str())])) aria-current=[(state.as_str() == observed).then_some("true")] {
-                        (count) " " (state.as_str())
-                    }
-                }
-            }
-            (first_rows(["ID", "Service", "Worker", "State", "Why it is not running"], &selected, task_row, "No tasks."))
+        }
+        form.bar { (input("Service, worker or task", "search", fields.text("search"), "")) button { "Search" } }
+        #tasks data-live="5" {
             h2 { "Services" }
-            (first_rows(["Name", "Tasks running"], &services, service_row, "No services."))
+            (first_rows(["Name", "Tasks running", "Changed"], &services, service_row, "No services."))
             h2 { "Workers" }
             (first_rows(["Name", "Status", "Availability", "Tasks running"], &workers, worker_row, "No workers."))
+            h2 { "Tasks" }
+            (task_table(state, state.tasks.iter().filter(is_found).collect(), "tasks", fields))
             h2 { "Latest deployments" }
             (first_rows(["Kind", "Name", "Last change"], &state.deployments, deployment_row, "No objects."))
         }
     }
 }
 
-fn first_rows<'a, T, const COLUMNS: usize>(
-    header: [&str; COLUMNS],
-    all: &'a [T],
-    row: impl Fn(&'a T) -> [Markup; COLUMNS],
-    empty: &str,
-) -> Markup {
-    html! {
-        (table(header, all.iter().take(MAX_ROWS).map(row), empty))
-        @if all.len() > MAX_ROWS { p.dim { "and " (all.len() - MAX_ROWS) " more" } }
-    }
+pub async fn service(console: Shared, fields: Fields) -> Response {
+    console.page(TASKS, service_content(&console, &fields).await)
 }
 
-#[cfg(test)]
-mod tests {
-    use raft_kv::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn a_task_that_does_not_run_has_a_cause() {
-        use TaskState::{Assigned, Failed, Pending, Preparing, Running};
-        for (state, worker, expect) in [
-            (Running, Some(WorkerState::Ready), None),
-            (Running, Some(WorkerState::Down), Some("its worker is not connected: note")),
-            (Pending, None, Some("no manager has assigned it to a worker: note")),
-            (Assigned, Some(WorkerState::Ready), Some("its worker has not accepted it yet: note")),
-            (Preparing, Some(WorkerState::Ready), Some("its worker is starting it: note")),
-            (Failed, Some(WorkerState::Down), Some("it has ended: note")),
-        ] {
-            let mut task = Task::new("web", 1, "").node(worker.map(|_| NodeId(1)));
-            (task.status.state, task.status.message) = (state, "note".into());
-            let worker = worker.map(|state| Worker { state, ..Worker::new(NodeId(1), "w") });
-            assert_eq!(why_not_running(&task, worker.as_ref()).as_deref(), expect);
-        }
+async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    let state = console.tasks.get(&console.client).await?;
+    let id = fields.text("id");
+    let object = state.objects.get(id);
+    let tasks: Vec<_> = state.tasks.iter().filter(|task| task.service == id).collect();
+    if object.is_none() && tasks.is_empty() {
+        return Err(Failure::not_found(format!("no service has the ID {id:?}")));
     }
+    let mut changes = Vec::new();
+    if let Some(object) = object {
+        let key = KeyRange::key(format!("{ORCHESTRATION_PREFIX}o/{}/{id}", object.key.kind));
+        changes = console.client.history(HistoryRequest::new(key).limit(SERVICE_CHANGES)).await?.1.changes;
+    }
+    let objects = format!("{ORCHESTRATION_PREFIX}o");
+    Ok(html! {
+        h1 { "Service " (text(state.service_name(id))) }
+        #service data-live="5" {
+            (alerts(&state, |subject| subject == id))
+            (facts([
+                ("Tasks running", Replicas::of(&state, tasks.iter().copied()).to_string()),
+                ("Version", object.map_or("deleted".into(), |object| object.version.to_string())),
+                ("ID", id.to_owned()),
+            ]))
+            h2 { "Tasks" }
+            (task_table(&state, tasks, "service", fields))
+            h2 { "Latest changes" }
+            @for change in &changes {
+                section.change {
+                    p { (revision_link(change.revision, change.by.as_ref(), b"")) }
+                    @if change.old.is_some() {
+                        (parts(change))
+                        @if !console.read_only {
+                            @let address = link("rollback", &[("revision", &change.revision.to_string()), ("prefix", &objects)]);
+                            p { a href=(address) { "Roll back all objects from here" } }
+                        }
+                    } @else { p.dim { "It was created, or its earlier changes were compacted." } }
+                }
+            }
+            @if let Some(object) = object.filter(|object| !object.key.is_secret()) {
+                (labels(&object.labels))
+                (content("Spec", &object.spec))
+                (content("Status", &object.status))
+            }
+        }
+    })
+}
+
+pub async fn task(console: Shared, fields: Fields) -> Response {
+    let state = console.tasks.get(&console.client).await;
+    console.page(TASKS, state.and_then(|state| task_content(&state, fields.text("id"))))
+}
+
+fn task_content(state: &Orchestration, id: &str) -> Result<Markup, Failure> {
+    let task = state.tasks.iter().find(|task| task.id == id);
+    let task = task
+        .ok_or_else(|| Failure::not_found(format!("no task has the ID {id:?}; it may have been deleted")))?;
+    let worker = state.worker_of(task);
+    Ok(html! {
+        h1 { "Task " (service_link(state, &task.service)) " #" (task.slot) }
+        #task data-live="5" {
+            @if let Some(why) = why_not_running(task, worker) { p.notice.unsettled { "It is not running, because " (text(why)) } }
+            dl.facts {
+                div { dt { "State" } dd { (status(shown_state(task, worker))) } }
+                div { dt { "Desired state" } dd { (task.desired.as_str()) } }
+                div { dt { "Worker" } dd { (worker_link(worker)) } }
+                div { dt { "Created" } dd { (time(task.created)) } }
+            }
+            p.dim { "ID " span.key { (text(id)) } }
+            p { a href=(link("history", &[("key", &format!("{ORCHESTRATION_PREFIX}s/{id}"))])) { "Earlier states" } }
+            (labels(&task.labels))
+            (content("Spec", &task.spec))
+        }
+    })
+}
+
+pub async fn worker(console: Shared, fields: Fields) -> Response {
+    let state = console.tasks.get(&console.client).await;
+    console.page(TASKS, state.and_then(|state| worker_content(&state, &fields)))
+}
+
+fn worker_content(state: &Orchestration, fields: &Fields) -> Result<Markup, Failure> {
+    let id = fields.text("id");
+    let worker = state.workers.values().find(|worker| worker.id.to_string() == id);
+    let worker = worker.ok_or_else(|| Failure::not_found(format!("no worker has the ID {id:?}")))?;
+    let tasks: Vec<_> = state.tasks.iter().filter(|task| task.node == Some(worker.id)).collect();
+    Ok(html! {
+        h1 { "Worker " (text(&worker.name)) }
+        #worker data-live="5" {
+            (alerts(state, |subject| subject == id))
+            dl.facts {
+                div { dt { "Status" } dd { (status(worker.state.as_str())) } }
+                div { dt { "Since" } dd { (time(worker.since)) } }
+                div { dt { "Availability" } dd { (worker.availability.as_str()) } }
+                div { dt { "Tasks running" } dd { (Replicas::of(state, tasks.iter().copied()).running) } }
+            }
+            p.dim { "ID " span.key { (worker.id) } }
+            h2 { "Tasks" }
+            (task_table(state, tasks, "worker", fields))
+            (labels(&worker.labels))
+            (content("Description", &worker.description))
+        }
+    })
+}
+
+fn labels(labels: &[(String, String)]) -> Markup {
+    html! { @if !labels.is_empty() { h2 { "Labels" } p.key { (text(labels_text(labels.to_vec()))) } } }
+}
+
+/// Bytes in the orchestrator's own format, unless there are none.
+fn content(title: &str, bytes: &[u8]) -> Markup {
+    html! { @if !bytes.is_empty() { h2 { (title) } pre { (text(String::from_utf8_lossy(bytes))) } } }
 }

@@ -72,7 +72,7 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     if !has_member && Path::new(&data_dir).join("member").exists() {
         return Err(Failure::usage(format!(
             "{data_dir} contains the data of etcd, which raft-kv can't read. Start with an empty directory, \
-             and copy the data from the running etcd with `raft-kv import` or `raft-kv mirror`"
+             and copy the data from the running etcd with `raft-kv import` or `raft-kv import --mirror`"
         )));
     }
     let machine = Machine { has_member, has_token: JOIN_TOKEN.is_in_environment() };

@@ -18,7 +18,7 @@ const PREFIX: &str = "ETCD_";
 /// What a new member of several needs.
 const MISSING_TOKEN: &str = "it names several members, which need a common secret to trust each other. Give \
     it to each one in RAFT_KV_TOKEN, or in the file that RAFT_KV_TOKEN_FILE names. For a new cluster, create it \
-    with `raft-kv token generate`; for an existing one, with `raft-kv join-token manager` on a member";
+    with `raft-kv token generate`; for an existing one, with `raft-kv token create manager` on a member";
 
 /// The options of etcd, with their values. Names have no prefix `experimental-`.
 pub type EtcdOptions = BTreeMap<String, String>;

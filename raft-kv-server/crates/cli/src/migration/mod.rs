@@ -102,7 +102,7 @@ async fn check_history(target: &Client, progress: &mut Progress) -> Result<(), F
     if !created.is_empty() {
         return Err(Failure::rejected(format!(
             "a migration deletes the history of this cluster, and would remove these rollback points: {}; \
-             use `raft-kv backup create` if you need a way back, remove them with `raft-kv rollback-point rm`, \
+             use `raft-kv backup create` if you need a way back, remove them with `raft-kv rollback point rm`, \
              and run the same command again",
             created.join(", ")
         )));

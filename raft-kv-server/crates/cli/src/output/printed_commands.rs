@@ -44,7 +44,7 @@ pub fn connection_options(args: &ConnectArgs) -> String {
 pub fn steps_to_add(member: &str, options: &str, join_command: &str) -> String {
     format!(
         "To add {member}, create a join token and copy it to its machine:\n  \
-         raft-kv join-token manager{options} --out token\n\
+         raft-kv token create manager{options} --out token\n\
          Then run there:\n  {join_command}\n"
     )
 }

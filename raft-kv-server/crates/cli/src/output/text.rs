@@ -17,7 +17,10 @@ use crate::terminal_text::escape_hidden;
 const WIDTH: usize = 100;
 /// Words in a status that have a tone. The first tone that fits is used.
 const STATUS_TONES: [(Tone, &str); 3] = [
-    (Tone::Bad, "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, active"),
+    (
+        Tone::Bad,
+        "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, active",
+    ),
     (Tone::Unsettled, "learner, pending, may rejoin, unknown, at-risk"),
     (Tone::Good, "leader, voter, replica, spare, witness, healthy, valid, ready, running, complete"),
 ];

@@ -77,7 +77,7 @@ impl ExpectedKeys {
 /// ones.
 fn check_restore(folder: &Path, at: &Path, revision: i64, written: &ExpectedKeys) {
     let _ = fs::remove_dir_all(at);
-    let made = restore(folder, at, &["--to-revision", &revision.to_string()]).json();
+    let made = restore(folder, at, &["--to", &revision.to_string()]).json();
     assert_eq!(made["from_revision"], revision);
     assert_eq!(keys(&Member::restart(at)), written.at(revision), "revision {revision}");
 }
@@ -134,7 +134,7 @@ fn a_replaced_root_returns_only_on_request() {
     let restored = Member::restart(&new);
     // The client knows only the new root, and the full backup knows neither of them.
     assert_eq!(client.cli(&restored.addr, &["get", "k"]).json()["kvs"][0]["value"], "3");
-    let earlier = [&with_key[..], &["--to-revision", &before]].concat();
+    let earlier = [&with_key[..], &["--to", &before]].concat();
     restore(&dir, &old, &earlier).assert_fails(1, &["root", "was replaced", "--undo-revocations"]);
     let undone = restore(&dir, &old, &[&earlier[..], &["--undo-revocations"]].concat()).json();
     assert!(undone["undone_revocations"][0].as_str().unwrap().starts_with("root"), "{undone}");
@@ -180,7 +180,7 @@ fn archive_survives_killed_members_and_archiver() {
         check_restore(&dir, &new, revision, &written);
     }
     restore(&dir, &folder.path().join("none"), &["--to", "1999-01-01"]).assert_fails(1, &["older"]);
-    restore(&dir, &folder.path().join("none"), &["--to-revision", "999"])
+    restore(&dir, &folder.path().join("none"), &["--to", "999"])
         .assert_fails(1, &["does not contain revision 999"]);
     let then = ["--then", path_str(&page)];
     restore(&dir, &folder.path().join("none"), &then).assert_fails(1, &["includes its incremental backups"]);

@@ -50,7 +50,7 @@ fn wait_until_locked(members: &[Member], key: &UnlockKey) {
 
 /// Waits until `member` reports that the data key has been replaced.
 fn wait_until_settled(member: &Member, unlock: &str) {
-    let status = || cli(member, unlock, &["autolock"]).result();
+    let status = || cli(member, unlock, &["autolock", "status"]).result();
     wait_until("settled", || status().is_ok_and(|status| status["settled"] == true));
 }
 
@@ -111,7 +111,7 @@ fn no_secret_is_stored_unencrypted() {
     let (_folder, members) = cluster_of(3);
     let plain = "this is no secret: it shows that the search finds what is there";
     members[0].cli(&["put", "k", plain]).json();
-    let created = ["manager", "worker"].map(|role| members[1].cli(&["join-token", role]).json());
+    let created = ["manager", "worker"].map(|role| members[1].cli(&["token", "create", role]).json());
     let first_tokens = created.each_ref().map(|answer| text_field(answer, "token"));
     let hash = hash_password("a password").unwrap();
     with_client(&members[2].data_dir, None, async |client| {
@@ -132,7 +132,7 @@ fn no_secret_is_stored_unencrypted() {
     );
     let first_key = text_field(&locked, "unlock_key");
     let rotated =
-        wait_for_result("every member is locked", &members[0], &first_key, &["unlock-key", "rotate"]);
+        wait_for_result("every member is locked", &members[0], &first_key, &["autolock", "rotate-key"]);
     assert_eq!((&rotated["settled"], &rotated["data_key"]), (&true.into(), &3.into()));
     let key = text_field(&rotated, "unlock_key");
     assert_ne!(key, first_key);
@@ -209,14 +209,14 @@ fn unlock_key_is_written_to_a_private_file() {
     let (folder, one) = one_member();
     let file = folder.path().join("unlock-key");
     let out = ["--out", file.to_str().unwrap()];
-    one.cli(&[&["autolock", "off"], &out[..]].concat()).assert_fails(2, &["autolock on"]);
-    one.cli(&[&["unlock-key", "show"], &out[..]].concat()).assert_fails(1, &["autolock is off"]);
+    one.cli(&[&["autolock", "off"], &out[..]].concat()).assert_fails(2, &["--out"]);
+    one.cli(&[&["autolock", "show-key"], &out[..]].concat()).assert_fails(1, &["autolock is off"]);
     assert!(!file.exists());
     let locked = one.cli(&[&["autolock", "on"], &out[..]].concat()).json();
     assert_eq!((&locked["autolock"], &locked["unlock_key"]), (&true.into(), &Value::Null));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let key = fs::read_to_string(&file).unwrap();
-    let shown = wait_for_result("the key is accepted", &one, key.trim_end(), &["unlock-key", "show"]);
+    let shown = wait_for_result("the key is accepted", &one, key.trim_end(), &["autolock", "show-key"]);
     assert_eq!(shown["unlock_key"], key.trim_end());
     start(&one.stop(), &key).unwrap();
 }
@@ -225,24 +225,24 @@ fn unlock_key_is_written_to_a_private_file() {
 fn locked_member_waits_for_its_unlock_key() {
     let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
-    assert_eq!(one.cli(&["autolock"]).json()["autolock"], false);
-    one.cli(&["unlock-key", "rotate"]).assert_fails(1, &["autolock is off", "autolock on"]);
-    assert_eq!(one.cli(&["unlock-key", "show"]).json()["unlock_key"], Value::Null);
+    assert_eq!(one.cli(&["autolock", "status"]).json()["autolock"], false);
+    one.cli(&["autolock", "rotate-key"]).assert_fails(1, &["autolock is off", "autolock on"]);
+    assert_eq!(one.cli(&["autolock", "show-key"]).json()["unlock_key"], Value::Null);
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
     // The certificate can't be used without the unlock key.
-    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked"));
-    one.cli(&["autolock"]).assert_fails(1, &["is locked", KEY]);
+    wait_until("the member is locked", || one.cli(&["autolock", "status"]).stderr.contains("is locked"));
+    one.cli(&["autolock", "status"]).assert_fails(1, &["is locked", KEY]);
     // The running member tells it the owner of its directory.
-    let shown = wait_for_success("the key is shown", || one.cli(&["unlock-key", "show"]));
+    let shown = wait_for_success("the key is shown", || one.cli(&["autolock", "show-key"]));
     assert_eq!(shown.json()["unlock_key"], key);
     assert_eq!(cli(&one, &key, &["autolock", "on"]).json()["unlock_key"], key, "the key does not change");
-    assert_eq!(text_field(&cli(&one, &key, &["unlock-key", "show"]).json(), "unlock_key"), key);
+    assert_eq!(text_field(&cli(&one, &key, &["autolock", "show-key"]).json(), "unlock_key"), key);
     let data_dir = one.stop();
-    crate::process::cli_on(&data_dir, &["unlock-key", "show"]).assert_fails(1, &["is locked"]);
+    crate::process::cli_on(&data_dir, &["autolock", "show-key"]).assert_fails(1, &["is locked"]);
 
     let mut waiting = spawn(command_on(&data_dir, &["start"]));
     assert_eq!(waiting.next_json().unwrap()["event"], "locked");
-    let unlock = ["unlock", "--json", "--data-dir", data_dir.to_str().unwrap()];
+    let unlock = ["autolock", "unlock", "--json", "--data-dir", data_dir.to_str().unwrap()];
     let other = UnlockKey::generate().to_text();
     wait_for("the member waits for its key", || {
         let ended = raft_kv_with_input(&unlock, other.as_bytes());
@@ -282,17 +282,17 @@ fn offline_member_receives_rotated_keys() {
         let pem = away.join("cert").join("key.pem");
         !pem.exists() && credentials_unlocked(&away, Some(&unlock)).is_ok()
     });
-    let created = cli(&members[0], &first, &["join-token", "manager"]).json();
+    let created = cli(&members[0], &first, &["token", "create", "manager"]).json();
     assert_eq!(token_text(&away, &unlock, &text_field(&created, "id")), text_field(&created, "token"));
     // The unlock key is rotated while the member is offline. Its old key opens the member one last
     // time.
     let away = third.stop();
     cli(&members[0], &first, &["put", "k", "v"]).assert_success();
-    let mut watch = command_on(&members[0].data_dir, &["watch", "k", "--from-revision", "1"]);
+    let mut watch = command_on(&members[0].data_dir, &["watch", "k", "--rev", "1"]);
     watch.env(KEY, &first);
     let mut watch = spawn(watch);
     watch.next_json().unwrap();
-    let second = text_field(&cli(&members[1], &first, &["unlock-key", "rotate"]).json(), "unlock_key");
+    let second = text_field(&cli(&members[1], &first, &["autolock", "rotate-key"]).json(), "unlock_key");
     let newest: UnlockKey = second.parse().unwrap();
     wait_until_locked(&members, &newest);
     // A running command with the previous key can't follow the member's renewals, and says so.
@@ -304,11 +304,11 @@ fn offline_member_receives_rotated_keys() {
     wait_for("locked with the newest key", || credentials_unlocked(&away, Some(&newest)).ok());
     // Together with one other member it forms a quorum that can decrypt everything.
     let gone = members.remove(0).stop();
-    let token = wait_for_result("a quorum of two", &third, &second, &["join-token", "worker"]);
+    let token = wait_for_result("a quorum of two", &third, &second, &["token", "create", "worker"]);
     assert!(text_field(&token, "token").starts_with("RAFTKV-1-"));
     // A member that joins now is locked from the start.
     let dir = folder.path().join("four");
-    let manager = text_field(&cli(&third, &second, &["join-token", "manager"]).json(), "token");
+    let manager = text_field(&cli(&third, &second, &["token", "create", "manager"]).json(), "token");
     let first_member = start(&gone, &second).unwrap();
     let mut four = members[0].join_command("four", &manager, &["--etcd-addr", "off"]);
     four.env(KEY, &second);
@@ -339,7 +339,7 @@ fn key_rotation_survives_killed_members() {
             client.auth_change(change).await.unwrap();
         }
     });
-    let created = cli(&members[0], "", &["join-token", "manager"]).json();
+    let created = cli(&members[0], "", &["token", "create", "manager"]).json();
     let (id, token) = (text_field(&created, "id"), text_field(&created, "token"));
     let mut keys = vec![text_field(&cli(&members[0], "", &["autolock", "on"]).json(), "unlock_key")];
     for round in 0..6 {
@@ -347,7 +347,7 @@ fn key_rotation_survives_killed_members() {
         wait_until_locked(&members, &unlock);
         // One member receives the command. Another one is killed, one step later in each round.
         let (asked, killed) = (round % 3, (round + 1 + round / 3) % 3);
-        let mut rotate = command_on(&members[asked].data_dir, &["unlock-key", "rotate"]);
+        let mut rotate = command_on(&members[asked].data_dir, &["autolock", "rotate-key"]);
         rotate.env(KEY, keys.last().unwrap());
         let mut rotating = spawn(rotate);
         // A rotation changes the keyring file in several steps: new lock, new data key, sealing
@@ -365,7 +365,7 @@ fn key_rotation_survives_killed_members() {
         assert!(rotating.finish().unwrap().code.is_some());
         // If the response was lost, a member that was not killed reports the key.
         let known = keys.last().unwrap();
-        let show = || wait_for_result("the key", &members[asked], known, &["unlock-key", "show"]);
+        let show = || wait_for_result("the key", &members[asked], known, &["autolock", "show-key"]);
         let newest = text_field(&rotated.unwrap_or_else(show), "unlock_key");
         let dir = members[killed].data_dir.clone();
         members[killed] = start(&dir, &newest).or_else(|_| start(&dir, known)).unwrap();

@@ -30,7 +30,7 @@ fn failing_task_of_a_follower_is_reported_until_it_works_again() {
     assert_eq!(alert["subject"], json!(format!("{}/certificate-files", follower.id)));
     assert!(metric(&follower, 1));
     wait_until("info shows it", || {
-        leader.cli_text(&["info"]).stdout.contains("certificate-files on two is FAILING")
+        leader.cli_text(&["status"]).stdout.contains("certificate-files on two is FAILING")
     });
     wait_until("there is a warning", || {
         let mut lines = std::iter::from_fn(|| follower.running.stderr.next_line());

@@ -122,7 +122,7 @@ fn incremental_backups_restore_an_earlier_revision() {
         let words = [&restore_args(&full, &dir, &listen)[..], &then, more].concat();
         (raft_kv(&words), dir)
     };
-    let (ended, dir) = restored("before", &["--to-revision", &good.to_string()]);
+    let (ended, dir) = restored("before", &["--to", &good.to_string()]);
     assert_eq!(ended.json()["from_revision"], good);
     let new = Member::restart(&dir);
     assert_eq!((new.value("a"), new.value("b")), ("2".into(), "2".into()));
@@ -131,7 +131,7 @@ fn incremental_backups_restore_an_earlier_revision() {
     assert_eq!(ended.json()["from_revision"], good + 1);
     Member::restart(&dir).cli(&["get", "a"]).assert_fails(6, &[]);
     restored("early", &["--to", "1999-01-01T10:00Z"]).0.assert_fails(1, &["newer than"]);
-    restored("late", &["--to-revision", "999"]).0.assert_fails(1, &["before revision 999"]);
+    restored("late", &["--to", "999"]).0.assert_fails(1, &["before revision 999"]);
     restored("when", &["--to", "tomorrow"]).0.assert_fails(2, &["2026-11-22T10:00Z"]);
 }
 
@@ -275,7 +275,7 @@ fn a_backup_is_restored_without_its_secrets() {
     let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
     one.put("k", "v");
     one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2").assert_success();
-    assert!(!one.cli(&["state", "get", "secret", "db"]).stdout.contains("hunter2"));
+    assert!(!one.cli(&["state", "show", "secret", "db"]).stdout.contains("hunter2"));
     one.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
     let (dir, listen) = (folder.path().join("new"), free_address());
     let restore =

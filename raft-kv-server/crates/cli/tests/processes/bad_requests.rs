@@ -24,7 +24,7 @@ fn requests_beyond_a_limit_are_rejected() {
     one.cli(&["put", "", "v"]).assert_fails(1, &["the key is empty"]);
     one.cli(&["get", ""]).assert_fails(1, &["the key is empty"]);
     one.cli(&["get", "k", "--rev", "99999999"]).assert_fails(1, &["does not exist yet"]);
-    one.cli(&["watch", "k", "--from-revision", "-5"]).assert_fails(1, &["invalid revision -5"]);
+    one.cli(&["watch", "k", "--rev", "-5"]).assert_fails(1, &["invalid revision -5"]);
     one.cli(&["compact", "99999999"]).assert_fails(1, &["does not exist yet"]);
     one.cli(&["lease", "grant", "9999999999999"]).assert_fails(1, &["ttl", "it must be from"]);
     one.cli(&["put", "k", "v", "--lease", "7b"]).assert_fails(6, &["lease 7b does not exist"]);

@@ -45,14 +45,14 @@ fn cluster_continues_without_its_leader() {
     // A watch from an earlier revision receives past and future events, also across the loss of the
     // leader.
     let from = first.to_string();
-    let words = ["watch", "", "--prefix", "--from-revision", &from, "--events", "12"];
+    let words = ["watch", "", "--prefix", "--rev", &from, "--events", "12"];
     let mut watch = spawn(command(&client_args(&files, &endpoints, &words)));
     assert_eq!(watch.next_json().unwrap()["key_base64"], "a/8=");
 
     for number in 0..10 {
         cli(&files, &endpoints, &["put", &format!("n/{number}"), "before"]).json();
     }
-    let leader = members[1].cli(&["info"]).json()["leader"].as_str().unwrap().to_owned();
+    let leader = members[1].cli(&["status"]).json()["leader"].as_str().unwrap().to_owned();
     let at = members.iter().position(|member| member.id == leader).expect("the leader is one of the members");
     let mut lost = members.remove(at);
     lost.running.kill();
@@ -84,7 +84,7 @@ fn cluster_continues_without_its_leader() {
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {
             wait_until("the last member knows no leader", || {
-                member.cli(&["info"]).json()["leader"].is_null()
+                member.cli(&["status"]).json()["leader"].is_null()
             });
             member.cli_text(&["put", "k", "v"]).assert_fails(3, &["no leader"]);
             member.cli_text(&["get", "k"]).assert_fails(3, &["no leader", "--serializable"]);
@@ -98,12 +98,12 @@ fn cluster_continues_without_its_leader() {
             };
             with_timeout(&["put", "k", "v"], 3, "no leader");
             with_timeout(&["get", "after", "--serializable"], 0, "");
-            with_timeout(&["info"], 0, "");
+            with_timeout(&["status"], 0, "");
             let list = member.cli(&["member", "ls"]).json();
             let all = list["members"].as_array().unwrap();
             let responding = all.iter().filter(|member| member["responds"] == true).count();
             assert_eq!((&list["stale"], all.len(), responding), (&Value::from(true), 3, 1), "{list}");
-            member.cli(&["endpoint", "health"]).assert_fails(1, &["3 members are unhealthy"]);
+            member.cli(&["status", "health"]).assert_fails(1, &["3 members are unhealthy"]);
         }
         member.stop();
     }
@@ -142,15 +142,15 @@ fn every_command_works_on_one_member() {
     let now = one.revision();
     one.cli(&["compact", &now.to_string()]).json();
     one.cli(&["get", "b", "--rev", "1"]).assert_fails(1, &["has been compacted"]);
-    one.cli(&["watch", "b", "--from-revision", "1"]).assert_fails(1, &[]);
+    one.cli(&["watch", "b", "--rev", "1"]).assert_fails(1, &[]);
 
-    let info = one.cli(&["info"]).json();
+    let info = one.cli(&["status"]).json();
     assert_eq!([&info["member"], &info["leader"]], [&one.id, &one.id]);
-    let endpoints = |command| one.cli(&["endpoint", command, "--timeout", "30s"]).json()["endpoints"].clone();
+    let endpoints = |command| one.cli(&["status", command, "--timeout", "30s"]).json()["endpoints"].clone();
     assert_eq!(endpoints("health")[0]["healthy"], true);
-    assert_eq!(endpoints("status")[0]["info"]["member"], Value::from(one.id.clone()));
+    assert_eq!(endpoints("members")[0]["info"]["member"], Value::from(one.id.clone()));
     let unknown = format!("{},{}", one.addr, free_address());
-    one.cli(&["endpoint", "status", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
+    one.cli(&["status", "members", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
     let version = one.cli(&["version", "--timeout", "30s"]).json();
     assert_eq!((&version["member"], version["cluster_version"].is_u64()), (&version["client"], true));
     assert_eq!(raft_kv(&["version", "--json"]).json()["member"], Value::Null);

@@ -164,7 +164,7 @@ async fn rotation_does_not_wait_long_for_an_offline_member() {
     cli_on(&off.data_dir, &["get", "before", "--endpoints", &members[0].addr]).assert_success();
     let back = Member::restart(&off.data_dir);
     wait_until("the member has renewed its certificate", || {
-        let node = members[0].cli(&["node", "inspect", &off.id]).json();
+        let node = members[0].cli(&["node", "show", &off.id]).json();
         node["issuer"] == status(&members[0])["roots"][0]
     });
     // A command fails if the member renews after the command has read its files.

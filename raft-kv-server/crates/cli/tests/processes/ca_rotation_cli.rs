@@ -24,7 +24,7 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     let mut renewing = spawn(client.command(&all, &["cert", "renew", "--watch"]));
     assert_eq!(renewing.next_json().unwrap()["root"].as_str(), Some(&old[..]));
     let from = client.cli(&all, &["put", "n", "0"]).json()["revision"].to_string();
-    let mut watch = spawn(client.command(&all, &["watch", "n", "--from-revision", &from, "--events", "4"]));
+    let mut watch = spawn(client.command(&all, &["watch", "n", "--rev", &from, "--events", "4"]));
     assert_eq!(watch.next_json().unwrap()["value"], "0");
 
     let progress = json_lines(&members[1].cli(&["ca", "rotate", "--yes"]));

@@ -37,9 +37,9 @@ fn objects_are_created_listed_changed_and_removed() {
         .cli(&["state", "update", "service", "web", "--rename", "x", "--version", &version])
         .assert_fails(1, &["changed"]);
     let id = made["id"].as_str().unwrap();
-    assert_eq!(member.cli(&["state", "get", "service", id]).json()["name"], "web");
+    assert_eq!(member.cli(&["state", "show", "service", id]).json()["name"], "web");
     member.cli(&["state", "rm", "service", "web"]).json();
-    member.cli(&["state", "get", "service", "web"]).assert_fails(6, &["state ls service"]);
+    member.cli(&["state", "show", "service", "web"]).assert_fails(6, &["state ls service"]);
     member
         .cli(&["state", "create", "service", "web", "--label", "no value"])
         .assert_fails(2, &["NAME=VALUE"]);
@@ -68,9 +68,9 @@ fn task_and_alert_commands_follow_the_rules() {
     member.cli(&["task", "desired", &id, "walking"]).assert_fails(2, &["running"]);
     member.cli(&["task", "ls", "--worker", "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["task", "rm", &id]).json();
-    member.cli(&["task", "get", &id]).assert_fails(6, &["task ls"]);
+    member.cli(&["task", "show", &id]).assert_fails(6, &["task ls"]);
     assert_eq!(member.cli(&["worker", "ls"]).json()["workers"], json!([]));
-    member.cli(&["worker", "get", "2a"]).assert_fails(6, &["worker ls"]);
+    member.cli(&["worker", "show", "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["worker", "rm", "2a"]).assert_fails(6, &["2a"]);
     assert_eq!(member.cli(&["alert", "ls"]).json()["alerts"][0]["text"], "no node fits");
     member.cli(&["alert", "end", "no-capacity", "nothing"]).assert_fails(6, &["nothing"]);
@@ -85,7 +85,7 @@ fn info_depends_on_the_role() {
     for (kind, name) in [("service", "web"), ("service", "db"), ("secret", "key")] {
         one.cli(&["state", "create", kind, name]).json();
     }
-    one.cli(&["rollback-point", "create", "before"]).assert_success();
+    one.cli(&["rollback", "point", "create", "before"]).assert_success();
     block_on(async {
         let task = TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
@@ -94,7 +94,7 @@ fn info_depends_on_the_role() {
     });
     let mut two = one.add_member("two", folder.path());
     let seen = wait_for("both members are voters, and the leader knows the other's progress", || {
-        let seen = one.cli(&["info"]).json();
+        let seen = one.cli(&["status"]).json();
         let members = seen["members"].as_array()?;
         let level = |member: &&Value| member["lag"] == 0 && member["active"] == true;
         let vote = members.iter().all(|member| member["role"] == "voter");
@@ -107,13 +107,13 @@ fn info_depends_on_the_role() {
     let ends = seen["certificate_expires"].as_i64().unwrap();
     let members = seen["members"].as_array().unwrap();
     assert!(members.iter().any(|member| member["certificate_expires"] == ends), "{seen}");
-    let text = one.cli_text(&["info"]);
+    let text = one.cli_text(&["status"]);
     assert!(text.stdout.contains("2 service") && text.stdout.contains("leader"), "{text:?}");
 
     // A worker sees only its own data.
     let worker = ClientFiles(folder.path().join("worker"));
     worker.enroll(&one.addr, &one.token_for("worker"), "rack7").assert_success();
-    let own = worker.cli(&one.addr, &["info"]).json();
+    let own = worker.cli(&one.addr, &["status"]).json();
     assert_eq!((own["role"].as_str(), own["name"].as_str()), (Some("worker"), Some("rack7")), "{own}");
     let output = own.to_string();
     for others in [one.addr.as_str(), "leader", "members", "one", "two", &one.id, &two.id] {
@@ -142,7 +142,7 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
         let [alert] = &alerts[..] else { return None };
         (alert["cause"] == "member-down" && alert["subject"] == id.as_str()).then_some(())
     });
-    assert_eq!(members[0].cli(&["info"]).json()["alerts"], 1);
+    assert_eq!(members[0].cli(&["status"]).json()["alerts"], 1);
     wait_until("the alert is counted", counted);
     // Whichever member is asked, and whenever.
     wait_for("all members say the same about when the alert began", || {
@@ -199,7 +199,7 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
             .assert_success();
     };
     deploy("create", "{\"replicas\": 3}\n");
-    member.cli(&["rollback-point", "create", "three"]).assert_success();
+    member.cli(&["rollback", "point", "create", "three"]).assert_success();
     deploy("update", "{\"replicas\": 5}\n");
     member.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2").assert_success();
     let text = |words: &[&str]| member.cli_text(words).stdout;
@@ -213,7 +213,7 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
         let shown = text(words);
         assert!(shown.contains("replicas: 3 -> 5") && !shown.contains("_rk/oi/"), "{shown}");
     }
-    let shown = text(&["rollback", "three", "--dry-run"]);
+    let shown = text(&["rollback", "to", "three", "--dry-run"]);
     assert!(shown.contains(r#"{"replicas":3}"#) && !shown.contains("_rk/oi/"), "{shown}");
 }
 

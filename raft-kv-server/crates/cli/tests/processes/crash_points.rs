@@ -60,7 +60,7 @@ fn assert_killed(running: Process, place: &str) {
 fn interrupted_rollback_is_completed_at_start() {
     let (folder, member) = one_member();
     change_keys(&member, "first");
-    let at = member.cli(&["rollback-point", "create", "v1"]).json()["revision"].as_i64().unwrap();
+    let at = member.cli(&["rollback", "point", "create", "v1"]).json()["revision"].as_i64().unwrap();
     change_keys(&member, "second");
     let before = member.revision();
     let (then, now) = (keys(&member, at), keys(&member, before));
@@ -75,7 +75,7 @@ fn interrupted_rollback_is_completed_at_start() {
         let data_dir = folder.path().join(place.replace(':', "-"));
         copy(&kept, &data_dir);
         let member = start_with_crash_point(&data_dir, place);
-        let asking = spawn(command_on(&data_dir, &["rollback", "v1"]));
+        let asking = spawn(command_on(&data_dir, &["rollback", "to", "v1"]));
         assert_killed(member.running, place);
         drop(asking);
 
@@ -84,7 +84,7 @@ fn interrupted_rollback_is_completed_at_start() {
         assert_eq!(keys(&member, before + 1), then, "{place}");
         assert_eq!(keys(&member, before), now, "{place}: history");
         let undo = format!("before-rollback-{}", before + 1);
-        member.cli(&["rollback", &undo]).json();
+        member.cli(&["rollback", "to", &undo]).json();
         assert_eq!(keys(&member, 0), now, "{place}: the undo");
         drop(member);
         fs::remove_dir_all(&data_dir).unwrap();

@@ -86,7 +86,7 @@ fn changes_are_kept_until_they_are_acknowledged() {
     member.cli(&["feed", "ack", "f", &last.to_string()]).assert_fails(1, &["has expired"]);
 
     member.cli(&["feed", "create", "f"]).assert_fails(1, &["another feed"]);
-    member.cli(&["feed", "create", "g", "--after", "1"]).assert_fails(1, &["compacted"]);
+    member.cli(&["feed", "create", "g", "--since", "1"]).assert_fails(1, &["compacted"]);
     member.cli(&["feed", "rm", "f"]).json();
     member.cli(&["feed", "read", "f"]).assert_fails(6, &["no feed"]);
 }

@@ -88,7 +88,7 @@ fn a_bad_change_is_found_and_undone() {
 fn rollback_points_keep_authors_and_expired_leases_are_authors() {
     let (_folder, member) = one_member();
     member.cli(&["put", "a", "1", "--reason", "first"]).json();
-    member.cli(&["rollback-point", "create", "evening"]).json();
+    member.cli(&["rollback", "point", "create", "evening"]).json();
     let lost = revision(&member.cli(&["put", "a", "2"]));
     member.cli(&["del", "a", "--reason", "at night"]).json();
     let lease = member.cli(&["lease", "grant", "2"]).json();
@@ -101,7 +101,7 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
     assert_eq!(json_lines(&member.cli(&["diff", "evening"]))[0]["author"]["reason"], "at night");
     member.cli(&["undo", &lost]).assert_fails(1, &["compacted", "rollback point"]);
     member.cli(&["diff", "1h"]).assert_fails(1, &["compacted"]);
-    member.cli(&["rollback-point", "rm", "evening"]).json();
+    member.cli(&["rollback", "point", "rm", "evening"]).json();
     wait_until("the authors are removed", || history(&member, &["a"]).is_empty());
 }
 

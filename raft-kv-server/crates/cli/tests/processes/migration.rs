@@ -206,12 +206,12 @@ fn check_migration(answer: &Value, etcd: &SourceEtcd, member: &Member) {
     let seen = etcd.try_revision().unwrap();
     assert!(member.revision() >= seen + MARGIN, "{} is not sufficiently above {seen}", member.revision());
     let old = seen.to_string();
-    member.cli(&["watch", "", "--prefix", "--from-revision", &old]).assert_fails(1, &["compacted"]);
+    member.cli(&["watch", "", "--prefix", "--rev", &old]).assert_fails(1, &["compacted"]);
     member.cli(&["get", "", "--prefix", "--rev", &old]).assert_fails(1, &["compacted"]);
 }
 
 fn mirror(member: &Member, etcd: &SourceEtcd, more: &[&str]) -> Process {
-    spawn(command_on(&member.data_dir, &[&["mirror", "--from", &etcd.url], more].concat()))
+    spawn(command_on(&member.data_dir, &[&["import", "--mirror", "--from", &etcd.url], more].concat()))
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn differences_are_found_and_corrected_with_tools() {
     running.stop().unwrap().assert_fails(1, &["key b has a different value", "run the same command again"]);
     // A client watches the new cluster during the migration.
     let next = (member.revision() + 1).to_string();
-    let mut watch = spawn(command_on(&member.data_dir, &["watch", "", "--prefix", "--from-revision", &next]));
+    let mut watch = spawn(command_on(&member.data_dir, &["watch", "", "--prefix", "--rev", &next]));
     member.cli(&["put", "z", "again"]).json();
     wait_for("the watch has begun", || watch.next_json().ok().filter(|event| event["key"] == "z"));
     let ended = mirror(&member, &etcd, &["--until-caught-up"]).finish().unwrap();
@@ -335,10 +335,10 @@ fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
     member.cli(&import).assert_fails(1, &["_rk/", "rename them"]);
     etcd.delete("_rk/t/1", "");
     // Nor is anything that depends on the history lost silently.
-    member.cli(&["rollback-point", "create", "before-import"]).assert_success();
-    member.cli(&import).assert_fails(1, &["before-import", "rollback-point rm"]);
+    member.cli(&["rollback", "point", "create", "before-import"]).assert_success();
+    member.cli(&import).assert_fails(1, &["before-import", "rollback point rm"]);
     assert!(!keys_of(&member).contains_key(&b"a"[..]));
-    member.cli(&["rollback-point", "rm", "before-import"]).assert_success();
+    member.cli(&["rollback", "point", "rm", "before-import"]).assert_success();
     member.cli(&["feed", "create", "audit"]).assert_success();
     let imported = member.cli(&import);
     assert!(imported.stderr.contains("feeds can expire") && imported.stderr.contains("audit"));
@@ -394,8 +394,8 @@ fn import_usage_errors_are_reported() {
         (&["import", "--from", "https://h:1"], "--from-cacert"),
         (&["import", "--from", "h:1", "--from-user", "name"], "--from-password-file"),
         (&["import", "--from", "h:1", "--from-user", "name:word"], "only the name"),
-        (&["mirror", "--from", "h:1", "--margin", "-1"], "--margin"),
-        (&["mirror", "--from", "h:1", "--from-cacert", "no/such/file"], "no/such/file"),
+        (&["import", "--mirror", "--from", "h:1", "--margin", "-1"], "--margin"),
+        (&["import", "--mirror", "--from", "h:1", "--from-cacert", "no/such/file"], "no/such/file"),
     ] {
         raft_kv(words).assert_fails(2, &[part]);
     }

@@ -62,11 +62,11 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
     let token = token_file(offline.files.0.parent().unwrap(), &token);
     let renew = ["cert", "renew", "--token-file", &token];
     let readmit = format!("raft-kv node readmit {}", offline.id);
-    assert_eq!(member.cli(&["node", "inspect", &offline.id]).json()["excluded"], true);
+    assert_eq!(member.cli(&["node", "show", &offline.id]).json()["excluded"], true);
     offline.cli(member, &renew).assert_fails(1, &["replaced without this node", &readmit]);
     member.cli(&["node", "readmit", &offline.id]).json();
     assert_eq!(offline.cli(member, &renew).json()["renewed"], 1);
-    let node = member.cli(&["node", "inspect", &offline.id]).json();
+    let node = member.cli(&["node", "show", &offline.id]).json();
     assert!(node["id"] == offline.id && node["pending"] == false, "{node}");
     // From now on the node renews its certificate without a token.
     assert_eq!(offline.cli(member, &["cert", "renew"]).json()["renewed"], 1);
@@ -151,14 +151,14 @@ fn certificate_expiry_is_reported() {
     let first = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
     assert!((now() - 5..=now() + validity + 5).contains(&first), "{first}");
     let files = ClientFiles::issue(&member, "client", folder.path(), &[]);
-    let id = text_field(&member.cli(&["node", "inspect", "client"]).json(), "id");
+    let id = text_field(&member.cli(&["node", "show", "client"]).json(), "id");
     let unattended = OfflineNode { files, id };
     member.cli(&["put", "k", "v"]).json();
     let renewed = wait_for("the certificate is renewed", || {
         let ends = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
         (ends > first).then_some(ends)
     });
-    let info = member.cli(&["info"]).json();
+    let info = member.cli(&["status"]).json();
     assert!(info["certificate_expires"].as_i64().unwrap() >= renewed, "{info}");
 
     // This client does not renew its certificate. It receives a warning while the certificate is
@@ -247,7 +247,7 @@ fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     init.args(place);
     let mut first = spawn(init);
     wait_for_success("the member serves requests", || cli_on(&one, &["put", "k", "v"]));
-    let token = text_field(&cli_on(&one, &["join-token", "manager"]).json(), "token");
+    let token = text_field(&cli_on(&one, &["token", "create", "manager"]).json(), "token");
     let token = token_file(folder.path(), &token);
     let two = folder.path().join("two");
     let options = ["--etcd-addr", "off", "--cert-validity", "40s", "--token-file", &token, "--join", &listen];
@@ -256,7 +256,7 @@ fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
 
     // The certificate is renewed every few seconds.
     wait_until("the certificate is renewed, and the metrics agree", || {
-        let (info, page) = (cli_on(&one, &["info"]).json(), metrics(&one, &etcd_addr));
+        let (info, page) = (cli_on(&one, &["status"]).json(), metrics(&one, &etcd_addr));
         let ends = Some(metric::<i64>(&page, "raft_kv_certificate_expiry_timestamp_seconds"));
         info["certificate_expires_soon"] == false && info["certificate_expires"].as_i64() == ends
     });
@@ -264,10 +264,10 @@ fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     expect_message(&mut first, &["the vault is sealed"]);
     let parts = ["expires soon and could not be renewed", "WARN", "external signer", "exit status: 7"];
     expect_message(&mut first, &parts);
-    let info = cli_on(&one, &["info"]).json();
+    let info = cli_on(&one, &["status"]).json();
     assert_eq!(info["certificate_expires_soon"], true, "{info}");
     let id = text_field(&info, "member");
-    let node = cli_on(&one, &["node", "inspect", &id]).json();
+    let node = cli_on(&one, &["node", "show", &id]).json();
     assert!(text_field(&node, "error").contains("external signer"), "{node}");
 
     drop(first);
@@ -285,6 +285,6 @@ fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     wait_for("the member has all keys", || has_key(&again[0], "k"));
     wait_for_success("the cluster accepts writes", || again[1].cli(&["put", "after", "1"]));
     assert!(certificate_expiry(&one) > until_both && certificate_expiry(&two) > until_both);
-    let info = again[0].cli(&["info"]).json();
+    let info = again[0].cli(&["status"]).json();
     assert_eq!(info["certificate_expires_soon"], false, "{info}");
 }

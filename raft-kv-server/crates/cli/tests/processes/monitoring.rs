@@ -72,7 +72,7 @@ fn public_pages_contain_nothing_secret() {
 fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     let (_folder, one) = one_member();
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
-    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked"));
+    wait_until("the member is locked", || one.cli(&["autolock", "status"]).stderr.contains("is locked"));
     wait_for_success("the member is ready", || ready(&one.data_dir));
     let mode = std::fs::metadata(one.data_dir.join("monitoring")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "only the owner can connect");
@@ -91,7 +91,7 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     assert_eq!(get_unchecked("/version").0, 404);
     ready(&data_dir).assert_fails(3, &["needs its unlock key"]);
 
-    let unlock = ["unlock", "--data-dir", path_str(&data_dir)];
+    let unlock = ["autolock", "unlock", "--data-dir", path_str(&data_dir)];
     wait_for_success("the member is unlocked", || raft_kv_with_input(&unlock, key.as_bytes()));
     assert_eq!(running.next_json().unwrap()["event"], "serving");
     wait_until("the member is ready", || get_unchecked("/readyz").0 == 200);

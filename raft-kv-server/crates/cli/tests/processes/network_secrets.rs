@@ -142,7 +142,7 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
     for words in [["ca", "show"], ["token", "ls"], ["node", "ls"]] {
         recorded.cli(0, &words, false);
     }
-    let made = recorded.cli(1, &["join-token", "worker"], true);
+    let made = recorded.cli(1, &["token", "create", "worker"], true);
     let rotated = recorded.cli(0, &["token", "rotate", &text_field(&made, "id")], true);
     for answer in [made, rotated] {
         recorded.secrets.add_token("a later token", &text_field(&answer, "token"));
@@ -150,16 +150,16 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
     recorded.record_private_keys();
     let first = text_field(&recorded.cli(0, &["autolock", "on"], true), "unlock_key");
     use_unlock_key(recorded, &first);
-    let second = text_field(&recorded.cli(1, &["unlock-key", "rotate"], true), "unlock_key");
+    let second = text_field(&recorded.cli(1, &["autolock", "rotate-key"], true), "unlock_key");
     use_unlock_key(recorded, &second);
     for key in [first, second] {
         recorded.secrets.add("an unlock key (text)", &key[16..]);
         recorded.secrets.add("an unlock key (bytes)", key.parse::<UnlockKey>().unwrap().as_bytes());
     }
-    for words in [&["member", "ls"][..], &["info"], &["autolock", "status"], &["lease", "ls"]] {
+    for words in [&["member", "ls"][..], &["status"], &["autolock", "status"], &["lease", "ls"]] {
         recorded.cli(1, words, false);
     }
-    recorded.cli(0, &["unlock-key", "show"], true);
+    recorded.cli(0, &["autolock", "show-key"], true);
     recorded.with_files(0, "tester", &["cert", "renew"], &[]);
     recorded.record_private_keys();
 }

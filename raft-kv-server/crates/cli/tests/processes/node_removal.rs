@@ -123,10 +123,10 @@ fn removed_nodes_are_rejected_by_every_member() {
     let (folder, mut members) = cluster_of(3);
     let [gone, stays] =
         ["gone", "stays"].map(|name| ClientFiles::issue(&members[0], name, folder.path(), &[]));
-    let id = text_field(&members[1].cli(&["node", "inspect", "gone"]).json(), "id");
+    let id = text_field(&members[1].cli(&["node", "show", "gone"]).json(), "id");
     let nodes = members[2].cli(&["node", "ls"]).json();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 5, "{nodes}");
-    members[0].cli(&["node", "inspect", "nobody"]).assert_fails(6, &["node ls"]);
+    members[0].cli(&["node", "show", "nobody"]).assert_fails(6, &["node ls"]);
     members[0].cli(&["node", "rm", "two"]).assert_fails(1, &["`raft-kv member rm`"]);
     gone.cli(&members[0].addr, &["node", "rm", "stays"])
         .assert_fails(1, &["needs an administrator", "--admin"]);
@@ -163,7 +163,7 @@ fn removed_nodes_are_rejected_by_every_member() {
         wait_for_success("the member serves other clients", || stays.cli(&member.addr, &["get", "k"]));
         assert_rejected_by(member, &gone);
     }
-    members[0].cli(&["node", "inspect", &id]).assert_fails(6, &["node ls"]);
+    members[0].cli(&["node", "show", &id]).assert_fails(6, &["node ls"]);
 
     let out = members.pop().unwrap();
     members[0].cli(&["member", "rm", "three", "--force"]).assert_success();

@@ -183,7 +183,7 @@ impl Member {
 
     /// Waits until this member has applied all that `other` has applied.
     pub fn wait_until_caught_up(&self, other: &Self) {
-        let applied = |member: &Self| member.cli(&["info"]).json()["applied"].as_u64();
+        let applied = |member: &Self| member.cli(&["status"]).json()["applied"].as_u64();
         wait_until("the member has caught up", || applied(self) >= applied(other));
     }
 
@@ -204,7 +204,7 @@ impl Member {
 
     /// A new join token for nodes with this role.
     pub fn token_for(&self, role: &str) -> String {
-        text_field(&self.cli(&["join-token", role]).json(), "token")
+        text_field(&self.cli(&["token", "create", role]).json(), "token")
     }
 
     /// Runs a client command with this member's certificate.

@@ -37,7 +37,7 @@ fn quota_is_reported_and_enforced_with_tools() {
     ] {
         assert!(page.lines().any(|found| found == line), "no {line:?} in {page}");
     }
-    let info = member.cli(&["info"]).json();
+    let info = member.cli(&["status"]).json();
     assert_eq!((&info["live_bytes"], &info["quota"]), (&8.into(), &10.into()), "{info}");
     assert!(info["disk_free"].as_u64().unwrap() > 0, "{info}");
     let off = member.cli(&["quota", "set", "off"]).json();
@@ -51,12 +51,12 @@ fn quota_is_reported_and_enforced_with_tools() {
 fn a_dry_run_is_rejected_like_the_real_command() {
     let (_folder, member) = one_member();
     member.put("key", "a long value");
-    member.cli(&["rollback-point", "create", "p"]).assert_success();
+    member.cli(&["rollback", "point", "create", "p"]).assert_success();
     let shortened = member.put("key", "short").to_string();
     member.cli(&["quota", "set", "10"]).assert_success();
-    for words in [["rollback", "p"], ["undo", &shortened]] {
+    for words in [&["rollback", "to", "p"][..], &["undo", &shortened]] {
         for option in [&["--dry-run"][..], &[]] {
-            member.cli(&[&words[..], option].concat()).assert_fails(1, &["the quota of 10"]);
+            member.cli(&[words, option].concat()).assert_fails(1, &["the quota of 10"]);
         }
     }
 }
@@ -75,7 +75,7 @@ fn limits_on_the_history_belong_to_the_cluster() {
         member.cli(&["put", "key", value]).assert_success();
     }
     assert_eq!(limits(&member, &["--revisions", "1", "--age", "off"]), [None, Some(1), Some(1 << 30)]);
-    let info = member.cli(&["info"]).json();
+    let info = member.cli(&["status"]).json();
     assert!(info["compacted"].as_i64().unwrap() >= 3, "{info}");
 
     // These are the options that `raft-kv etcd` passes.
@@ -125,7 +125,7 @@ impl FillerFile {
 }
 
 fn is_disk_low(member: &Member) -> bool {
-    let info = member.cli(&["info"]).json();
+    let info = member.cli(&["status"]).json();
     let found = info["disk_low"].as_array().unwrap();
     assert!(found.is_empty() || *found == [member.id.clone()], "{info}");
     !found.is_empty()
@@ -166,10 +166,10 @@ fn a_small_disk_serves_a_hot_key_and_recovers_with_tools() {
         member.cli(&["del", "big/", "--prefix"]).assert_success();
         member.cli(&["compact", &member.revision().to_string()]).assert_success();
         wait_until("the space is free", || {
-            member.cli(&["info"]).json()["state_bytes"].as_u64() < Some(32 << 20)
+            member.cli(&["status"]).json()["state_bytes"].as_u64() < Some(32 << 20)
         });
         crate::process::wait_for_success("writes continue", || member.cli(&["put", "k", "v"]));
-        let info = member.cli(&["info"]).json();
+        let info = member.cli(&["status"]).json();
         assert!((1..128 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
     });
 }

@@ -133,17 +133,18 @@ fn describe_command(words: &[&str], page: &mut String) {
     let usage = blocks.next().unwrap().trim_start_matches("Usage: ");
     let level = if words.len() < 2 { "##" } else { "###" };
     *page += &format!("\n{level} {name}\n\n{about}.\n\n```text\n{usage}\n```\n");
-    let (mut subcommands, mut options, mut connection, mut notes) = (vec![], vec![], vec![], vec![]);
+    let (mut subcommands, mut options, mut connection, mut notes) =
+        (Vec::<String>::new(), vec![], vec![], vec![]);
     for block in blocks {
         let (heading, lines) = block.split_once('\n').unwrap_or((block, ""));
         let mut rows = rows(lines);
         let part = match heading {
-            "Commands:" => {
+            _ if heading.starts_with("Commands") => {
                 rows.retain(|[name, _]| name != "help");
-                subcommands = rows.iter().map(|[name, _]| name.clone()).collect();
+                subcommands.extend(rows.iter().map(|[name, _]| name.clone()));
                 let anchor = name.replace(' ', "-");
                 let link = |[name, about]: [String; 2]| [format!("[`{name}`](#{anchor}-{name})"), about];
-                table(["command", "purpose"], rows.into_iter().map(link))
+                table([&heading.trim_end_matches(':').to_lowercase(), "purpose"], rows.into_iter().map(link))
             }
             "Exit codes:" => table(["exit code", "meaning"], rows),
             "Connection:" if words.is_empty() => {
@@ -201,7 +202,7 @@ fn rows(lines: &str) -> Vec<[String; 2]> {
 fn metrics() {
     // Metrics with labels are only shown with a value, and some have the other members as labels.
     let (_folder, members) = cluster_of(2);
-    members[0].cli(&["limit", "set", "--prefix", "a/", "--keys", "1"]).assert_success();
+    members[0].cli(&["quota", "tenant", "set", "--prefix", "a/", "--keys", "1"]).assert_success();
     let listener = Metrics::new();
     listener.handshake_rejected("reason");
     listener.connection_closed("reason");

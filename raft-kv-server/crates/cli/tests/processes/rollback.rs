@@ -9,7 +9,7 @@ fn value(member: &Member, key: &str) -> Option<String> {
 }
 
 fn names(member: &Member) -> Vec<String> {
-    let list = member.cli(&["rollback-point", "ls"]).json();
+    let list = member.cli(&["rollback", "point", "ls"]).json();
     list["points"].as_array().unwrap().iter().map(|point| text_field(point, "name")).collect()
 }
 
@@ -19,7 +19,7 @@ fn rollback_and_its_undo_restore_keys() {
     for (key, text) in [("app/a", "1"), ("app/b", "1"), ("other", "1")] {
         member.cli(&["put", key, text]).json();
     }
-    let made = member.cli(&["rollback-point", "create", "v1", "--comment", "before v2"]).json();
+    let made = member.cli(&["rollback", "point", "create", "v1", "--comment", "before v2"]).json();
     assert_eq!((&made["name"], &made["author"]), (&"v1".into(), &"one".into()), "{made}");
     let at = made["revision"].as_i64().unwrap();
     member.cli(&["put", "app/a", "2"]).json();
@@ -32,14 +32,14 @@ fn rollback_and_its_undo_restore_keys() {
     // The revision of the point is readable after the compaction.
     let old = member.cli(&["get", "app/b", "--rev", &at.to_string()]).json();
     assert_eq!(old["kvs"][0]["value"], "1");
-    let by_name = member.cli(&["get", "app/b", "--point", "v1"]).json();
+    let by_name = member.cli(&["get", "app/b", "--rev", "v1"]).json();
     assert_eq!(by_name["kvs"], old["kvs"]);
-    member.cli(&["get", "app/b", "--point", "v2"]).assert_fails(6, &["v2", "rollback-point ls"]);
-    let shown = member.cli(&["rollback-point", "show", "v1"]).json();
+    member.cli(&["get", "app/b", "--rev", "v2"]).assert_fails(6, &["v2", "rollback point ls"]);
+    let shown = member.cli(&["rollback", "point", "show", "v1"]).json();
     assert_eq!(shown["changed_since"]["changed"], 2, "{shown}");
 
     // A dry run shows what the rollback will do, and changes nothing.
-    let preview = json_lines(&member.cli(&["rollback", "v1", "--prefix", "app/", "--dry-run"]));
+    let preview = json_lines(&member.cli(&["rollback", "to", "v1", "--prefix", "app/", "--dry-run"]));
     let changes: Vec<_> = preview.iter().filter_map(|line| line["change"].as_str()).collect();
     assert_eq!(changes, ["changed", "created", "deleted"]);
     assert_eq!((&preview[0]["old"], &preview[0]["new"]), (&"2".into(), &"1".into()));
@@ -47,7 +47,7 @@ fn rollback_and_its_undo_restore_keys() {
     assert_eq!((&counts["from"], &counts["to"]), (&current.into(), &at.into()));
     assert_eq!(member.revision(), current);
 
-    let done = member.cli(&["rollback", "v1", "--prefix", "app/"]).json();
+    let done = member.cli(&["rollback", "to", "v1", "--prefix", "app/"]).json();
     assert_eq!((&done["events"], &done["revision"]), (&3.into(), &(current + 1).into()), "{done}");
     assert_eq!(
         ["app/a", "app/b", "app/c", "other"].map(|key| value(&member, key)),
@@ -56,14 +56,14 @@ fn rollback_and_its_undo_restore_keys() {
     let undo = done["undo"].as_str().unwrap();
     assert_eq!(names(&member), [undo, "v1"]);
     assert!(member.metrics().contains("raft_kv_rollback_points 2\n"));
-    let people = member.cli_text(&["rollback", undo]);
+    let people = member.cli_text(&["rollback", "to", undo]);
     people.assert_success();
-    assert!(people.stdout.contains("raft-kv rollback before-rollback-"), "{people:?}");
+    assert!(people.stdout.contains("raft-kv rollback to before-rollback-"), "{people:?}");
     assert_eq!(value(&member, "app/c").as_deref(), Some("2"));
 
-    member.cli(&["rollback-point", "rm", "v1"]).json();
-    member.cli(&["rollback", "v1"]).assert_fails(6, &["v1", "rollback-point ls"]);
-    member.cli(&["rollback-point", "show", "v1"]).assert_fails(6, &["v1"]);
+    member.cli(&["rollback", "point", "rm", "v1"]).json();
+    member.cli(&["rollback", "to", "v1"]).assert_fails(6, &["v1", "rollback point ls"]);
+    member.cli(&["rollback", "point", "show", "v1"]).assert_fails(6, &["v1"]);
 }
 
 /// One client has held a lock at the point, and another one holds it now.
@@ -76,15 +76,15 @@ fn a_rollback_keeps_locks_and_says_so() {
         lease
     };
     let former = lock("job/former");
-    member.cli(&["rollback-point", "create", "p"]).assert_success();
+    member.cli(&["rollback", "point", "create", "p"]).assert_success();
     member.cli(&["lease", "revoke", &former]).assert_success();
     lock("job/holder");
     member.put("config", "broken");
-    let preview = member.cli_text(&["rollback", "p", "--dry-run"]).stdout;
+    let preview = member.cli_text(&["rollback", "to", "p", "--dry-run"]).stdout;
     let expected = "- config\tbroken\n= job/former\t(leased)\n= job/holder\t(leased)\n\
                     would keep unchanged: 2 keys with a lease\n";
     assert!(preview.starts_with(expected), "{preview}");
-    let done = member.cli_text(&["rollback", "p"]).stdout;
+    let done = member.cli_text(&["rollback", "to", "p"]).stdout;
     assert!(done.starts_with("kept unchanged: 2 keys with a lease\nrolled back 1 "), "{done}");
     let keys = ["config", "job/former", "job/holder"];
     assert_eq!(keys.map(|key| value(&member, key).is_some()), [false, false, true]);
@@ -94,16 +94,16 @@ fn a_rollback_keeps_locks_and_says_so() {
 fn schedules_create_points_and_invalid_arguments_are_rejected() {
     let (_folder, member) = one_member();
     member.cli(&["put", "k", "v"]).json();
-    let set = member.cli(&["rollback-point", "schedule", "hourly", "--keep", "24"]).json();
+    let set = member.cli(&["rollback", "point", "schedule", "hourly", "--keep", "24"]).json();
     assert_eq!((&set["every"], &set["keep"]), (&3600.into(), &24.into()));
     wait_until("the first point is created", || {
         let names = names(&member);
         names.len() == 1 && names[0].starts_with("hourly-")
     });
-    let list = member.cli(&["rollback-point", "ls"]).json();
+    let list = member.cli(&["rollback", "point", "ls"]).json();
     assert_eq!(list["schedules"][0]["name"], "hourly");
-    member.cli(&["rollback-point", "unschedule", "hourly"]).json();
-    assert_eq!(member.cli(&["rollback-point", "ls"]).json()["schedules"], serde_json::json!([]));
+    member.cli(&["rollback", "point", "unschedule", "hourly"]).json();
+    assert_eq!(member.cli(&["rollback", "point", "ls"]).json()["schedules"], serde_json::json!([]));
 
     for (words, code, part) in [
         (&["schedule", "often", "--keep", "2"][..], 2, "--every"),
@@ -115,12 +115,32 @@ fn schedules_create_points_and_invalid_arguments_are_rejected() {
         (&["create", "before-rollback-7"], 1, "choose another"),
         (&["create", "x", "--rev", "999999"], 1, "revision"),
     ] {
-        member.cli(&[&["rollback-point"], words].concat()).assert_fails(code, &[part]);
+        member.cli(&[&["rollback", "point"], words].concat()).assert_fails(code, &[part]);
     }
-    for words in
-        [&["rollback", "never"][..], &["rollback", "never", "--dry-run"], &["token", "revoke", "never"]]
-    {
+    for words in [
+        &["rollback", "to", "never"][..],
+        &["rollback", "to", "never", "--dry-run"],
+        &["token", "revoke", "never"],
+    ] {
         member.cli(words).assert_fails(6, &["never"]);
     }
     assert_eq!(names(&member).len(), 1, "no point was created");
+}
+
+#[test]
+fn every_command_takes_a_moment_in_any_form() {
+    let (_folder, member) = crate::process::one_member();
+    let first = member.put("k", "old");
+    member.cli(&["rollback", "point", "create", "p"]).assert_success();
+    member.put("k", "new");
+    for (moment, expect) in [("p", "old"), (&first.to_string(), "old"), ("now", "new"), ("0s", "new")] {
+        assert_eq!(member.cli(&["get", "k", "--rev", moment]).json()["kvs"][0]["value"], expect, "{moment}");
+    }
+    assert_eq!(member.cli(&["watch", "k", "--rev", "p", "--events", "1"]).json()["value"], "new");
+    let since = member.cli_text(&["history", "k", "--since", "p"]).stdout;
+    assert_eq!(since.matches("revision ").count(), 1, "{since}");
+    assert_eq!(member.cli(&["rollback", "point", "create", "q", "--rev", "p"]).json()["revision"], first);
+    assert_eq!(member.cli(&["feed", "create", "f", "--since", "p"]).json()["position"], first);
+    assert_eq!(member.cli(&["compact", "p"]).json()["compacted"], first);
+    member.cli(&["compact", "nothing"]).assert_fails(6, &["nothing"]);
 }

@@ -8,7 +8,7 @@ mod with_tools {
     };
 
     fn is_leader(member: &Member, asked: &Member) -> bool {
-        asked.cli(&["info"]).json()["leader"] == member.id.as_str()
+        asked.cli(&["status"]).json()["leader"] == member.id.as_str()
     }
 
     /// With a witness, no write can succeed until the leader has handed over.
@@ -41,7 +41,7 @@ mod with_tools {
     fn with_a_longer_election_timeout_slow_disks_cost_no_election() {
         let (folder, options) = (tempfile::tempdir().unwrap(), ["--election-timeout", "5s"]);
         let members = Member::init_with(folder.path(), &options).grow(3, folder.path(), &options);
-        let term = || members[0].cli(&["info"]).json()["term"].as_u64().unwrap();
+        let term = || members[0].cli(&["status"]).json()["term"].as_u64().unwrap();
         let before = term();
         let slow_down = |member: &Member| inject_into_syncs(member.running.id(), "delay_enter=2s").unwrap();
         let _slow: Vec<_> = members.iter().map(slow_down).collect();

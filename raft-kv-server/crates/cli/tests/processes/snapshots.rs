@@ -61,7 +61,7 @@ fn snapshot_transfer_survives_kills_at_every_step() {
     one.running.kill();
     one = Member::start(&["start", "--snapshot-rate", "524288"], &folder.join("one")).unwrap();
     two.next_message("installed a snapshot").unwrap();
-    let reused = |one: &Member| one.cli(&["info"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
+    let reused = |one: &Member| one.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
     assert!(reused(&one) > VALUE_BYTES as u64, "the transfer started from the beginning");
     let page = one.metrics();
     assert!(page.contains("raft_kv_snapshot_sent_bytes_total"), "{page}");

@@ -79,13 +79,15 @@ fn two_members_and_a_witness_survive_each_loss_with_tools() {
     }
     assert_eq!(members[1].revision(), 5);
     let witness = members.pop().unwrap();
-    Etcdctl::of(&members[0], folder.path())
-        .at(&witness)
-        .run(&["--command-timeout=2s", "put", "k", "v"])
+    // Its certificate names no host, so that no client sends a value or a password to a stolen witness.
+    let etcdctl = Etcdctl::of(&members[0], folder.path()).at(&witness);
+    etcdctl.run(&["--command-timeout=2s", "put", "k", "v"]).assert_fails(1, &["failed to verify"]);
+    etcdctl
+        .run(&["--command-timeout=2s", "--insecure-skip-tls-verify", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
     witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);
     members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["already votes"]);
-    let shown = members[0].cli_text(&["endpoint", "status"]).stdout;
+    let shown = members[0].cli_text(&["status", "members"]).stdout;
     assert!(shown.contains(" witness "), "{shown}");
     let data_dir = witness.stop();
     let mut search = std::process::Command::new("grep");

@@ -171,7 +171,7 @@ fn commands_use_the_member_on_this_machine() {
     let checked = run(misspelled, &[]);
     checked.assert_success();
     assert!(checked.stderr.contains("did you mean RAFT_KV_LISTEN_ADDR?"), "{checked:?}");
-    let mut unlocking = command(&["unlock", "--data-dir", "d"]);
+    let mut unlocking = command(&["autolock", "unlock", "--data-dir", "d"]);
     unlocking.env("RAFT_KV_UNLOCK_KEY_FILE", "no/such/file");
     run(unlocking, &[]).assert_fails(2, &["unlock key from no/such/file"]);
     let mut joining = command(&["config", "check", "--data-dir", "d"]);

@@ -126,10 +126,10 @@ fn every_member_logs_a_change_with_its_author() {
     let revision = members[0].put("k", "v").to_string();
     for (words, action) in [
         (&["cert", "issue", "backdoor", "--admin", "--out", path_str(&out)][..], "cert-issue"),
-        (&["join-token", "manager"], "token-create"),
+        (&["token", "create", "manager"], "token-create"),
         (&["compact", &revision], "compact"),
-        (&["rollback-point", "create", "p"], ""),
-        (&["rollback", "p"], "rollback"),
+        (&["rollback", "point", "create", "p"], ""),
+        (&["rollback", "to", "p"], "rollback"),
         (&["member", "rm", "three", "--force"], "member-rm-request"),
     ] {
         laptop.cli(&addr, words).assert_success();

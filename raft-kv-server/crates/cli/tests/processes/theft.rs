@@ -30,6 +30,8 @@ use crate::process::{
 };
 use crate::stolen_root_key::LegitimateClient;
 
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+
 fn now() -> String {
     OffsetDateTime::now_utc().format(&Rfc3339).unwrap()
 }
@@ -139,7 +141,15 @@ fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
     member.cli(&["backup", "create", path_str(&file)]).assert_success();
     let mut content = Vec::new();
     BackupReader::new(std::fs::File::open(file).unwrap(), None).unwrap().read_to_end(&mut content).unwrap();
-    memmem::find(&content, &SealedSecret::head(key.id)).is_some()
+    // RocksDB compresses some of its blocks.
+    let unpack = |frame: usize| {
+        let mut block = Vec::new();
+        ruzstd::decoding::StreamingDecoder::new(&content[frame..]).ok()?.read_to_end(&mut block).ok()?;
+        Some(block)
+    };
+    let uses_key = |bytes: &[u8]| memmem::find(bytes, &SealedSecret::head(key.id)).is_some();
+    uses_key(&content)
+        || memmem::find_iter(&content, ZSTD_MAGIC).filter_map(unpack).any(|block| uses_key(&block))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

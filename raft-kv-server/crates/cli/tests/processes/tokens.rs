@@ -74,7 +74,7 @@ fn token_commands_print_usable_command_lines() {
     let mut seen = Vec::new();
     let validity = |token: &Value| token["expires"].as_i64().unwrap() - token["created"].as_i64().unwrap();
     for role in ["manager", "worker", "client"] {
-        let answer = one.cli(&["join-token", role]).json();
+        let answer = one.cli(&["token", "create", role]).json();
         let token = find_token(&one, &text_field(&answer, "id")).unwrap();
         assert_eq!((token["role"].as_str(), validity(&token)), (Some(role), 24 * 3600), "{token}");
         seen.push(text_field(&answer, "token"));
@@ -92,7 +92,7 @@ fn token_commands_print_usable_command_lines() {
     // for clients enrolls a client.
     let (file, two) = (folder.path().join("token"), folder.path().join("two"));
     let at = ["--data-dir", path_str(&one.data_dir), "--out", path_str(&file)];
-    let created = raft_kv(&[&["join-token", "manager"], &at[..]].concat());
+    let created = raft_kv(&[&["token", "create", "manager"], &at[..]].concat());
     assert_eq!((created.code, created.stdout.as_str()), (Some(0), ""), "{created:?}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     seen.push(fs::read_to_string(&file).unwrap().trim_end().to_owned());
@@ -111,7 +111,7 @@ fn token_commands_print_usable_command_lines() {
     cli_with_files(&one, &out, &["cert", "renew"]).json();
     cli_with_files(&one, &out, &["token", "ls"]).json();
     assert_eq!(find_token(&one, &id).unwrap()["uses_left"], 2);
-    let node = one.cli(&["node", "inspect", "client-host"]).json();
+    let node = one.cli(&["node", "show", "client-host"]).json();
     assert_eq!((text_field(&node, "role"), text_field(&node, "token")), ("client".into(), id.clone()));
 
     let rotated = one.cli(&["token", "rotate", &id]).json();
@@ -127,7 +127,7 @@ fn token_commands_print_usable_command_lines() {
 #[test]
 fn secrets_are_not_printed_to_files_that_others_can_read() {
     let (folder, one) = one_member();
-    let id = text_field(&one.cli(&["join-token", "worker"]).json(), "id");
+    let id = text_field(&one.cli(&["token", "create", "worker"]).json(), "id");
     let before = one.cli(&["token", "ls"]).json();
     let file = folder.path().join("redirected");
     let run_with_output = |words: &[&str], stdout: Stdio| {
@@ -141,12 +141,12 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
         (ended.status.code(), String::from_utf8(ended.stderr).unwrap(), fs::read_to_string(&file).unwrap())
     };
     for words in [
-        &["join-token", "manager"][..],
+        &["token", "create", "manager"][..],
         &["token", "create", "client"],
         &["token", "rotate", &id],
         &["autolock", "on"],
-        &["unlock-key", "show"],
-        &["unlock-key", "rotate"],
+        &["autolock", "show-key"],
+        &["autolock", "rotate-key"],
     ] {
         for mode in [0o644, 0o640] {
             let (code, error, written) = redirect(words, mode);
@@ -155,12 +155,12 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
         }
     }
     assert_eq!(one.cli(&["token", "ls"]).json(), before, "no token was created");
-    assert_eq!(one.cli(&["autolock"]).json()["autolock"], false);
+    assert_eq!(one.cli(&["autolock", "status"]).json()["autolock"], false);
     // Commands that print no secret accept such a file; all commands accept a private one.
     assert_eq!(redirect(&["token", "ls"], 0o644).0, Some(0));
-    let (code, error, written) = redirect(&["join-token", "worker"], 0o600);
+    let (code, error, written) = redirect(&["token", "create", "worker"], 0o600);
     assert!(code == Some(0) && written.starts_with("RAFTKV-1-"), "{error}");
-    let piped = run_with_output(&["join-token", "worker"], Stdio::piped());
+    let piped = run_with_output(&["token", "create", "worker"], Stdio::piped());
     assert!(piped.status.success() && piped.stdout.starts_with(b"RAFTKV-1-"), "{piped:?}");
 }
 
@@ -170,8 +170,8 @@ fn invalid_tokens_are_rejected() {
     let (two, out) = (folder.path().join("two"), folder.path().join("out"));
     let token = |words: &[&str]| text_field(&one.cli(words).json(), "token");
     let joined = |token: &str| join(&one, token, &two).unwrap_err();
-    let manager = token(&["join-token", "manager"]);
-    let made = one.cli(&["join-token", "worker"]).json();
+    let manager = token(&["token", "create", "manager"]);
+    let made = one.cli(&["token", "create", "worker"]).json();
     let worker = text_field(&made, "token");
     joined(&worker).assert_fails(1, &["for the role worker"]);
     enroll(&one, &manager, "c", &out).assert_fails(1, &["raft-kv start"]);
@@ -201,7 +201,7 @@ fn invalid_tokens_are_rejected() {
 fn wrong_tokens_are_rate_limited() {
     let (folder, one) = one_member();
     let out = folder.path().join("out");
-    let made = one.cli(&["join-token", "worker"]).json();
+    let made = one.cli(&["token", "create", "worker"]).json();
     let old = text_field(&made, "token");
     let good = text_field(&one.cli(&["token", "rotate", &text_field(&made, "id")]).json(), "token");
     let mut tries = 0;
@@ -302,7 +302,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     wait_for_success("it serves", || again.cli(&["get", "before"]));
     assert_eq!(again.cli(&["get", "before"]).json()["count"], 1);
     again.cli(&["put", "after", "2"]).json();
-    let node = members[0].cli(&["node", "inspect", &third.id]).json();
+    let node = members[0].cli(&["node", "show", &third.id]).json();
     assert!(node["readmit"].is_null(), "once: {node}");
     stop_and_check_output(again, &[stolen, token]);
 }
@@ -317,15 +317,15 @@ fn old_certificates_are_renewed_only_with_their_key() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let endpoints = [one.addr.clone()];
     let again = |files: &Path| runtime.block_on(raft_kv::certificates::readmit_in(files, &token, &endpoints));
-    let before = one.cli(&["node", "inspect", "own"]).json();
+    let before = one.cli(&["node", "show", "own"]).json();
     again(&own).unwrap();
-    let after = one.cli(&["node", "inspect", "own"]).json();
+    let after = one.cli(&["node", "show", "own"]).json();
     assert_eq!(before["id"], after["id"]);
     assert_ne!(before["serial"], after["serial"]);
     let file = token_file(folder.path(), &token);
     let words = ["cert", "renew", "--token-file", &file];
     assert_eq!(cli_with_files(&one, &own, &words).json()["renewed"], 1);
-    let last = one.cli(&["node", "inspect", "own"]).json();
+    let last = one.cli(&["node", "show", "own"]).json();
     assert!(last["id"] == after["id"] && last["serial"] != after["serial"], "{last}");
     cli_with_files(&one, &own, &["put", "k", "v"]).json();
     // The certificate of another node, and one of a removed node.

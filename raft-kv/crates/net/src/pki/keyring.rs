@@ -209,7 +209,7 @@ impl FromStr for UnlockKey {
     type Err = Rejection;
 
     fn from_str(text: &str) -> Result<Self, Rejection> {
-        let hint = "`raft-kv unlock-key show` prints it on a running member";
+        let hint = "`raft-kv autolock show-key` prints it on a running member";
         key_from_text(UNLOCK_PREFIX, text, "unlock key", hint).map(Self)
     }
 }

@@ -111,7 +111,7 @@ impl FromStr for JoinToken {
         let bad = |why: &str| Rejection::InvalidJoinToken { why: why.into() };
         let text = text.trim();
         let Some(rest) = text.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('-')) else {
-            return Err(bad("it does not start with RAFTKV-; `raft-kv join-token` creates one"));
+            return Err(bad("it does not start with RAFTKV-; `raft-kv token create` creates one"));
         };
         if text.starts_with(CLUSTER_PREFIX) {
             return Err(bad("it is a cluster token, which is only for members: `raft-kv start`"));

@@ -125,7 +125,7 @@ fn plan(
             Effect::Rejected => {
                 let why = format!(
                     "it changed objects, which depend on each other; undo other keys with --prefix, and roll back \
-                    the prefix {DESIRED_PREFIX} to a point from `raft-kv rollback-point create NAME --rev {}`",
+                    the prefix {DESIRED_PREFIX} to a point from `raft-kv rollback point create NAME --rev {}`",
                     revision - 1
                 );
                 return Err(Rejection::invalid("revision", why).into());

@@ -56,7 +56,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TenantChange) -> Result<CommandRe
     match change {
         TenantChange::Set(tenant, limits) => set(batch, &mut tenants, tenant, *limits)?,
         TenantChange::Remove(tenant) => {
-            let what = format!("limit for the {tenant}; `raft-kv usage` lists the limits");
+            let what = format!("limit for the {tenant}; `raft-kv quota tenant ls` lists the limits");
             let at = tenants.position(tenant).map_err(|_| Rejection::ObjectNotFound { what })?;
             let (_, TenantRecord { id, .. }) = tenants.all.remove(at);
             batch.overlay.remove(Table::Meta, usage_key(id));

@@ -108,8 +108,8 @@ fn invalid_points_are_rejected() {
     check(bench, with(None, 5, "a\nb", ""), Err("author"));
     check(bench, with(None, 5, "", "a\u{1b}b"), Err("comment"));
     check(bench, with(None, 5, "", &"c".repeat(MAX_POINT_COMMENT_BYTES + 1)), Err("comment"));
-    check(bench, PointChange::Remove { name: "none".into() }, Err("rollback-point ls"));
-    check(bench, PointChange::RemoveSchedule { name: "none".into() }, Err("rollback-point ls"));
+    check(bench, PointChange::Remove { name: "none".into() }, Err("rollback point ls"));
+    check(bench, PointChange::RemoveSchedule { name: "none".into() }, Err("rollback point ls"));
     check(bench, PointChange::Tidy { now: -1 }, Err("1970"));
     let unknown = bench.ask(rollback("none", None, 1)).unwrap_err();
     assert!(matches!(&unknown, Rejection::ObjectNotFound { .. }), "{unknown}");

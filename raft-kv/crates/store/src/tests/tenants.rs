@@ -129,7 +129,7 @@ fn invalid_changes_are_rejected() {
         (set(user(), none.keys(1)), "keys do not belong to a user"),
         (set(user(), none.reads(0)), "a rate is 0"),
         (set(Tenant::User(String::new()), none), "empty"),
-        (Command::Tenant(TenantChange::Remove(user())), "raft-kv usage"),
+        (Command::Tenant(TenantChange::Remove(user())), "raft-kv quota tenant ls"),
     ] {
         let error = bench.ask(command).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use raft_kv::backups::{BackupKey, RestorePlan, RestoreTo, RestoredCluster, restore_backup, verify_backup};
 use raft_kv::certificates::{ClusterToken, read_custom_root};
+use raft_kv::history::Moment;
 use raft_kv::tls::write_private;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
@@ -97,10 +98,16 @@ struct RestoredJson<'a> {
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
     let plan = RestorePlan::default().key(read_backup_key(args.key_file.as_deref())?);
-    let to = match (args.to, args.to_revision) {
-        (Some(time), _) => RestoreTo::Time(time),
-        (None, Some(revision)) => RestoreTo::Revision(revision),
-        (None, None) => RestoreTo::End,
+    let to = match args.to {
+        Some(Moment::Time { at }) => RestoreTo::Time(at),
+        Some(Moment::Revision(revision)) => RestoreTo::Revision(revision),
+        Some(Moment::Now) | None => RestoreTo::End,
+        Some(Moment::Point(name)) => {
+            let why = format!(
+                "--to {name}: expected a revision, a time such as 2026-11-22T10:00Z, or a duration such as 10m"
+            );
+            return Err(Failure::usage(why));
+        }
     };
     let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;

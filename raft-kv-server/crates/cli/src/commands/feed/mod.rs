@@ -63,10 +63,16 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 async fn create(client: &Client, args: &FeedCreateArgs, output: &mut Output) -> Result<(), Failure> {
+    let prefix = args.encoding.parse_prefix(args.prefix.as_ref())?;
+    let range = raft_kv::KeyRange::prefix(prefix.clone());
+    let position = super::moment::given_revision(client, args.since.as_ref(), range).await?;
+    if position.is_some_and(|position| position < 1) {
+        return Err(Failure::usage("--since: revisions begin with 1"));
+    }
     let feed = Feed::new(&args.name)
-        .prefix(args.encoding.parse_prefix(args.prefix.as_ref())?)
+        .prefix(prefix)
         .user(args.user.clone().unwrap_or_default())
-        .position(args.after.unwrap_or(0))
+        .position(position.unwrap_or(0))
         .max_lag(args.max_lag);
     let (header, feed) = client.create_feed(feed).await?;
     output.print(

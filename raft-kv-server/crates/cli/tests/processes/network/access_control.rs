@@ -467,7 +467,7 @@ fn check_impostor(recorded: &mut RecordedCluster) {
 
     // Clients, and nodes that join with a token.
     let mut token_of = |role: &str| {
-        let token = text_field(&recorded.cli(0, &["join-token", role], true), "token");
+        let token = text_field(&recorded.cli(0, &["token", "create", role], true), "token");
         token_file(recorded.folder.path(), &token)
     };
     let (token, worker) = (token_of("manager"), token_of("worker"));

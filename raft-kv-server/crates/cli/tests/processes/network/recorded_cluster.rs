@@ -166,7 +166,7 @@ impl RecordedCluster {
 
 /// Adds the second member, and enrolls a client and a worker.
 fn add_nodes(recorded: &mut RecordedCluster) {
-    let token = text_field(&recorded.cli(0, &["join-token", "manager"], true), "token");
+    let token = text_field(&recorded.cli(0, &["token", "create", "manager"], true), "token");
     let addr = recorded.members[0].quic.addr.to_string();
     let file = token_file(recorded.folder.path(), &token);
     let words = ["--token-file", &file, "--join", &addr];

@@ -41,7 +41,7 @@ pub fn point(view: &dyn StateView, name: &str) -> Result<Option<RollbackPoint>, 
 /// Like [`point`], but rejects an unknown name.
 pub fn known(view: &dyn StateView, name: &str) -> Result<RollbackPoint, ApplyError> {
     point(view, name)?.ok_or_else(|| {
-        let what = format!("rollback point {name:?}; `raft-kv rollback-point ls` lists all points");
+        let what = format!("rollback point {name:?}; `raft-kv rollback point ls` lists all points");
         Rejection::ObjectNotFound { what }.into()
     })
 }

@@ -78,7 +78,7 @@ pub(super) fn set(
 /// Removes a schedule.
 pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<PointChangeResponse, ApplyError> {
     if load::<ScheduleStatus>(batch.view(), Table::Points, &schedule_key(name))?.is_none() {
-        let what = format!("schedule {name:?}; `raft-kv rollback-point ls` lists all schedules");
+        let what = format!("schedule {name:?}; `raft-kv rollback point ls` lists all schedules");
         return Err(Rejection::ObjectNotFound { what }.into());
     }
     batch.overlay.remove(Table::Points, schedule_key(name));

@@ -1,0 +1,219 @@
+//! What the pages about tasks share: how a task's state is shown and counted, and the tables of tasks and alerts.
+
+use std::collections::BTreeSet;
+
+use maud::{Markup, html};
+use raft_kv::orchestration::{Alert, Availability, Task, TaskState, Worker, WorkerState};
+
+use super::context::Fields;
+use super::html::{link, status, table, text, time};
+use super::task_cache::Orchestration;
+
+/// The most rows of a table.
+const MAX_ROWS: usize = 100;
+/// The columns by which tasks can be sorted.
+const ORDERS: [&str; 4] = ["service", "worker", "state", "changed"];
+
+/// The state that all pages show and count. What a worker has reported last is outdated once it is gone.
+pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
+    let is_gone = worker.is_some_and(|worker| worker.state != WorkerState::Ready);
+    if is_gone && !task.status.state.is_final() { "lost" } else { task.status.state.as_str() }
+}
+
+/// Why a task is not running; `None` if it runs. `worker` is the record of its node.
+pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
+    let status = &task.status;
+    let details = [&status.error, &status.message].into_iter().find(|text| !text.is_empty());
+    let cause = match (status.state, worker) {
+        (state, _) if state.is_final() => match status.exit_code {
+            Some(code) => format!("it ended with the exit code {code}"),
+            None => "it has ended".into(),
+        },
+        (_, Some(worker)) if worker.state != WorkerState::Ready => "its worker is not connected".into(),
+        (TaskState::Running, _) => return None,
+        _ if task.desired != TaskState::Running => format!("its desired state is {}", task.desired.as_str()),
+        _ if task.node.is_none() => "no manager has assigned it to a worker".into(),
+        (_, None) => "its worker has never connected".into(),
+        (_, Some(worker)) if worker.availability == Availability::Drain => {
+            "its worker is being drained".into()
+        }
+        (state, _) if state <= TaskState::Assigned => "its worker has not accepted it yet".into(),
+        _ => "its worker is starting it".into(),
+    };
+    Some(details.map_or(cause.clone(), |details| format!("{cause}: {details}")))
+}
+
+/// How many tasks run, and how many slots should have one. A slot can have several tasks that have ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Replicas {
+    pub running: usize,
+    pub slots: usize,
+}
+
+impl Replicas {
+    pub fn of<'a>(state: &Orchestration, tasks: impl IntoIterator<Item = &'a Task>) -> Self {
+        let mut running = 0;
+        let mut slots = BTreeSet::new();
+        for task in tasks {
+            running += usize::from(shown_state(task, state.worker_of(task)) == "running");
+            if task.desired == TaskState::Running && task.status.state != TaskState::Complete {
+                slots.insert((&task.service, task.slot));
+            }
+        }
+        Self { running, slots: slots.len() }
+    }
+
+    pub fn is_complete(self) -> bool {
+        self.running >= self.slots
+    }
+
+    pub fn show(self) -> Markup {
+        html! { span.status.good[self.is_complete()].bad[!self.is_complete()] { (self) } }
+    }
+}
+
+impl std::fmt::Display for Replicas {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {}", self.running, self.slots)
+    }
+}
+
+pub fn service_link(state: &Orchestration, id: &str) -> Markup {
+    html! { a href=(link("service", &[("id", id)])) { (text(state.service_name(id))) } }
+}
+
+pub fn worker_link(worker: Option<&Worker>) -> Markup {
+    let Some(worker) = worker else { return text("-") };
+    let id = worker.id.to_string();
+    html! { a href=(link("worker", &[("id", &id)])) { (text(if worker.name.is_empty() { &id } else { &worker.name })) } }
+}
+
+/// The alerts whose subject `is_shown` accepts.
+pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup {
+    let subject =
+        |alert: &Alert| match state.workers.values().find(|worker| worker.id.to_string() == alert.subject) {
+            None if state.objects.contains_key(&alert.subject) => service_link(state, &alert.subject),
+            None => text(&alert.subject),
+            worker => worker_link(worker),
+        };
+    html! {
+        @for alert in state.alerts.iter().filter(|alert| is_shown(&alert.subject)) {
+            p.notice.bad { strong { (alert.kind.as_str()) } " " (subject(alert)) ": " (text(&alert.text)) " (" (time(alert.first)) ")" }
+        }
+    }
+}
+
+/// The table of `tasks` on `page`, with tabs for their states. `fields` selects a state and the order.
+pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fields: &Fields) -> Markup {
+    let state_of = |task: &Task| shown_state(task, state.worker_of(task));
+    let (wanted, order) = (fields.text("state"), fields.text("sort"));
+    let address = |wanted: &str, order: &str| {
+        link(
+            page,
+            &[
+                ("id", fields.text("id")),
+                ("search", fields.text("search")),
+                ("state", wanted),
+                ("sort", order),
+            ],
+        )
+    };
+    let mut counts = std::collections::BTreeMap::<_, usize>::new();
+    tasks.iter().for_each(|task| *counts.entry(state_of(task)).or_default() += 1);
+    tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
+    tasks.sort_by_key(|task| (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created)));
+    match order {
+        "service" => {}
+        "worker" => tasks.sort_by_key(|task| state.worker_of(task).map(|worker| &worker.name)),
+        "state" => tasks.sort_by_key(|task| state_of(task)),
+        "changed" => tasks.sort_by_key(|task| std::cmp::Reverse(task.status.at.max(task.updated))),
+        _ => tasks.sort_by_key(|task| state_of(task) == "running" || task.desired != TaskState::Running),
+    }
+    let row = |task: &&Task| {
+        [
+            html! { a.key href=(link("task", &[("id", &task.id)])) { (text(task.id.chars().take(12).collect::<String>())) } },
+            html! { (service_link(state, &task.service)) " #" (task.slot) },
+            worker_link(state.worker_of(task)),
+            status(state_of(task)),
+            time(task.status.at.max(task.updated)),
+            text(why_not_running(task, state.worker_of(task)).unwrap_or_default()),
+        ]
+    };
+    html! {
+        nav.tabs aria-label="State" {
+            a href=(address("", order)) aria-current=[wanted.is_empty().then_some("true")] { "all" }
+            @for (name, count) in counts {
+                a href=(address(name, order)) aria-current=[(name == wanted).then_some("true")] { (count) " " (name) }
+            }
+        }
+        nav.tabs aria-label="Order" {
+            span.dim { "Sort by" }
+            a href=(address(wanted, "")) aria-current=[order.is_empty().then_some("true")] { "problems" }
+            @for name in ORDERS {
+                a href=(address(wanted, name)) aria-current=[(name == order).then_some("true")] { (name) }
+            }
+        }
+        (first_rows(["ID", "Service", "Worker", "State", "Changed", "Why it is not running"], &tasks, row, "No tasks."))
+    }
+}
+
+pub fn first_rows<'a, T, const COLUMNS: usize>(
+    header: [&str; COLUMNS],
+    all: &'a [T],
+    row: impl Fn(&'a T) -> [Markup; COLUMNS],
+    empty: &str,
+) -> Markup {
+    html! {
+        (table(header, all.iter().take(MAX_ROWS).map(row), empty))
+        @if all.len() > MAX_ROWS { p.dim { "and " (all.len() - MAX_ROWS) " more" } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn neither_lost_nor_ended_tasks_count_as_running() {
+        let worker = |id, state| (NodeId(id), Worker { state, ..Worker::new(NodeId(id), "w") });
+        let task = |slot, node, state| {
+            let mut task = Task::new("web", slot, "").node(NodeId(node));
+            task.status.state = state;
+            task
+        };
+        let state = Orchestration {
+            tasks: vec![
+                task(1, 1, TaskState::Failed),
+                task(1, 1, TaskState::Running),
+                task(2, 2, TaskState::Running),
+            ],
+            workers: [worker(1, WorkerState::Ready), worker(2, WorkerState::Down)].into(),
+            objects: Default::default(),
+            alerts: Vec::new(),
+            deployments: Vec::new(),
+        };
+        let shown: Vec<_> = state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
+        assert_eq!(shown, ["failed", "running", "lost"]);
+        assert_eq!(Replicas::of(&state, &state.tasks), Replicas { running: 1, slots: 2 });
+    }
+
+    #[test]
+    fn a_task_that_does_not_run_has_a_cause() {
+        use TaskState::{Assigned, Failed, Pending, Preparing, Running};
+        for (state, worker, expect) in [
+            (Running, Some(WorkerState::Ready), None),
+            (Running, Some(WorkerState::Down), Some("its worker is not connected: note")),
+            (Pending, None, Some("no manager has assigned it to a worker: note")),
+            (Assigned, Some(WorkerState::Ready), Some("its worker has not accepted it yet: note")),
+            (Preparing, Some(WorkerState::Ready), Some("its worker is starting it: note")),
+            (Failed, Some(WorkerState::Down), Some("it has ended: note")),
+        ] {
+            let mut task = Task::new("web", 1, "").node(worker.map(|_| NodeId(1)));
+            (task.status.state, task.status.message) = (state, "note".into());
+            let worker = worker.map(|state| Worker { state, ..Worker::new(NodeId(1), "w") });
+            assert_eq!(why_not_running(&task, worker.as_ref()).as_deref(), expect);
+        }
+    }
+}

@@ -215,7 +215,13 @@ impl Cluster {
     }
 
     fn spawn_existing(&mut self, index: usize) -> Result<(), String> {
-        self.launch(index, self.member_command())
+        let mut command = self.member_command();
+        if self.managers.is_some() {
+            // Unlike `raft-kv start`, a manager takes its addresses at each start.
+            let MemberRecord { addr, etcd_url, .. } = &self.record.members[index];
+            command.args(["--listen", addr, "--etcd", etcd_url.trim_start_matches("https://")]);
+        }
+        self.launch(index, command)
     }
 
     /// The command that starts a member, or a manager of the example orchestrator. Both take the same

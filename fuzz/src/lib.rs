@@ -12,6 +12,7 @@ mod backup_file;
 mod certificate_chain;
 mod choices;
 mod consensus;
+mod etcd_files;
 mod keys;
 mod log_files;
 mod log_records;

@@ -18,8 +18,8 @@ use raft_kv_types::{
 use crate::choices::noise;
 use crate::test_state_machine::{genesis, new_machine};
 use crate::{
-    backup_file, certificate_chain, consensus, keys, log_files, log_records, node_file, orchestration,
-    permissions, snapshot_stream,
+    backup_file, certificate_chain, consensus, etcd_files, keys, log_files, log_records, node_file,
+    orchestration, permissions, snapshot_stream,
 };
 
 /// A target: its name, which is also the name of its corpus, and the function that runs an input.
@@ -44,6 +44,7 @@ pub const TARGETS: &[Target] = &[
     ("node_file", node_file::node_file),
     ("permissions", permissions::permissions),
     ("keys", keys::keys),
+    ("etcd_files", etcd_files::etcd_files),
 ];
 
 /// Targets that read choices from their input. Any other byte is an equally valid choice, so these
@@ -248,6 +249,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         bytes.extend(last.iter().flat_map(|number| number.to_le_bytes()));
         seeds.push(("peer_frame", bytes));
     }
+    seeds.extend(etcd_files::seeds().into_iter().map(|bytes| ("etcd_files", bytes)));
     seeds
 }
 

@@ -100,12 +100,15 @@ pub mod auth {
 pub mod backups {
     pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
+    pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
+    pub use crate::backup::export::{ExportSummary, export_backup};
     pub use crate::backup::incremental::RestoreTo;
     pub use crate::backup::location::Location;
     pub use crate::backup::object::ObjectLocation;
     pub use crate::backup::restore::{RestorePlan, RestoredCluster, restore_backup};
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
+    pub use crate::service::from_etcd::{ClusterFromEtcd, continue_from_etcd, restore_etcd_snapshot};
     pub use crate::service::snapshot::Snapshot;
     pub use object_store;
     pub use raft_kv_formats::messages::BackupInfo;
@@ -146,10 +149,11 @@ pub mod cluster {
 /// The less common settings of a member, and checks that a program can make before it starts one.
 pub mod config {
     pub use crate::member::addresses::check_advertised;
-    pub use crate::member::config::{ExternalSigner, FreeSpace, Overrides, Readmission, UnlockMode};
+    pub use crate::member::config::{ExternalSigner, FreeSpace, Overrides, Peers, Readmission, UnlockMode};
     pub use crate::member::data_dir::holds_member;
     pub use crate::service::node::stored_config;
     pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+    pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
     pub use raft_kv_replica::flush_schedule::LogRetention;
 }
 
@@ -226,8 +230,8 @@ pub mod unix_time {
 pub mod tls {
     pub use raft_kv_net::pki::{TLS_NAME, certificate_validity, is_renewal_due};
     pub use raft_kv_net::{
-        CERT_FILES, ClientCertificate, EtcdClientTls, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT,
-        connect_first, write_private,
+        CERT_FILES, ClientCertificate, ClientPolicy, EtcdClientTls, ExternalRights, HandshakeError,
+        HttpsPeer, REPLACED, TlsVersion, UNKNOWN_ROOT, connect_first, write_private,
     };
 }
 

@@ -55,6 +55,10 @@ raft_kv_types::mutations! {
     CreateWithoutListening,
     /// A restored member serves at once, although it was given a list of members.
     ServeRestoredAlone,
+    /// A member without a token can take the place of a voter that is down.
+    PeerReplacesVoter,
+    /// A member without a token can take an announced place from any address.
+    AdmitPeerFromAnywhere,
     /// The errors of a background task do not affect its health.
     IgnoreTaskErrors,
 }

@@ -80,6 +80,7 @@ const CI: &[Step] = &[
 
 const ALL: &[Step] = &[
     Step("every etcdctl subcommand", &[&GO], |run| run.clients(&["etcdctl"])),
+    Step("etcd's own tests", &[&ROOT, &GO, &NETWORK_TOOLS], |run| run.clients(&["etcd-tests"])),
     Step("etcd clients for Rust, Python and Node", &[&PYTHON, &NODE], |run| {
         run.clients(&["rust", "python", "node"])
     }),

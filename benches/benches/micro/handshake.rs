@@ -92,13 +92,14 @@ fn handshake(criterion: &mut Criterion) {
     let alone = rustls_alone(&member);
     group.bench_function("rustls alone", |bencher| bencher.iter(|| black_box(shake(&client, &alone))));
     let live = LiveTrust::new(member).unwrap();
-    let listener = live.https_config(&[]);
+    let policy = Default::default();
+    let listener = live.https_config(&[], &policy);
     group.bench_function("a member's listener with all checks", |bencher| {
         bencher.iter(|| {
             // The same steps as the server's client listener.
             let changed = live.changed();
             let server = shake(&client, &listener);
-            let peer = live.https_peer(&server).unwrap();
+            let peer = live.https_peer(&server, &policy).unwrap().unwrap();
             if changed.has_changed().unwrap() {
                 live.still_admits(&peer, SystemTime::now()).unwrap();
             }

@@ -2,6 +2,7 @@
 //! cluster of its own. It receives only the endpoints and three certificate files.
 
 pub mod bugs;
+pub mod etcd_tests;
 pub mod etcdctl;
 pub mod go;
 pub mod managers;

@@ -1,4 +1,4 @@
-//! etcd, with which raft-kv is compared, and its client `etcdctl`. Both are built from Go's module
+//! etcd, with which raft-kv is compared, and its tools `etcdctl` and `etcdutl`. All are built from Go's module
 //! proxy in the release that `jepsen/test-kit/etcd/go.mod` contains, once, into the build cache.
 
 use std::fs::{self, File};
@@ -14,6 +14,8 @@ const MODULE: [(&str, &str); 2] =
     [("go.mod", include_str!("../etcd/go.mod")), ("go.sum", include_str!("../etcd/go.sum"))];
 const SERVER: &str = "go.etcd.io/etcd/server/v3";
 const CLIENT: &str = "go.etcd.io/etcd/etcdctl/v3";
+const PROGRAMS: [(&str, &str); 3] =
+    [("etcd", SERVER), ("etcdctl", CLIENT), ("etcdutl", "go.etcd.io/etcd/etcdutl/v3")];
 
 /// Returns the command that starts a member of etcd. `cluster` lists all members as
 /// `NAME=PEER_URL`.
@@ -43,6 +45,14 @@ pub fn etcdctl() -> Result<Command, String> {
     program("etcdctl")
 }
 
+/// Returns the command `etcdutl`, without arguments.
+///
+/// # Errors
+/// It can't be built.
+pub fn etcdutl() -> Result<Command, String> {
+    program("etcdutl")
+}
+
 /// The release of etcd, such as `v3.7.4`.
 pub fn etcd_release() -> &'static str {
     let required = |line: &'static str| line.trim().strip_prefix(SERVER)?.split_whitespace().next();
@@ -54,25 +64,23 @@ fn program(name: &str) -> Result<Command, String> {
     Ok(Command::new(BUILT.clone()?.join(name)))
 }
 
-/// Builds both programs if the cache does not have them, and returns their directory.
+/// Builds the programs that the cache does not have, and returns their directory.
 fn build() -> Result<PathBuf, String> {
     let all = cache_dir()?.join("etcd");
     let built = all.join(etcd_release());
     let failed = |error: std::io::Error| format!("{}: {error}", all.display());
-    fs::create_dir_all(&all).map_err(failed)?;
+    fs::create_dir_all(&built).map_err(failed)?;
     // Other processes wait here until the first one has built the programs.
     let lock = File::create(all.join("lock")).map_err(failed)?;
     lock.lock().map_err(failed)?;
-    if !built.exists() {
+    for (program, package) in PROGRAMS.into_iter().filter(|(name, _)| !built.join(name).exists()) {
         let unfinished = all.join("unfinished");
         fs::create_dir_all(&unfinished).map_err(failed)?;
         for (name, content) in MODULE {
             fs::write(unfinished.join(name), content).map_err(failed)?;
         }
-        for (name, package) in [("etcd", SERVER), ("etcdctl", CLIENT)] {
-            build_go(&unfinished, package, &unfinished.join(name))?;
-        }
-        fs::rename(&unfinished, &built).map_err(failed)?;
+        build_go(&unfinished, package, &unfinished.join(program))?;
+        fs::rename(unfinished.join(program), built.join(program)).map_err(failed)?;
     }
     Ok(built)
 }

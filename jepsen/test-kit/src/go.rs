@@ -61,8 +61,15 @@ pub fn build_go(module: &Path, package: &str, program: &Path) -> Result<(), Stri
     // The command runs in another directory.
     let program = std::path::absolute(program).map_err(|error| format!("{}: {error}", program.display()))?;
     let to = program.to_string_lossy();
-    go(&go_toolchain()?, module, &["build", "-buildvcs=false", "-o", &to, package])?.success()?;
-    Ok(())
+    run_go(module, &["build", "-buildvcs=false", "-o", &to, package]).map(drop)
+}
+
+/// Runs `go` in the Go module in `module`, and returns its output.
+///
+/// # Errors
+/// There is no toolchain, or the command fails.
+pub fn run_go(module: &Path, words: &[&str]) -> Result<String, String> {
+    Ok(go(&go_toolchain()?, module, words)?.success()?)
 }
 
 /// Runs exactly this toolchain in `dir`, without a C compiler.

@@ -18,8 +18,8 @@ mod wait;
 
 pub use cache::cache_dir;
 pub use cluster::{await_voters, copy, run_until_done};
-pub use etcd::{etcd, etcd_release, etcdctl};
-pub use go::{build_go, go_toolchain};
+pub use etcd::{etcd, etcd_release, etcdctl, etcdutl};
+pub use go::{build_go, go_toolchain, run_go};
 pub use http::http_request;
 pub use output::{CommandOutput, string_field};
 pub use ports::free_addr;

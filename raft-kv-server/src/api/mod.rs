@@ -15,7 +15,9 @@ use std::time::Duration;
 use http::HeaderMap;
 use raft_kv::auth::{Caller, TokenInUse};
 use raft_kv::cluster::RaftRole;
-use raft_kv::limits::{MAX_PENDING_RESPONSE_BYTES, WATCH_PROGRESS_INTERVALS};
+use raft_kv::limits::{
+    MAX_CLIENT_STREAMS, MAX_PENDING_RESPONSE_BYTES, MAX_TXN_OPS, WATCH_PROGRESS_INTERVALS,
+};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{ClusterId, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;
@@ -33,6 +35,37 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// The result of a gRPC call.
 pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
+/// The options of etcd that concern the API of one member.
+#[derive(Clone, Copy, Debug)]
+pub struct ApiOptions {
+    /// Maximum number of operations in each list of a transaction, up to
+    /// [`MAX_STORE_TXN_OPS`](raft_kv::limits::MAX_STORE_TXN_OPS).
+    pub max_txn_ops: usize,
+    /// A lower limit than the store's on the size of a put, delete or transaction, in bytes.
+    pub max_request_bytes: Option<usize>,
+    /// Maximum number of requests in progress on one connection.
+    pub max_streams: u32,
+    /// Whether the JSON gateway is served.
+    pub has_gateway: bool,
+    /// Maximum number of learners that wait for `MemberPromote`.
+    pub max_learners: usize,
+    /// Whether peer URLs are listed with `https://`, or else with `http://`. Tools compare them with their own.
+    pub has_https_peers: bool,
+}
+
+impl Default for ApiOptions {
+    fn default() -> Self {
+        Self {
+            max_txn_ops: MAX_TXN_OPS,
+            max_request_bytes: None,
+            max_streams: MAX_CLIENT_STREAMS,
+            has_gateway: true,
+            max_learners: 1,
+            has_https_peers: true,
+        }
+    }
+}
+
 /// What all services share: the member's client, its IDs, the budget for responses, metrics, and
 /// settings. It implements the services that need nothing else.
 #[derive(Clone, Debug)]
@@ -44,6 +77,7 @@ pub struct EtcdApi {
     budget: ResponseBudget,
     pub(crate) watch_progress_interval: Duration,
     tracer: Option<Tracer>,
+    options: ApiOptions,
     metrics: Arc<Metrics>,
 }
 
@@ -105,8 +139,39 @@ impl EtcdApi {
         let leadership = client.leadership();
         let budget = ResponseBudget::shared(MAX_PENDING_RESPONSE_BYTES, MAX_PENDING_RESPONSE_BYTES / 2);
         let watch_progress_interval = WATCH_PROGRESS_INTERVAL;
-        let (metrics, tracer) = (Arc::new(Metrics::new()), None);
-        Self { client, cluster, member, leadership, budget, watch_progress_interval, tracer, metrics }
+        let metrics = Arc::new(Metrics::new());
+        let options = ApiOptions::default();
+        Self {
+            client,
+            cluster,
+            member,
+            leadership,
+            budget,
+            watch_progress_interval,
+            tracer: None,
+            options,
+            metrics,
+        }
+    }
+
+    /// Replaces the default options.
+    #[must_use]
+    pub fn with_options(self, options: ApiOptions) -> Self {
+        Self { options, ..self }
+    }
+
+    pub(crate) fn options(&self) -> &ApiOptions {
+        &self.options
+    }
+
+    /// Rejects a request above [`ApiOptions::max_request_bytes`].
+    pub(crate) fn check_size(&self, request: &impl prost::Message) -> Result<(), Status> {
+        match self.options.max_request_bytes {
+            Some(most) if request.encoded_len() > most => {
+                Err(Status::invalid_argument(status::text::TOO_LARGE))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Replaces the budget for responses that are being sent.

@@ -1,7 +1,6 @@
-//! The Cluster service: the members of the cluster. Members join with a token (`raft-kv start`), so
-//! `MemberAdd` is rejected with an error that explains how to add one.
+//! The Cluster service: the members of the cluster.
 
-use raft_kv::cluster::{Member, MemberRecord, MemberRole};
+use raft_kv::cluster::{Member, MemberKind, MemberRecord, MemberRole};
 use raft_kv::serving::AdminAction;
 use raft_kv::{Error, LocalMember, NodeId, Rejection};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
@@ -16,9 +15,6 @@ use super::convert;
 use crate::api::status::{status, text};
 use crate::api::{EtcdApi, RpcResult};
 
-const HOW_TO_ADD: &str = "new members join with a token: create it with `raft-kv token create manager`, then \
-    run `raft-kv start --join HOST:PORT --token-file FILE` on the new machine";
-
 impl EtcdApi {
     /// The client for a change of the members. Rejects callers without permission before any lookup,
     /// so that they do not learn which members exist.
@@ -27,14 +23,61 @@ impl EtcdApi {
         client.may_perform(change).await.map_err(status)?;
         Ok(client)
     }
+
+    /// The learners that wait for `MemberPromote`.
+    async fn waiting_learners(&self) -> Vec<NodeId> {
+        // A member that has just removed itself can't read them, but still responds.
+        let placements = self.own_client().placements().await.unwrap_or_default();
+        placements
+            .into_iter()
+            .filter(|(_, it)| it.kind == Some(MemberKind::Learner))
+            .map(|(id, _)| id)
+            .collect()
+    }
+
+    /// The members as etcd messages.
+    async fn listed(&self, members: Vec<Member>) -> Vec<pb::Member> {
+        let waiting = self.waiting_learners().await;
+        let scheme = if self.options().has_https_peers { "https" } else { "http" };
+        let message = |Member { record, role }| {
+            // An announced voter needs no promotion.
+            let is_learner = if record.is_announced() { waiting.contains(&record.id) } else { !role.votes() };
+            let has_url = !record.client_url.is_empty() && role != MemberRole::Witness;
+            pb::Member {
+                id: record.id.0,
+                name: record.name,
+                peer_ur_ls: vec![format!("{scheme}://{}", record.addr)],
+                client_ur_ls: Vec::from_iter(has_url.then_some(record.client_url)),
+                is_learner,
+            }
+        };
+        members.into_iter().map(message).collect()
+    }
 }
 
 #[tonic::async_trait]
 impl Cluster for EtcdApi {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
-        self.manager(&request, AdminAction::AddMember).await?;
-        address(&request.get_ref().peer_ur_ls)?;
-        Err(Status::failed_precondition(HOW_TO_ADD))
+        let MemberAddRequest { peer_ur_ls: ref urls, is_learner } = *request.get_ref();
+        let client =
+            self.manager(&request, AdminAction::AddMember { addr: urls.concat(), is_learner }).await?;
+        let addr = address(urls)?;
+        let (_, before) = client.members().await.map_err(status)?;
+        let is_new = before.iter().all(|member| member.record.addr != addr);
+        let max = self.options().max_learners;
+        if is_learner && is_new && self.waiting_learners().await.len() >= max {
+            return Err(status(Rejection::TooManyMembers { max: max as u64 }.into()));
+        }
+        // A new member votes only when it has caught up, so it can't cost the quorum as in etcd.
+        let (header, members) = client.member_add(&addr, is_learner).await.map_err(status)?;
+        let position = members.iter().position(|member| member.record.addr == addr);
+        let members = self.listed(members).await;
+        let member = position.map(|position| members[position].clone());
+        Ok(Response::new(MemberAddResponse {
+            header: convert::header_without_revision(header),
+            member,
+            members,
+        }))
     }
 
     async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
@@ -43,7 +86,7 @@ impl Cluster for EtcdApi {
         let (id, force) = (NodeId(request.get_ref().id), true);
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
         let (header, members) = client.member_remove(id, force).await.map_err(status)?;
-        let members = members.into_iter().map(member).collect();
+        let members = self.listed(members).await;
         Ok(Response::new(MemberRemoveResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -58,7 +101,7 @@ impl Cluster for EtcdApi {
         let addr = address(&request.peer_ur_ls)?;
         let record = MemberRecord { addr, ..known.record };
         let (header, members) = client.member_update(record).await.map_err(status)?;
-        let members = members.into_iter().map(member).collect();
+        let members = self.listed(members).await;
         Ok(Response::new(MemberUpdateResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -71,7 +114,7 @@ impl Cluster for EtcdApi {
             client.local_members().await
         };
         let (header, members) = listed.map_err(status)?;
-        let members = members.into_iter().map(member).collect();
+        let members = self.listed(members).await;
         Ok(Response::new(MemberListResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -94,24 +137,8 @@ impl Cluster for EtcdApi {
             }
             other => status(other),
         })?;
-        let members = members.into_iter().map(member).collect();
+        let members = self.listed(members).await;
         Ok(Response::new(MemberPromoteResponse { header: convert::header_without_revision(header), members }))
-    }
-}
-
-/// A member as an etcd message.
-fn member(member: Member) -> pb::Member {
-    let MemberRecord { id, name, addr, client_url } = member.record;
-    pb::Member {
-        id: id.0,
-        name,
-        peer_ur_ls: vec![format!("https://{addr}")],
-        client_ur_ls: if client_url.is_empty() || member.role == MemberRole::Witness {
-            Vec::new()
-        } else {
-            vec![client_url]
-        },
-        is_learner: !member.role.votes(),
     }
 }
 

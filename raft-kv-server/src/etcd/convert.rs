@@ -125,7 +125,7 @@ pub fn txn_request(request: pb::TxnRequest) -> Converted<Txn> {
 
 /// Converts a transaction with at most `most` operations. The operations of a transaction count
 /// towards the limit of those nested in it.
-fn txn_within(request: pb::TxnRequest, most: usize) -> Converted<Txn> {
+pub(super) fn txn_within(request: pb::TxnRequest, most: usize) -> Converted<Txn> {
     let ops = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = most.checked_sub(ops) else {
         return Err(Status::invalid_argument(text::TOO_MANY_OPS));

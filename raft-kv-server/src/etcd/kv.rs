@@ -100,6 +100,7 @@ impl KvService {
         request: PutRequest,
     ) -> Result<(PutResponse, BudgetPermit), Status> {
         self.etcd.check_learner(false)?;
+        self.etcd.check_size(&request)?;
         let request = convert::put_request(request)?;
         let client = self.etcd.client_of_sender(sender)?;
         let (header, response) = client.put_with(request).await.map_err(status)?;
@@ -114,6 +115,7 @@ impl KvService {
         request: DeleteRangeRequest,
     ) -> Result<(DeleteRangeResponse, BudgetPermit), Status> {
         self.etcd.check_learner(false)?;
+        self.etcd.check_size(&request)?;
         let request = convert::delete_request(request)?;
         let client = self.etcd.client_of_sender(sender)?;
         let (header, response) = client.delete_with(request).await.map_err(status)?;
@@ -128,7 +130,8 @@ impl KvService {
         request: TxnRequest,
     ) -> Result<(TxnResponse, BudgetPermit), Status> {
         self.etcd.check_learner(false)?;
-        let request = convert::txn_request(request)?;
+        self.etcd.check_size(&request)?;
+        let request = convert::txn_within(request, self.etcd.options().max_txn_ops)?;
         let client = self.etcd.client_of_sender(sender)?;
         if request.is_read_only() {
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);

@@ -1,7 +1,6 @@
-//! The client listener: TCP connections with TLS 1.3, each of which can carry gRPC, JSON and plain
-//! HTTP.
+//! The client listener. Each connection can carry gRPC, JSON and HTTP pages.
 //!
-//! Clients must present a certificate before any HTTP is read. When thousands of them connect at
+//! By default, clients need TLS 1.3 and a certificate before any HTTP is read. When thousands of them connect at
 //! once, their handshakes are served in order of arrival, and one that has started is completed.
 //! The number of connections is limited, for each address and in total, so that the store always
 //! has enough file descriptors. When a client's certificate is no longer trusted, its open
@@ -15,6 +14,7 @@ pub mod monitoring;
 pub mod open_files;
 mod own_services;
 pub mod routes;
+pub mod socket;
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -27,20 +27,20 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt;
-use futures_util::future::Either;
+use futures_util::future::{Either, join_all};
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use raft_kv::certificates::LiveTrust;
+use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
-use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
+use raft_kv::tls::{ClientCertificate, ClientPolicy, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 use raft_kv::{Leadership, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use rustix::net::sockopt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -55,6 +55,7 @@ use self::connection_task::{ConnectionTask, RequestStarter};
 use self::header_timer::HeaderTimer;
 pub use self::own_services::caller;
 use self::own_services::{Access, OwnServices};
+use self::socket::{Protocols, Socket, Stream};
 use crate::api::EtcdApi;
 use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, until_sent};
@@ -118,6 +119,8 @@ impl ClientListener {
     pub fn builder(node: &Node) -> ListenerBuilder {
         ListenerBuilder {
             socket: node.client_listener(),
+            sockets: Vec::new(),
+            policy: ClientPolicy::default(),
             etcd: EtcdApi::new(node.local(), node.cluster(), node.id()),
             trust: node.trust(),
             workers: SessionSettings::default(),
@@ -125,7 +128,7 @@ impl ClientListener {
         }
     }
 
-    /// The address of the listener.
+    /// The address of the first socket. For a Unix socket, its port is 0.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
@@ -161,6 +164,8 @@ impl ClientListener {
 #[must_use]
 pub struct ListenerBuilder {
     socket: Option<std::net::TcpListener>,
+    sockets: Vec<Socket>,
+    policy: ClientPolicy,
     etcd: EtcdApi,
     trust: LiveTrust,
     workers: SessionSettings,
@@ -194,6 +199,16 @@ impl ListenerBuilder {
         Self { socket: Some(socket), ..self }
     }
 
+    /// Also listens on these sockets. On one without TLS, clients have no certificate.
+    pub fn sockets(self, sockets: Vec<Socket>) -> Self {
+        Self { sockets, ..self }
+    }
+
+    /// Sets what clients need to connect, and their rights without a certificate of the cluster.
+    pub fn policy(self, policy: ClientPolicy) -> Self {
+        Self { policy, ..self }
+    }
+
     /// Uses this context for the built-in services, for example one with a tracer.
     pub fn api(self, etcd: EtcdApi) -> Self {
         Self { etcd, ..self }
@@ -210,18 +225,15 @@ impl ListenerBuilder {
     /// The member has no client address, or has had a listener before; two services have the same name; the
     /// system's error if the socket cannot be used.
     pub fn open(self) -> io::Result<ClientListener> {
-        let Self { socket, etcd, trust, workers, own } = self;
+        let Self { socket, mut sockets, policy, etcd, trust, workers, own } = self;
         own.check_names()?;
         let no_socket =
             "the member has no socket for clients; set `Config::client_addr`, and open only one listener";
-        let listener = socket.ok_or_else(|| io::Error::other(no_socket))?;
-        listener.set_nonblocking(true)?;
-        // The standard library lets only 128 clients wait. The others would try again a second
-        // later, or more.
-        rustix::net::listen(&listener, limits::MAX_UNACCEPTED_CLIENTS)?;
-        let listener = TcpListener::from_std(listener)?;
-        let addr = listener.local_addr()?;
-        let json_api = routes::json(&etcd);
+        if let Some(socket) = socket {
+            sockets.insert(0, Socket::tcp(socket, true)?);
+        }
+        let addr = sockets.first().ok_or_else(|| io::Error::other(no_socket))?.addr;
+        let json_api = if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (stage, _) = watch::channel(ListenerState::Open);
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
@@ -233,7 +245,9 @@ impl ListenerBuilder {
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
-            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"])),
+            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"], &policy)),
+            policy,
+            max_streams: etcd.options().max_streams,
             trust,
             keys: Arc::new(KeyCalls::new(etcd.clone(), grpc.clone())),
             grpc,
@@ -252,7 +266,8 @@ impl ListenerBuilder {
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
-        tasks.serve("client-listener", accept(shared, listener));
+        let accepting = sockets.into_iter().map(|socket| accept(shared.clone(), socket));
+        tasks.serve("client-listener", join_all(accepting).map(drop));
         Ok(ClientListener { addr, stage, connections, tasks })
     }
 }
@@ -267,6 +282,8 @@ impl Drop for ClientListener {
 struct ListenerContext {
     trust: LiveTrust,
     acceptor: TlsAcceptor,
+    policy: ClientPolicy,
+    max_streams: u32,
     /// Serves the frequent calls, and `grpc` all others.
     keys: Arc<KeyCalls>,
     grpc: axum::Router,
@@ -296,6 +313,18 @@ struct ListenerContext {
 /// connections for workers if it belongs to one.
 type ClientSlots = (ConnectionSlot, Option<BudgetShare<NodeId>>);
 
+type MaybeTls = tokio_util::either::Either<TlsStream<Stream>, Stream>;
+
+/// A client that was admitted.
+struct Client {
+    stream: MaybeTls,
+    protocols: Protocols,
+    /// `None` if it has no certificate.
+    peer: Option<HttpsPeer>,
+    certificate: ClientCertificate,
+    _slots: ClientSlots,
+}
+
 impl ListenerContext {
     /// Completes when connections run out and one that exists since `begun` must be closed, if it
     /// is unused.
@@ -323,10 +352,9 @@ impl ListenerContext {
         &self,
         handshake: ConnectionSlot,
         from: IpAddr,
-        peer: &HttpsPeer,
+        peer: Identity,
     ) -> Result<ClientSlots, HandshakeError> {
         let refused = |why: &str| HandshakeError { reason: TOO_MANY, why: why.to_owned() };
-        let peer = peer.identity();
         let Some(slot) = self.connections.admit(handshake, from, peer.role) else {
             self.close_unused();
             return Err(refused("there are too many connections, or too many from this address"));
@@ -408,14 +436,14 @@ async fn next_connection<T>(port: &str, mut poll: impl FnMut(&mut Context<'_>) -
 }
 
 /// Accepts connections until it is aborted.
-async fn accept(shared: Arc<ListenerContext>, listener: TcpListener) {
+async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
     static REFUSED: LogLimit = LogLimit::new();
     loop {
-        let (stream, from) = next_connection("etcd API", |context| listener.poll_accept(context)).await;
-        let to = stream.local_addr().ok().map(|to| to.ip());
-        let is_known = shared.known.contains(from.ip(), to);
+        let (stream, from) = next_connection("etcd API", |context| socket.poll_accept(context)).await;
+        let is_known = shared.known.contains(from.ip(), socket::local_ip(&stream));
         if let Some(slot) = shared.connections.accept(from.ip(), is_known) {
-            tokio::spawn(accept_tls(shared.clone(), stream, from, is_known, slot));
+            let connection = NewConnection { stream, protocols: socket.protocols, from, is_known, slot };
+            tokio::spawn(start_connection(shared.clone(), connection));
             continue;
         }
         shared.metrics.handshake_rejected(TOO_MANY);
@@ -433,31 +461,55 @@ async fn accept(shared: Arc<ListenerContext>, listener: TcpListener) {
     }
 }
 
-/// Performs one TLS handshake, and starts a task for the connection if it succeeds.
-async fn accept_tls(
-    shared: Arc<ListenerContext>,
-    stream: TcpStream,
+/// A connection whose client is not admitted yet.
+struct NewConnection {
+    stream: Stream,
+    protocols: Protocols,
     from: SocketAddr,
+    /// Whether it comes from this machine, or from an address where a valid certificate was used.
     is_known: bool,
     slot: ConnectionSlot,
-) {
+}
+
+/// Identifies the client, with a TLS handshake if its socket has TLS.
+async fn admit_client(shared: &ListenerContext, connection: NewConnection) -> Result<Client, HandshakeError> {
+    let NewConnection { stream, protocols, from, is_known, slot } = connection;
+    if let Stream::Left(tcp) = &stream {
+        set_options(tcp).map_err(|error| HandshakeError::from_io_error(&error))?;
+    }
+    let mut peer = None;
+    let stream = if protocols.tls {
+        let stream = handshake(shared, stream, from.ip(), is_known).await?;
+        peer = shared.trust.https_peer(stream.get_ref().1, &shared.policy)?;
+        MaybeTls::Left(stream)
+    } else {
+        MaybeTls::Right(stream)
+    };
+    let certificate = match &peer {
+        Some(peer) => {
+            // The certificate chain is valid. The node must also be admitted before anything is served.
+            shared.trust.https_admitted(peer).await?;
+            peer.certificate().clone()
+        }
+        None => shared.trust.anonymous_client(from.ip()),
+    };
+    let certificate = certificate.received_from(from).with_rights(shared.policy.rights);
+    let _slots = shared.admit(slot, from.ip(), certificate.identity())?;
+    if peer.is_some() {
+        shared.known.insert(from.ip());
+    }
+    Ok(Client { stream, protocols, peer, certificate, _slots })
+}
+
+/// Starts a task for the connection if its client is admitted.
+async fn start_connection(shared: Arc<ListenerContext>, connection: NewConnection) {
     static REJECTED: LogLimit = LogLimit::new();
     // Subscribe before the handshake, so that no change of trust during the handshake is missed.
     let changed = shared.trust.changed();
-    let result = match handshake(&shared, stream, from.ip(), is_known).await {
-        Ok(stream) => match shared.trust.https_peer(stream.get_ref().1) {
-            // The certificate chain is valid. The node must also be admitted before anything is
-            // served.
-            Ok(peer) => shared.trust.https_admitted(&peer).await.map(|()| (stream, peer)),
-            Err(fault) => Err(fault),
-        },
-        Err(fault) => Err(fault),
-    };
-    let result = result.and_then(|(stream, peer)| Ok((stream, shared.admit(slot, from.ip(), &peer)?, peer)));
-    match result {
-        Ok((stream, slots, peer)) => {
-            shared.known.insert(from.ip());
-            tokio::spawn(serve(shared, stream, from, peer, changed, slots));
+    let from = connection.from;
+    match admit_client(&shared, connection).await {
+        Ok(client) => {
+            tokio::spawn(serve(shared, client, changed));
         }
         Err(fault) => {
             shared.metrics.handshake_rejected(fault.reason);
@@ -483,14 +535,13 @@ fn set_options(stream: &TcpStream) -> io::Result<()> {
 /// Performs a TLS handshake when it is its turn.
 async fn handshake(
     shared: &ListenerContext,
-    stream: TcpStream,
+    stream: Stream,
     from: IpAddr,
     is_known: bool,
-) -> Result<TlsStream<TcpStream>, HandshakeError> {
+) -> Result<TlsStream<Stream>, HandshakeError> {
     let failed = |error: io::Error| HandshakeError::from_io_error(&error);
-    set_options(&stream).map_err(failed)?;
     let begun = tokio::select! {
-        begun = shared.handshakes.first_data(stream.readable()) => begun,
+        begun = shared.handshakes.first_data(socket::readable(&stream)) => begun,
         () = shared.needs_connection(Instant::now()) => {
             let why = "the client sent nothing, and there are too many connections".to_owned();
             return Err(HandshakeError { reason: TOO_MANY, why });
@@ -501,17 +552,10 @@ async fn handshake(
 }
 
 /// Serves one connection until it ends. `changed` was subscribed before the handshake.
-async fn serve(
-    shared: Arc<ListenerContext>,
-    stream: TlsStream<TcpStream>,
-    from: SocketAddr,
-    peer: HttpsPeer,
-    changed: watch::Receiver<u64>,
-    _slots: ClientSlots,
-) {
+async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Receiver<u64>) {
+    let Client { stream, protocols, peer, certificate, _slots } = client;
     let _counted = shared.metrics.connected();
-    let caller = peer.identity();
-    let certificate = peer.certificate().clone().received_from(from);
+    let caller = certificate.identity();
     let role = caller.role;
     let started = RequestStarter::default();
     let mut task = ConnectionTask::new(started.clone());
@@ -530,7 +574,7 @@ async fn serve(
     let used = Arc::new(AtomicBool::new(false));
     let mut watch = ConnectionWatch {
         shared: &shared,
-        peer: &peer,
+        peer: peer.as_ref(),
         changed,
         stage: shared.stage.clone(),
         http1: http1.clone(),
@@ -540,7 +584,7 @@ async fn serve(
     };
     let respond = move |mut request: Request<Incoming>| {
         used.store(true, Ordering::Relaxed);
-        let is_grpc = is_grpc(request.headers().get(header::CONTENT_TYPE));
+        let is_grpc = protocols.grpc && is_grpc(request.headers().get(header::CONTENT_TYPE));
         let own_service = own.find(role, request.uri().path()).filter(|_| is_grpc);
         let target = request_target(role, is_grpc, request.uri().path());
         let target = match own_service {
@@ -629,7 +673,7 @@ enum ConnectionChange {
 /// Decides how long an open connection may stay.
 struct ConnectionWatch<'a> {
     shared: &'a ListenerContext,
-    peer: &'a HttpsPeer,
+    peer: Option<&'a HttpsPeer>,
     /// Changes of the trusted certificates.
     changed: watch::Receiver<u64>,
     stage: watch::Receiver<ListenerState>,
@@ -646,8 +690,13 @@ impl ConnectionWatch<'_> {
     async fn next(&mut self) -> ConnectionChange {
         static CLOSED: LogLimit = LogLimit::new();
         loop {
-            let check_at = self.shared.trust.check_again_at(self.peer);
-            let until_end = check_at.duration_since(SystemTime::now()).unwrap_or(Duration::ZERO);
+            let until_end = self.peer.map_or(RECHECK, |peer| {
+                self.shared
+                    .trust
+                    .check_again_at(peer)
+                    .duration_since(SystemTime::now())
+                    .unwrap_or(Duration::ZERO)
+            });
             let recheck = tokio::time::sleep(until_end.clamp(Duration::from_secs(1), RECHECK));
             tokio::select! {
                 _ = self.stage.changed() => match *self.stage.borrow_and_update() {
@@ -668,7 +717,8 @@ impl ConnectionWatch<'_> {
                     return ConnectionChange::End;
                 }
             }
-            let Err(fault) = self.shared.trust.still_admits(self.peer, SystemTime::now()) else { continue };
+            let Some(peer) = self.peer else { continue };
+            let Err(fault) = self.shared.trust.still_admits(peer, SystemTime::now()) else { continue };
             // The client can reconnect with a renewed certificate, so requests in progress may finish.
             let may_finish = [UNKNOWN_ROOT, REPLACED].contains(&fault.reason);
             let is_new = self.close_at.is_none();
@@ -733,7 +783,7 @@ fn http_with_window(
     };
     let window = share.as_ref().and_then(|share| u32::try_from(share.amount()).ok()).unwrap_or(smallest);
     let mut http = http_builder(requests);
-    http.http2().initial_connection_window_size(window);
+    http.http2().initial_connection_window_size(window).max_concurrent_streams(shared.max_streams);
     (http, share)
 }
 
@@ -771,6 +821,7 @@ mod tests {
     use hyper_util::rt::TokioExecutor;
     use raft_kv::cluster::RaftRole;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+    use tokio::net::TcpListener;
 
     use super::*;
 

@@ -7,7 +7,6 @@
 //! that do nothing can't lock out a probe.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -21,13 +20,14 @@ use raft_kv::certificates::LiveTrust;
 use raft_kv::limits::{MAX_PROBE_CONNECTIONS, PROBE_CONNECTION_TIMEOUT};
 use raft_kv::serving::BackgroundTasks;
 use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
+use raft_kv::tls::ClientPolicy;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::EtcdApi;
 use crate::listener::client_limits::ConnectionStage;
+use crate::listener::socket::Socket;
 use crate::listener::{http_builder, next_connection};
 use crate::monitoring::{public_router, starting_router};
 
@@ -35,7 +35,8 @@ use crate::monitoring::{public_router, starting_router};
 #[derive(Debug)]
 pub struct MonitoringListener {
     pages: Arc<Pages>,
-    /// The listener on the port, until there is a member that reports its health.
+    policy: Option<ClientPolicy>,
+    /// The listeners on the ports, until there is a member that reports their health.
     early: JoinSet<()>,
     tasks: Option<BackgroundTasks>,
 }
@@ -54,31 +55,36 @@ impl std::fmt::Debug for Pages {
     }
 }
 
-fn acceptor(trust: &LiveTrust) -> TlsAcceptor {
-    TlsAcceptor::from(trust.public_https_config(&[b"http/1.1"]))
+fn acceptor(trust: &LiveTrust, policy: Option<&ClientPolicy>) -> TlsAcceptor {
+    TlsAcceptor::from(match policy {
+        Some(policy) => trust.https_config(&[b"http/1.1"], policy),
+        None => trust.public_https_config(&[b"http/1.1"]),
+    })
 }
 
 impl MonitoringListener {
-    /// Listens on `addr`, if there is one, for a member that does not serve requests yet. With TLS, the
-    /// certificate is one that nobody trusts until the member has its own.
+    /// Serves `sockets` for a member that does not serve requests yet. With TLS, the certificate is one that
+    /// nobody trusts until the member has its own, and clients must satisfy `policy` if there is one. Call this
+    /// within a tokio runtime.
     ///
     /// # Errors
-    /// The system's error if the address can't be used.
-    pub async fn open(addr: Option<SocketAddr>, with_tls: bool) -> io::Result<Self> {
+    /// That certificate can't be created.
+    pub fn open(sockets: Vec<Socket>, policy: Option<ClientPolicy>) -> io::Result<Self> {
+        let with_tls = sockets.iter().any(|socket| socket.protocols.tls);
         let trust = with_tls.then(LiveTrust::untrusted).transpose().map_err(io::Error::other)?;
         let mut http = http_builder(TokioExecutor::new()).http1_only();
         http.http1().keep_alive(false);
         let pages = Arc::new(Pages {
             router: Mutex::new(starting_router("the member is starting")),
-            tls: trust.as_ref().map(|trust| Mutex::new(acceptor(trust))),
+            tls: trust.as_ref().map(|trust| Mutex::new(acceptor(trust, policy.as_ref()))),
             http,
         });
         let mut early = JoinSet::new();
-        if let Some(addr) = addr {
-            let listener = TcpListener::bind(addr).await?;
-            early.spawn(accept(pages.clone(), move |context| listener.poll_accept(context), with_tls));
+        for socket in sockets {
+            let with_tls = socket.protocols.tls;
+            early.spawn(accept(pages.clone(), move |context| socket.poll_accept(context), with_tls));
         }
-        Ok(Self { pages, early, tasks: None })
+        Ok(Self { pages, policy, early, tasks: None })
     }
 
     /// Says why the member does not serve requests yet.
@@ -89,7 +95,7 @@ impl MonitoringListener {
     /// Serves the pages of the running member from now on. Call this within a tokio runtime.
     pub fn serve(&mut self, node: &Node, etcd: EtcdApi) {
         if let Some(tls) = &self.pages.tls {
-            *tls.lock() = acceptor(&node.trust());
+            *tls.lock() = acceptor(&node.trust(), self.policy.as_ref());
         }
         *self.pages.router.lock() = public_router(etcd);
         let tasks = self.tasks.insert(node.local().background_tasks());

@@ -112,7 +112,15 @@ impl PartialFile {
         Ok(Self { target, force })
     }
 
-    fn location(&self) -> Location {
+    /// The open file, for content that is not a backup. The caller must sync it. `None` for an object.
+    pub(crate) fn file(&self) -> Option<&File> {
+        match &self.target {
+            Target::File(_, temporary) => Some(&temporary.open),
+            Target::Object(..) => None,
+        }
+    }
+
+    pub(crate) fn location(&self) -> Location {
         match &self.target {
             Target::File(path, _) => path.into(),
             Target::Object(object, _) => Location::Object(object.clone()),
@@ -183,7 +191,8 @@ impl TemporaryFile {
         let mut path = file.as_os_str().to_owned();
         path.push(".part");
         let path = PathBuf::from(path);
-        let open = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
+        let open =
+            File::options().create(true).truncate(false).read(true).write(true).mode(0o600).open(&path);
         let open = open.map_err(|error| refused(&path, format!("it can't be created: {error}")))?;
         match open.try_lock() {
             Ok(()) => {}

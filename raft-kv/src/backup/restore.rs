@@ -94,6 +94,17 @@ setters!(RestorePlan {
     cluster_token: impl Into<Option<ClusterToken>>,
 });
 
+impl RestorePlan {
+    /// Rejects options that exclude each other.
+    pub(crate) fn check(&self) -> Result<(), Rejection> {
+        if self.new_secrets && self.cluster_token.is_some() {
+            let why = "it may be a stolen one; restore without it, start the member, and run `raft-kv token rotate cluster`";
+            return Err(Rejection::invalid("cluster token", why));
+        }
+        Ok(())
+    }
+}
+
 impl Default for RestorePlan {
     fn default() -> Self {
         Self {
@@ -170,10 +181,7 @@ pub async fn restore_backup(
     file: impl Into<Location>,
     plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
-    if plan.new_secrets && plan.cluster_token.is_some() {
-        let why = "it may be a stolen one; restore without it, start the member, and run `raft-kv token rotate cluster`";
-        return Err(Rejection::invalid("cluster token", why).into());
-    }
+    plan.check()?;
     let files = select_files(file.into(), &plan.changes, plan.to, plan.key.as_ref()).await?;
     let addr = validate_config(&config)?;
     let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
@@ -335,11 +343,11 @@ fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartErro
 }
 
 /// The state of the old cluster at the point that is restored.
-struct Rebuilt {
+pub(super) struct Rebuilt {
     backup: BackupSummary,
-    state: StateDb,
+    pub(super) state: StateDb,
     /// The data keys of all files, if the full backup has them.
-    keys: Option<SealingKeys>,
+    pub(super) keys: Option<SealingKeys>,
     /// The same, if the new cluster must not get them.
     old_keys: Option<Keyring>,
     time: SystemTime,
@@ -350,7 +358,7 @@ struct Rebuilt {
     end: (Revision, Term),
 }
 
-fn rebuild(
+pub(super) fn rebuild(
     root: &Path,
     tuning: &Tuning,
     files: &SelectedFiles,

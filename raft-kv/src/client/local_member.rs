@@ -14,9 +14,8 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Feed, Header, IssuedFor,
-    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
-    TenantStatus, TransferCounts,
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Feed, Header, KeyCollector, KeyRange,
+    KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -35,7 +34,7 @@ use crate::service::watch_set::WatchSet;
 #[derive(Clone, Debug)]
 #[allow(missing_docs)]
 pub enum AdminAction {
-    AddMember,
+    AddMember { addr: String, is_learner: bool },
     UpdateMember(MemberRecord),
     PromoteMember(NodeId),
     RemoveMember { id: NodeId, force: bool },
@@ -222,16 +221,7 @@ impl LocalMember {
     /// Those of [`may_manage`](Self::may_manage).
     pub fn may_perform(&self, action: AdminAction) -> impl Future<Output = Result<(), Error>> + Send {
         let request = match action {
-            AdminAction::AddMember => {
-                let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
-                Request::Trust(CaRequest::TokenCreate {
-                    role,
-                    issued_for,
-                    label: String::new(),
-                    ttl: 0,
-                    uses: 0,
-                })
-            }
+            AdminAction::AddMember { addr, is_learner } => Request::MemberAdd { addr, is_learner },
             AdminAction::UpdateMember(record) => Request::MemberUpdate(record),
             AdminAction::PromoteMember(id) => Request::MemberPromote(id),
             AdminAction::RemoveMember { id, force } => Request::MemberRemove { id, force },

@@ -46,6 +46,20 @@ impl Client {
         self.send(call::MemberUpdate(record)).await
     }
 
+    /// Announces a member, as etcd's `MemberAdd` does. It is listed without a name until it joins with the address
+    /// `addr` (`host:port`). It votes once it has caught up or, with `is_learner`, once it is promoted. A member with a
+    /// token needs no announcement.
+    ///
+    /// # Errors
+    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and see [`Error`].
+    pub async fn member_add(
+        &self,
+        addr: impl Into<String>,
+        is_learner: bool,
+    ) -> Result<(Header, Vec<Member>), Error> {
+        self.send(call::MemberAdd { addr: addr.into(), is_learner }).await
+    }
+
     /// Makes a learner or a spare a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors

@@ -108,6 +108,20 @@ fn is_own(listen: SocketAddr, machine: &[IpAddr], addr: SocketAddr) -> bool {
     addr.port() == listen.port() && (ip == own || (is_machine && !own.is_loopback()))
 }
 
+/// Rejects a member without a token that does not connect from its advertised address. A name may resolve differently
+/// later.
+pub(crate) async fn check_source(from: IpAddr, advertised: &str) -> Result<(), Error> {
+    let from = from.to_canonical();
+    let is_source = |addr: &SocketAddr| addr.ip() == from || (addr.ip().is_loopback() && from.is_loopback());
+    if resolve(advertised).await?.iter().any(is_source) || crate::mutation!(AdmitPeerFromAnywhere) {
+        return Ok(());
+    }
+    let why = format!(
+        "this member connects from {from}, but advertises {advertised}; if that is right, it needs a token"
+    );
+    Err(Error::NotDone(NotDone::Unreachable(why)))
+}
+
 /// The URL of the etcd API; empty if it is disabled.
 pub(crate) fn client_url(addresses: Option<&(SocketAddr, String)>) -> String {
     addresses.map_or(String::new(), |(_, advertised)| format!("https://{advertised}"))
@@ -116,7 +130,7 @@ pub(crate) fn client_url(addresses: Option<&(SocketAddr, String)>) -> String {
 /// The hosts in a member's certificate: those of its advertised addresses, and the names of the
 /// local host.
 pub(crate) fn hosts_of(addr: &str, client_url: &str) -> Vec<String> {
-    let client = client_url.strip_prefix("https://").unwrap_or(client_url);
+    let client = client_url.strip_prefix("https://").unwrap_or_default();
     let own = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     host_of(addr).into_iter().chain(host_of(client)).chain(own).collect()
 }

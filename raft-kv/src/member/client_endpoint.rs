@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_formats::node_config::{NodeConfig, check_client_url};
 use raft_kv_types::error::Rejection;
 
 use super::addresses::{advertised_client, client_url, host_of};
@@ -14,18 +14,27 @@ use super::start_error::StartError;
 pub(crate) struct ClientEndpoint {
     pub(crate) listener: Option<TcpListener>,
     pub(crate) addresses: Option<(SocketAddr, String)>,
+    /// See [`Config::client_url`].
+    url: Option<String>,
 }
 
 impl ClientEndpoint {
     /// The socket of a new member, bound before any file is written. If binding fails and the data
     /// directory already holds a member, that is reported instead.
     pub(crate) fn for_new_member(config: &Config, addr: &str) -> Result<Self, StartError> {
-        Self::bind(config.client_addr, config.advertise_client_addr.as_deref(), addr).or_else(|busy| {
-            if DataDir::holds_member(&config.data_dir) {
-                DataDir::open(&config.data_dir, true)?.ensure_vacant()?;
-            }
-            Err(busy)
-        })
+        Self::bind(config.client_addr, config.advertise_client_addr.as_deref(), addr)
+            .or_else(|busy| {
+                if DataDir::holds_member(&config.data_dir) {
+                    DataDir::open(&config.data_dir, true)?.ensure_vacant()?;
+                }
+                Err(busy)
+            })?
+            .with_url(config.client_url.clone())
+    }
+
+    fn with_url(self, url: Option<String>) -> Result<Self, StartError> {
+        url.as_deref().map(check_client_url).transpose()?;
+        Ok(Self { url, ..self })
     }
 
     /// Binds the address. Done before any file is written, so that an address in use leaves nothing
@@ -36,13 +45,13 @@ impl ClientEndpoint {
                 let why = "the etcd API is disabled; set its address as well";
                 return Err(Rejection::invalid("advertise-etcd-addr", why).into());
             }
-            return Ok(Self { listener: None, addresses: None });
+            return Ok(Self { listener: None, addresses: None, url: None });
         };
         let (listener, bound) = TcpListener::bind(listen)
             .and_then(|listener| listener.local_addr().map(|bound| (listener, bound)))
             .map_err(|error| client_listen_error(listen, &error))?;
         let addresses = Some((bound, advertised_client(bound, advertise, addr)?));
-        Ok(Self { listener: Some(listener), addresses })
+        Ok(Self { listener: Some(listener), addresses, url: None })
     }
 
     /// The socket of a restarted member. Without new addresses, it keeps the old ones. But if the
@@ -60,7 +69,7 @@ impl ClientEndpoint {
             |address: &str| host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr;
         let is_kept = |address: &&str| overrides.client_addr.is_none() && !followed(address);
         let kept = old.map(|(_, address)| address.as_str()).filter(is_kept);
-        Self::bind(listen, given.or(kept), &node.advertise_addr)
+        Self::bind(listen, given.or(kept), &node.advertise_addr)?.with_url(overrides.client_url.clone())
     }
 
     /// Closes the socket while the member waits for its cluster, so that clients use another member.
@@ -78,7 +87,7 @@ impl ClientEndpoint {
     }
 
     pub(crate) fn url(&self) -> String {
-        client_url(self.addresses.as_ref())
+        self.url.clone().unwrap_or_else(|| client_url(self.addresses.as_ref()))
     }
 }
 

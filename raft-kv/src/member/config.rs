@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raft_kv_consensus::log;
 use raft_kv_formats::node_config::check_name;
+use raft_kv_net::PeerCertificates;
 use raft_kv_net::pki::UnlockKey;
 use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
@@ -54,6 +55,9 @@ pub struct Config {
     /// The address (`host:port`) that clients of the etcd API connect to. The default is the host
     /// of the advertised address.
     pub advertise_client_addr: Option<String>,
+    /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not stored: set
+    /// it at each start.
+    pub client_url: Option<String>,
     /// The root CA of a new cluster, as read by [`read_custom_root`](crate::certificates::read_custom_root). By default
     /// the cluster generates one. Ignored when joining.
     pub custom_root: Option<CustomRoot>,
@@ -64,6 +68,8 @@ pub struct Config {
     /// When the member is started again, they are used like [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
     pub join: Option<(SecretString, Vec<String>)>,
+    /// Lets members join without a token, as in etcd. Not stored: set it at each start.
+    pub peers: Option<Peers>,
     /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster exists: a member
     /// that has lost its disk then waits for the others, however long they are away.
     pub no_create: bool,
@@ -83,6 +89,8 @@ setters!(Config {
     advertise_addr: impl Into<Option<String>>,
     client_addr: impl Into<Option<SocketAddr>>,
     advertise_client_addr: impl Into<Option<String>>,
+    client_url: impl Into<Option<String>>,
+    peers: impl Into<Option<Peers>>,
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
     no_create: bool,
@@ -103,9 +111,11 @@ impl Config {
             advertise_addr: None,
             client_addr: None,
             advertise_client_addr: None,
+            client_url: None,
             custom_root: None,
             external_signer: None,
             join: None,
+            peers: None,
             no_create: false,
             unlock_key: None,
             kind: None,
@@ -190,6 +200,9 @@ pub struct Tuning {
     /// cluster's if nobody has chosen any yet, or if they differ from those of its last start. Other
     /// programs use [`Client::retention_set`](crate::Client::retention_set).
     pub retention: Option<Retention>,
+    /// The quota in bytes, or 0 for none, for a program that takes it from its options as etcd does. It becomes
+    /// the cluster's at each start.
+    pub quota: Option<u64>,
 }
 
 setters!(Tuning {
@@ -208,6 +221,7 @@ setters!(Tuning {
     listen_before_create: Duration,
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
+    quota: impl Into<Option<u64>>,
 });
 
 impl Tuning {
@@ -273,6 +287,7 @@ impl Default for Tuning {
             listen_before_create: limits::LISTEN_BEFORE_CREATE,
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
+            quota: None,
         }
     }
 }
@@ -319,9 +334,13 @@ pub struct Overrides {
     pub client_addr: Option<Option<SocketAddr>>,
     /// A new advertised address of the etcd API.
     pub advertise_client_addr: Option<String>,
+    /// See [`Config::client_url`].
+    pub client_url: Option<String>,
     /// Addresses (`host:port`) of other members. They are needed only if none of the members is at
     /// the address that this one last knew; a single new address is enough.
     pub endpoints: Vec<String>,
+    /// See [`Config::peers`].
+    pub peers: Option<Peers>,
     /// How to unlock the disk if it is locked.
     pub unlocking: UnlockMode,
     /// Requests a new certificate if the other members do not accept the present one.
@@ -337,12 +356,27 @@ setters!(Overrides {
     advertise_addr: impl Into<Option<String>>,
     client_addr: Option<SocketAddr>,
     advertise_client_addr: impl Into<Option<String>>,
+    client_url: impl Into<Option<String>>,
+    peers: impl Into<Option<Peers>>,
     endpoints: Vec<String>,
     unlocking: UnlockMode,
     readmission: impl Into<Option<Readmission>>,
     external_signer: impl Into<Option<ExternalSigner>>,
     labels: impl Into<MemberLabels>,
 });
+
+/// Admits members as etcd does: those of the first list, and those that [`member_add`](crate::Client::member_add)
+/// has announced. Each must connect from the address that it advertises.
+///
+/// This is weaker than a token. Without certificates, any process at such an address can join, and gets all secrets.
+#[derive(Clone, Debug)]
+pub struct Peers {
+    /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A new member that
+    /// is not among them only joins. If there are none, it creates a cluster.
+    pub members: Vec<String>,
+    /// The certificates that members also need. The files are read again for each new member.
+    pub certificates: Option<PeerCertificates>,
+}
 
 /// How a member whose certificate is no longer trusted gets a new one.
 #[derive(Clone, Debug)]

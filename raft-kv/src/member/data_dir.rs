@@ -28,6 +28,9 @@ pub(crate) const RESTORING_FILE: &str = "restoring";
 const CREATING_FILE: &str = "creating";
 /// The content of [`CREATING_FILE`] from then on.
 const HAS_DATA: &[u8] = b"the files of a new member, which is incomplete\n";
+/// etcd needs a folder with this name. Without the file, it would start here and serve an empty store.
+pub(crate) const ETCD_GUARD_FILE: &str = "member";
+const ETCD_GUARD: &[u8] = b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
 /// Locked by the running process.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Tells the next start about damage that was found while the member ran.
@@ -332,6 +335,9 @@ impl DataDir {
     /// Writes the file `node`, the last step of creating a member.
     pub(crate) fn write_config(&self, node: &NodeConfig) -> Result<(), StartError> {
         write_config_in(&self.path, node)?;
+        if !self.join(ETCD_GUARD_FILE).exists() {
+            write_private(&self.join(ETCD_GUARD_FILE), ETCD_GUARD)?;
+        }
         self.remove_marks()
     }
 }

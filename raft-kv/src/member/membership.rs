@@ -1,4 +1,4 @@
-//! Removes members. Keeps this member's addresses and those that it knows up to date, and detects
+//! Announces and removes members. Keeps this member's addresses and those that it knows up to date, and detects
 //! its own removal.
 
 use std::path::PathBuf;
@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_kv_formats::messages::call;
-use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_formats::node_config::{NodeConfig, check_addr};
 use raft_kv_net::Endpoint;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{ConfChange, Header, Member, MemberLabels, MemberRecord, NodeId};
+use raft_kv_types::{ConfChange, Header, Member, MemberKind, MemberLabels, MemberRecord, NodeId};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -87,6 +87,22 @@ async fn reports_removal(endpoint: &Endpoint, addr: &str, id: Option<NodeId>) ->
 }
 
 impl MemberContext {
+    /// Reserves the new `id` for the member that joins from `addr`.
+    pub(crate) async fn announce_member(
+        &self,
+        id: NodeId,
+        addr: String,
+        kind: Option<MemberKind>,
+        timeout: Duration,
+    ) -> Result<(Header, Vec<Member>), Error> {
+        check_addr(&addr)?;
+        self.change_membership(
+            ConfChange::add(MemberRecord { id, addr, ..MemberRecord::default() }, kind),
+            timeout,
+        )
+        .await
+    }
+
     /// Removes a member. Without `force`, a voter that responds is not removed: most likely,
     /// another one was meant.
     pub(crate) async fn remove_member(

@@ -12,7 +12,9 @@ use raft_kv_rocks::check::{StateSummary, check_log, check_state};
 use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
-use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir, RECOVERED_FOLDER, is_unfinished};
+use crate::member::data_dir::{
+    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, RECOVERED_FOLDER, is_unfinished,
+};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::keystore::Keystore;
 use crate::member::local_socket::MONITORING_SOCKET;
@@ -22,8 +24,18 @@ use crate::member::start_error::StartError;
 use crate::member::unlock;
 
 /// Expected names in a data directory.
-const KNOWN_NAMES: [&str; 9] =
-    ["cert", "log", "state", "lock", NODE_FILE, KEYRING_FILE, COPIES_FILE, MONITORING_SOCKET, unlock::SOCKET];
+const KNOWN_NAMES: [&str; 10] = [
+    ETCD_GUARD_FILE,
+    "cert",
+    "log",
+    "state",
+    "lock",
+    NODE_FILE,
+    KEYRING_FILE,
+    COPIES_FILE,
+    MONITORING_SOCKET,
+    unlock::SOCKET,
+];
 /// The message about an incomplete recovery.
 const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until it is completed; run \
                          `raft-kv recover --data-dir DIR --yes`";

@@ -190,7 +190,8 @@ impl StoppedMember {
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
         let quorum = conf.voters == [node_config.node] && !conf.is_joint();
-        let alone = quorum && !options.without_log && options.purge.is_none();
+        let removes_others = options.remove_learners && !conf.learners.is_empty();
+        let alone = quorum && !removes_others && !options.without_log && options.purge.is_none();
         let (own, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|member| member.record.id == node_config.node);
         let recovery = Recovery {

@@ -22,6 +22,8 @@ pub struct RecoverOptions {
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.
     pub without_log: bool,
+    /// Also recovers a member that has a quorum by itself, if there are members without a vote to remove.
+    pub remove_learners: bool,
     /// Also takes all access away from a thief, like [`Client::purge`](crate::Client::purge). The member replaces the
     /// data key and the root when it starts.
     pub purge: Option<Purge>,
@@ -34,6 +36,7 @@ setters!(RecoverOptions {
     external_signer: impl Into<Option<ExternalSigner>>,
     revisions: impl Into<Option<Revision>>,
     without_log: bool,
+    remove_learners: bool,
     purge: impl Into<Option<Purge>>,
     tuning: Tuning,
 });

@@ -21,10 +21,7 @@ impl OwnKind {
     pub(super) fn update(&self, report: &ApplyReport) {
         if report.members.is_some() {
             let kind = kind_in(&report.placements, self.me);
-            self.is_standby.store(
-                matches!(kind, Some(MemberKind::Replica | MemberKind::Spare { .. })),
-                Ordering::Release,
-            );
+            self.is_standby.store(kind.is_some_and(MemberKind::is_standby), Ordering::Release);
             self.is_witness.get_or_init(|| kind == Some(MemberKind::Witness));
         }
     }

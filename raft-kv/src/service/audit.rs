@@ -216,10 +216,13 @@ impl Service {
             Caller::User { name, .. } => IssuedFor::user(name),
             Caller::Administrator => IssuedFor::Administrator,
             Caller::Orchestrator => IssuedFor::Orchestrator,
-            Caller::Internal | Caller::Anonymous | Caller::Bearer { .. } => IssuedFor::Anyone,
+            Caller::Internal | Caller::Anonymous | Caller::EtcdClient | Caller::Bearer { .. } => {
+                IssuedFor::Anyone
+            }
         };
         if let Some(name) = &origin.common_name {
-            return format!("{} (client CA)", owner(&acts_for, Role::Client.as_str(), name));
+            let source = if name.is_empty() { "no common name" } else { "client CA" };
+            return format!("{} ({source})", owner(&acts_for, Role::Client.as_str(), name));
         }
         match (origin.node, origin.from) {
             (Some(node), _) => self.node_label(node, Some(&acts_for)),
@@ -258,6 +261,7 @@ impl Service {
                 // Clients can't send the other administrative commands.
                 _ => ("command", none()),
             },
+            Request::MemberAdd { addr, .. } => ("member-add", addr.clone()),
             Request::MemberPromote(id) => ("member-promote", node(id)),
             Request::MemberRemove { id, .. } => ("member-rm", node(id)),
             Request::MemberUpdate(record) => {
@@ -270,7 +274,7 @@ impl Service {
             }
             Request::Join(request) => {
                 let kind = match request.kind {
-                    None => "member",
+                    None | Some(MemberKind::Learner) => "member",
                     Some(MemberKind::Replica) => "read replica",
                     Some(MemberKind::Spare { .. }) => "spare",
                     Some(MemberKind::Witness) => "witness",

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::policy::{AuthorizeOn, RequestPolicy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
-use raft_kv_net::ClientCertificate;
+use raft_kv_net::{ClientCertificate, ExternalRights};
 use raft_kv_store::auth::{
     AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
 };
@@ -49,7 +49,7 @@ pub fn hash_password(password: &str) -> Result<String, Rejection> {
 }
 
 /// Checks that the text is a bcrypt hash with an acceptable cost.
-fn check_hash(hash: &str) -> Result<(), Rejection> {
+pub(super) fn check_hash(hash: &str) -> Result<(), Rejection> {
     let bytes = hash.as_bytes();
     let letter = |byte: &u8| byte.is_ascii_alphanumeric() || b"./".contains(byte);
     let cost = hash.get(4..6).and_then(|cost| cost.parse::<u32>().ok()).unwrap_or(0);
@@ -378,14 +378,18 @@ impl Service {
     }
 
     /// The caller that a certificate stands for. For one of the cluster, only the record of the node
-    /// decides; the name in it gives no rights. One of the client CA stands for the user with its common
-    /// name.
+    /// decides; the name in it gives no rights. For others, the listener's policy does.
     fn owner_of(&self, certificate: &ClientCertificate) -> Result<Caller, Error> {
         if let Some(name) = certificate.common_name() {
-            if !self.member.runtime.auth_enabled() {
-                return Ok(Caller::Anonymous);
-            }
-            return self.member.read(|view| named_user(view, name));
+            let has_user = self.member.runtime.auth_enabled() && !name.is_empty();
+            return match certificate.rights() {
+                ExternalRights::Limited if has_user => self.member.read(|view| named_user(view, name)),
+                ExternalRights::Limited => Ok(Caller::Anonymous),
+                ExternalRights::Etcd { name_is_user: true } if has_user => {
+                    Ok(Caller::User { name: name.to_string(), revision: self.member.read(status)?.revision })
+                }
+                ExternalRights::Etcd { .. } => Ok(Caller::EtcdClient),
+            };
         }
         let identity = certificate.identity();
         match identity.role {

@@ -20,6 +20,7 @@ use super::token_uses::TokenUses;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::limits::MAX_AUTH_NAME_BYTES;
+use crate::member::config::Peers;
 use crate::member::context::MemberContext;
 use crate::text::shortened;
 
@@ -27,6 +28,8 @@ use crate::text::shortened;
 pub(crate) struct Service {
     pub(crate) member: Arc<MemberContext>,
     pub(crate) ca: Arc<Ca>,
+    /// Set if members can join without a token.
+    pub(crate) peers: Option<Peers>,
     /// The size of the requests in progress.
     pub(crate) requests: Arc<FairBudget<Option<NodeId>>>,
     /// The same for lease renewals, which must find room while other requests wait.

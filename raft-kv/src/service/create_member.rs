@@ -6,13 +6,13 @@ use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{ClusterToken, Credentials, JoinSecret, Keyring, NodeKey};
+use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
 use raft_kv_net::{MemberConnection, check_listen_addr};
 use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::{ClusterId, ConfState, Member, MemberKind, MemberRecord, NodeId, SnapshotMeta};
+use raft_kv_types::{ClusterId, Member, MemberKind, MemberRecord, NodeId, SnapshotMeta};
 
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
@@ -44,6 +44,14 @@ pub(crate) struct NewMember {
     pub(crate) dir: DataDir,
 }
 
+/// A cluster whose state exists, but whose first member is not complete yet.
+pub(super) struct NewCluster {
+    pub(super) state: StateDb,
+    pub(super) keyring: Keyring,
+    identity: log::LogIdentity,
+    credentials: Credentials,
+}
+
 impl NewMember {
     /// Checks everything that can be checked before there is a cluster. Writes nothing that would
     /// prevent a second attempt.
@@ -61,17 +69,17 @@ impl NewMember {
         Ok(Self { config, addr, is_addr_set, client_endpoint, signer, dir })
     }
 
-    /// Asks the cluster that `connecting` leads to, and that knows `secret`, to add this member.
+    /// Asks the cluster that `connecting` leads to, and that accepts `prover`, to add this member.
     /// Returns the response and the member's key.
     pub(crate) async fn ask_to_join(
         &self,
-        secret: &JoinSecret,
+        prover: &dyn Prover,
         connecting: impl Future<Output = Result<MemberConnection, Error>>,
     ) -> Result<(NodeKey, Joined), StartError> {
         let key = NodeKey::generate();
         let request = |session: &_| {
             call::Join(JoinRequest {
-                secret: secret.to_text().into(),
+                secret: prover.secret().into(),
                 request: key.request().into(),
                 name: self.config.name.clone(),
                 addr: self.addr.clone(),
@@ -98,12 +106,22 @@ impl NewMember {
         }
     }
 
-    /// Writes the data of a new cluster's first member. With `formation`, the cluster knows this cluster token,
-    /// and accepts changes when this number of members vote.
+    /// Writes the data of a new cluster's first member. The cluster knows `token`, and accepts changes
+    /// when it has this number of `voters`.
     pub(crate) async fn create_cluster(
         &self,
-        formation: Option<(&ClusterToken, usize)>,
+        token: Option<&ClusterToken>,
+        voters: usize,
     ) -> Result<(NodeConfig, Keystore), StartError> {
+        self.complete_cluster(self.begin_cluster(token, voters).await?)
+    }
+
+    /// The first half of [`create_cluster`](Self::create_cluster). The state can be filled after it.
+    pub(super) async fn begin_cluster(
+        &self,
+        token: Option<&ClusterToken>,
+        voters: usize,
+    ) -> Result<NewCluster, StartError> {
         let Self { config, dir, .. } = self;
         if config.no_create {
             let why = "it is empty, and --no-create forbids a new cluster; check the path and its volume, or add \
@@ -123,20 +141,24 @@ impl NewMember {
         let leaf_signer = LeafSigner { keyring: &keyring, external, validity: config.tuning.leaf_validity };
         let (credentials, node) =
             leaf_signer.first_member(&authority, &roots, (cluster, &[]), &member).await?;
-        let (tokens, voters) = match formation {
-            Some((token, voters)) => (vec![cluster_token_record(token, &keyring)], voters as u64),
-            None => (Vec::new(), 1),
-        };
+        let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
+        let voters = voters as u64;
         dir.begin_data()?;
         let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
         StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
-        let conf = ConfState { voters: vec![id], ..ConfState::default() };
         let identity = log::LogIdentity { cluster, node: id };
-        create_log(dir.path(), &config.tuning, identity, SnapshotMeta { index: 1, term: 1, conf })?;
+        Ok(NewCluster { state, keyring, identity, credentials })
+    }
+
+    /// The second half of [`create_cluster`](Self::create_cluster).
+    pub(super) fn complete_cluster(&self, begun: NewCluster) -> Result<(NodeConfig, Keystore), StartError> {
+        let Self { config, dir, .. } = self;
+        let NewCluster { state, keyring, identity, credentials } = begun;
+        create_log(dir.path(), &config.tuning, identity, state.view(raft_kv_store::read::applied)?)?;
         drop(state);
         let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
         save_credentials(dir, &keystore, &credentials)?;
-        let node_config = self.node_config(cluster, id);
+        let node_config = self.node_config(identity.cluster, identity.node);
         dir.write_config(&node_config)?;
         Ok((node_config, keystore))
     }

@@ -16,8 +16,8 @@ use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyFamily,
-    KeyRange, LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
-    TransferCounts, TreeRequest, TrustChange, Txn, TxnOp,
+    KeyRange, LeaseId, LeaseStatus, Member, MemberAction, MemberKind, NodeId, PointChange, RangeRequest,
+    RangeResponse, Revision, Role, TransferCounts, TreeRequest, TrustChange, Txn, TxnOp,
 };
 
 use super::auth::read_authorized;
@@ -124,13 +124,21 @@ impl Service {
                 self.members()
             }
             Request::LocalMembers => self.members(),
+            Request::MemberAdd { addr, is_learner } => {
+                let id = NodeId(crate::member::context::random());
+                Box::pin(self.record_member_request(origin, id, MemberAction::Add)).await?;
+                let kind = is_learner.then_some(MemberKind::Learner);
+                let (header, members) =
+                    Box::pin(self.member.announce_member(id, addr, kind, timeout)).await?;
+                Ok((header, Response::Members(members)))
+            }
             Request::MemberPromote(id) => {
-                Box::pin(self.record_member_request(origin, id, false)).await?;
+                Box::pin(self.record_member_request(origin, id, MemberAction::Promote)).await?;
                 let promoted = Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
                 promoted.await.map(|(header, members)| (header, Response::Members(members)))
             }
             Request::MemberRemove { id, force } => {
-                Box::pin(self.record_member_request(origin, id, true)).await?;
+                Box::pin(self.record_member_request(origin, id, MemberAction::Remove)).await?;
                 let (header, members) = Box::pin(self.member.remove_member(id, force, timeout)).await?;
                 Ok((header, Response::Members(members)))
             }
@@ -227,9 +235,9 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         id: NodeId,
-        is_removal: bool,
+        action: MemberAction,
     ) -> Result<(), Error> {
-        match self.ca_for(origin).propose_trust(TrustChange::MemberRequest { id, is_removal }).await {
+        match self.ca_for(origin).propose_trust(TrustChange::MemberRequest { id, action }).await {
             // The change itself has not been proposed.
             Err(Error::Unknown(_)) => Err(Error::NotDone(NotDone::Deadline)),
             recorded => recorded,

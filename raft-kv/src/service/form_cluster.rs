@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::Joined;
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::{ClusterToken, JoinToken, Keyring, MemberToken, NodeKey};
+use raft_kv_net::pki::{JoinToken, Keyring, MemberToken, NodeKey, Prover};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::CLUSTER_TOKEN_ID;
@@ -121,9 +121,9 @@ async fn ask(
     pause: Duration,
 ) -> (usize, Result<FoundServer, Error>) {
     tokio::time::sleep(pause).await;
-    let Formation { secret, endpoints, own, can_create } = &*formation;
+    let Formation { prover, endpoints, own, can_create } = &*formation;
     let announcement = own.map(|position| Announcement { endpoints, position, can_create: *can_create });
-    (position, find_cluster(secret, &endpoint, announcement).await)
+    (position, find_cluster(&**prover, &endpoint, announcement).await)
 }
 
 /// Why this member has not joined the cluster of a server of the list.
@@ -136,10 +136,10 @@ enum Obstacle {
     Temporary(String),
 }
 
-/// Joins the cluster of a cluster token. Returns `None` if this member has to create it.
+/// Joins the cluster of a cluster token, or that of the peers. Returns `None` if this member has to create it.
 pub(super) async fn form_cluster(
     new: &NewMember,
-    token: &ClusterToken,
+    prover: Box<dyn Prover>,
     endpoints: &[String],
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
     if endpoints.is_empty() {
@@ -150,7 +150,7 @@ pub(super) async fn form_cluster(
         return Err(Rejection::invalid("endpoints", why).into());
     }
     let formation = Arc::new(Formation {
-        secret: token.secret(),
+        prover,
         endpoints: endpoints.to_vec(),
         own: endpoints.iter().position(|endpoint| *endpoint == new.addr).filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
@@ -210,7 +210,7 @@ async fn join_or_create(
             Ok(FoundServer::Member(connection)) => {
                 // From now on, this member only joins, even if that is not possible yet.
                 found_cluster = true;
-                match new.ask_to_join(&formation.secret, ready(Ok(connection))).await {
+                match new.ask_to_join(&*formation.prover, ready(Ok(connection))).await {
                     Ok(joined) => return Ok(Some(joined)),
                     Err(error) => Obstacle::Temporary(temporary(error)?),
                 }
@@ -314,7 +314,7 @@ fn is_started_too_early(
     token: Option<&MemberToken>,
 ) -> Result<bool, StorageFailure> {
     if !raft_kv_store::read::holds_state(view)?
-        || raft_kv_store::read::members(view)?.len() > 1
+        || raft_kv_store::read::joined_members(view)? > 1
         || raft_kv_store::read::had_other_members(view)?
     {
         return Ok(false);
@@ -382,8 +382,12 @@ mod tests {
     fn waiting_members_say_what_is_missing() {
         let check = |own: Option<usize>, missing: &[usize], expect: &[&str]| {
             let endpoints = ["a:1", "b:1", "c:1"].map(String::from).to_vec();
-            let formation =
-                Formation { secret: ClusterToken::generate().secret(), endpoints, own, can_create: true };
+            let formation = Formation {
+                prover: Box::new(raft_kv_net::pki::ClusterToken::generate().secret()),
+                endpoints,
+                own,
+                can_create: true,
+            };
             let obstacles =
                 [None, Some(Obstacle::NoData), Some(Obstacle::Temporary("there is no response".into()))];
             let text = describe_wait(&formation, "x:1", missing, formation.endpoints.iter().zip(&obstacles));

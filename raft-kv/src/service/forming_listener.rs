@@ -1,7 +1,7 @@
 //! Answers the other members of a list while none of them has data. `form_cluster.rs` says why.
 //!
 //! The listener has credentials that no node trusts, because there is no cluster yet. It accepts
-//! only requests that prove the cluster token, and its responses contain no secret.
+//! only requests that prove the cluster token or come from a peer, and its responses contain no secret.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
-use raft_kv_net::pki::{JoinSecret, TlsSessionId, TokenClaim};
+use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
@@ -19,6 +19,7 @@ use raft_kv_types::log_limit::LogLimit;
 use tokio::task::JoinSet;
 
 use super::connection::send_response;
+use crate::member::addresses::check_source;
 
 /// How long an announcement counts. Members repeat it several times in this time, so one that has
 /// stopped does not count for long.
@@ -58,12 +59,19 @@ impl Announcements {
 
 /// What a member was started with that waits for its cluster.
 pub(super) struct Formation {
-    pub(super) secret: JoinSecret,
+    pub(super) prover: Box<dyn Prover>,
     pub(super) endpoints: Vec<String>,
     /// The position of this member among them, if it takes part in creating a cluster.
     pub(super) own: Option<usize>,
     /// Whether it is an ordinary voter.
     pub(super) can_create: bool,
+}
+
+impl Formation {
+    /// Without a token, only the addresses of the list are trusted.
+    fn has_token(&self) -> bool {
+        !self.prover.secret().is_empty()
+    }
 }
 
 /// What the listener knows.
@@ -104,7 +112,11 @@ impl FormingListener {
 
     /// The addresses of members that may have lost this one, and look for it.
     pub(super) fn callers(&self) -> Vec<SocketAddr> {
-        if crate::mutation!(CreateWithoutListening) { Vec::new() } else { self.endpoint.peer_callers() }
+        if !self.members.formation.has_token() || crate::mutation!(CreateWithoutListening) {
+            Vec::new()
+        } else {
+            self.endpoint.peer_callers()
+        }
     }
 
     /// Closes the listener and waits until its port is free.
@@ -138,7 +150,7 @@ async fn serve_connection(members: Arc<FormingMembers>, connection: JoinConn) {
     let (from, session) = (connection.remote_addr().ip(), connection.session_id());
     while let Some(mut stream) = connection.next_stream().await {
         let answered = match stream.recv().await {
-            Ok(Some(frame)) => members.answer(from, &session, frame, Instant::now()),
+            Ok(Some(frame)) => members.answer(from, &session, frame, Instant::now()).await,
             Ok(None) => continue,
             Err(error) => Err(error),
         };
@@ -147,26 +159,28 @@ async fn serve_connection(members: Arc<FormingMembers>, connection: JoinConn) {
 }
 
 impl FormingMembers {
-    fn answer(
+    async fn answer(
         &self,
         from: IpAddr,
         session: &TlsSessionId,
         frame: Bytes,
         now: Instant,
     ) -> Result<Response, Error> {
-        let Formation { secret, endpoints: own_list, .. } = &*self.formation;
+        let Formation { prover, endpoints: own_list, .. } = &*self.formation;
         let Ok(Request::FindCluster { proof, new_member }) = Request::from_bytes(frame) else {
             return Err(Error::NotDone(NotDone::NoState));
         };
-        if !secret.verify(TokenClaim::Node, session, &proof) {
-            let why = "it was started with another cluster token; give all members the same";
-            return Err(Error::NotDone(NotDone::Unreachable(why.into())));
-        }
+        prover
+            .verify_node(TokenClaim::Node, session, &proof)
+            .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
         let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
             return Ok(Response::NoCluster { same_endpoints: true });
         };
-        let same_endpoints = secret.verify(TokenClaim::Endpoints(own_list), session, &endpoints);
+        let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
         if same_endpoints {
+            if let Some(addr) = own_list.get(position as usize).filter(|_| !self.formation.has_token()) {
+                check_source(from, addr).await?;
+            }
             self.announcements.lock().add(position, can_create, now);
         } else {
             self.report_other_list(from);
@@ -214,17 +228,17 @@ mod tests {
     }
 
     /// The other member would stop, and have to be started again after the wrong token is corrected.
-    #[test]
-    fn another_token_does_not_end_the_wait_of_others() {
-        let secret = ClusterToken::generate().secret();
+    #[tokio::test]
+    async fn another_token_does_not_end_the_wait_of_others() {
+        let prover = Box::new(ClusterToken::generate().secret());
         let members = FormingMembers {
-            formation: Arc::new(Formation { secret, endpoints: Vec::new(), own: None, can_create: true }),
+            formation: Arc::new(Formation { prover, endpoints: Vec::new(), own: None, can_create: true }),
             announcements: Mutex::new(Announcements(Vec::new())),
         };
         let session = TlsSessionId([7; 32]);
         let proof = ClusterToken::generate().secret().prove(TokenClaim::Node, &session);
         let request = Request::FindCluster { proof, new_member: None }.to_bytes();
-        let answered = members.answer([127, 0, 0, 1].into(), &session, request, Instant::now());
+        let answered = members.answer([127, 0, 0, 1].into(), &session, request, Instant::now()).await;
         assert!(matches!(answered, Err(Error::NotDone(_))), "{answered:?}");
     }
 

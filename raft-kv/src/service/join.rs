@@ -1,8 +1,8 @@
-//! Adds members to the cluster: new ones with a join token, and damaged ones under a new ID.
+//! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a new ID.
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
@@ -12,14 +12,13 @@ use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKey, DataKeyId, Member, MemberKind, MemberRecord, MemberRole, NodeId, NodeStanding,
-    Placement, Role, SealingKeys, TrustChange, kind_in,
+    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, MemberRole, NodeId,
+    NodeStanding, Placement, Role, SealingKeys, TrustChange, kind_in,
 };
 
 use super::context::Service;
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::ca::tokens::AcceptedToken;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::{MemberContext, random};
@@ -50,10 +49,33 @@ pub(crate) async fn join(
             );
         }
     }
+    admit_new(service, request, Admission::Token(token)).await
+}
+
+/// Adds a member that has proven itself as a peer on this connection.
+pub(crate) async fn join_as_peer(
+    service: &Arc<Service>,
+    from: IpAddr,
+    session: &TlsSessionId,
+    request: JoinRequest,
+) -> ServiceResult {
+    let place = service.place_of_peer(from, &request).await?;
+    service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
+    admit_new(service, request, Admission::Peer(place)).await
+}
+
+/// Why a member may join.
+enum Admission {
+    Token(AcceptedToken),
+    /// It takes the place of this member, in a cluster that has had no purge.
+    Peer(NodeId),
+    Rejoin(OldMember),
+}
+
+async fn admit_new(service: &Arc<Service>, request: JoinRequest, admission: Admission) -> ServiceResult {
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
-    let admitted =
-        admit_member(service, &request.request, requested.clone(), request.kind, Some(token), None).await;
+    let admitted = admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && let (Some(owner), _) = service.member.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
@@ -104,7 +126,7 @@ pub(crate) async fn rejoin(
     // old ID, after which it could not ask again.
     tokio::select! {
         () = stream.stopped() => return Err(Error::NotDone(NotDone::Deadline)),
-        confirmed = service.member.barrier(DEFAULT_REQUEST_TIMEOUT) => confirmed?,
+        confirmed = service.member.barrier(service.member.runtime.request_timeout()) => confirmed?,
     }
     let (standing, sealing) = service.member.read(|view| {
         Ok((raft_kv_store::read::standing(view, identity.node)?, raft_kv_store::read::sealing(view)?))
@@ -122,12 +144,13 @@ pub(crate) async fn rejoin(
     let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
     let mut tries = 0;
     loop {
-        let answered = admit_member(service, &request, requested.clone(), kind, None, Some(old)).await;
+        let answered = admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
         if let Ok((_, Response::Joined(joined))) = &answered
             && !labels.is_empty()
         {
             let command = Command::MemberLabels { id: joined.node, labels: labels.clone() };
-            if let Err(error) = service.member.apply(command, DEFAULT_REQUEST_TIMEOUT).await {
+            if let Err(error) = service.member.apply(command, service.member.runtime.request_timeout()).await
+            {
                 tracing::warn!(%error, name = requested.name, "a member may have lost its labels; start it with them");
             }
         }
@@ -176,7 +199,7 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
     }
     tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
     let removal = ConfChange::Remove(old.id);
-    match service.member.change_membership(removal, DEFAULT_REQUEST_TIMEOUT).await {
+    match service.member.change_membership(removal, service.member.runtime.request_timeout()).await {
         // The others may return, so the new member can try again.
         Err(Error::Rejected(Rejection::MemberRequired { why, .. })) => {
             let why = format!("the old member with this name and address can't be replaced now: {why}");
@@ -186,14 +209,26 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
     }
 }
 
-/// Adds a member under a new ID. `old` is what it was before.
+/// Waits for other changes of the members, because the certificate is issued already.
+async fn add_in_turn(service: &Service, change: ConfChange) -> Result<(Header, Vec<Member>), Error> {
+    let timeout = service.member.runtime.request_timeout();
+    let began = Instant::now();
+    loop {
+        match service.member.change_membership(change.clone(), timeout).await {
+            Err(Error::NotDone(NotDone::ChangeInProgress)) if began.elapsed() < timeout => {}
+            added => return added,
+        }
+        tokio::time::sleep(REJOIN_PAUSE / 10).await;
+    }
+}
+
+/// Adds a member, under a new ID unless it was announced.
 async fn admit_member(
     service: &Arc<Service>,
     request: &[u8],
     requested: RequestedMember,
     kind: Option<MemberKind>,
-    token: Option<AcceptedToken>,
-    old: Option<OldMember>,
+    admission: Admission,
 ) -> ServiceResult {
     let RequestedMember { name, addr, client_url } = requested;
     check_name(&name)?;
@@ -204,7 +239,15 @@ async fn admit_member(
     raft_kv_net::pki::request_public_key(request)?;
     let members = service.member.runtime.read(raft_kv_store::read::members)?;
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
-    let replaced = members.iter().find(|member| member.record.name == name && member.record.addr == addr);
+    let is_own = |record: &MemberRecord| record.name == name || (record.is_announced() && kind.is_none());
+    let replaced = members.iter().find(|member| member.record.addr == addr && is_own(&member.record));
+    let stolen_before = match admission {
+        Admission::Token(_) => None,
+        Admission::Rejoin(old) => Some(old.stolen),
+        Admission::Peer(id) if replaced.is_some_and(|it| it.record.id == id) => Some(0),
+        // Its place was removed since it was checked.
+        Admission::Peer(_) => return Err(Error::NotDone(NotDone::ChangeInProgress)),
+    };
     // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
     let may_be_outdated = |replaced: &&Member| match kind {
         Some(kind) => matches!(kind, MemberKind::Spare { .. }) && replaced.role == MemberRole::Voter,
@@ -218,32 +261,40 @@ async fn admit_member(
     // A witness must not push a member with data out. Its name and address are then simply taken.
     let placements = service.member.read(raft_kv_store::read::placements)?;
     let replaced = replaced.filter(|it| role != Role::Witness || kind_in(&placements, it.record.id) == kind);
-    let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
+    let announced = replaced.filter(|it| it.record.is_announced()).map(|it| it.record.id);
+    let node = announced.unwrap_or_else(|| NodeId(random()));
+    let hosts = hosts_of(&addr, &client_url);
     let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
-    if let Some(old) = old.map(|old| old.id).filter(is_known) {
-        service.member.change_membership(ConfChange::Remove(old), DEFAULT_REQUEST_TIMEOUT).await?;
-    } else if let Some(replaced) = replaced {
+    if let Admission::Rejoin(old) = admission
+        && is_known(&old.id)
+    {
+        service
+            .member
+            .change_membership(ConfChange::Remove(old.id), service.member.runtime.request_timeout())
+            .await?;
+    } else if let Some(replaced) = replaced.filter(|_| announced.is_none()) {
         let id = replaced.record.id;
         service.member.read(|view| raft_kv_store::read::admit_replacement(view, &change, id))??;
         remove_replaced(service, &replaced.record).await?;
     }
     // Wait until this member has applied the removal, so that the name and address are free in the
     // check below.
-    service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-    let token_id = token.as_ref().map_or(String::new(), |token| token.id.clone());
+    service.member.barrier(service.member.runtime.request_timeout()).await?;
+    let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
+    let token_id = token.map_or(String::new(), |token| token.id.clone());
     let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
     service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.
     let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;
-    if let Some(token) = &token {
+    if let Some(token) = token {
         service.ca.confirm_token(node, token).await?;
     }
     // A purge can't see a member between its two IDs.
     let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
-    let added = match old.is_some_and(|old| old.stolen != stolen) {
+    let added = match stolen_before.is_some_and(|before| before != stolen) {
         true => Err(purged()),
-        false => service.member.change_membership(change, DEFAULT_REQUEST_TIMEOUT).await,
+        false => add_in_turn(service, change).await,
     };
     if added.is_err() {
         // Nobody has received the certificate. If the node was added after all, this request is

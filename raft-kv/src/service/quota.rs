@@ -9,7 +9,22 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{NodeId, QuotaRequest, SpaceStatus};
 
 use super::context::{RequestOrigin, Service};
+use crate::member::background_tasks::{NextRound, RoundResult};
+use crate::member::context::{CATCH_UP_PAUSE, MemberContext};
 use crate::member::read_limiter::read_state;
+
+/// Makes [`Tuning::quota`](crate::Tuning::quota) that of the cluster.
+pub(super) async fn set_from_options(member: &MemberContext, bytes: u64) -> RoundResult {
+    if !member.catches_up().await {
+        return Ok(NextRound::after(CATCH_UP_PAUSE));
+    }
+    let bytes = Some(bytes).filter(|bytes| *bytes > 0);
+    if !member.is_witness() && member.read(raft_kv_store::read::usage)?.quota != bytes {
+        member.apply(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
+        tracing::info!(bytes, "the options of this member have set the cluster's quota");
+    }
+    Ok(NextRound::never())
+}
 
 impl Service {
     /// Rejects a command that exceeds the quota or a limit of a tenant, or needs disk space that is low, so

@@ -30,7 +30,7 @@ fn is_waiting(view: &dyn StateView) -> Result<bool, StorageFailure> {
 /// Before the threads start: lets a restored member that is still alone wait for its list, which has this many
 /// `others`. Without a list, it serves at once.
 pub(super) fn await_list(state: &StateDb, others: usize) -> Result<(), StorageFailure> {
-    if !state.view(|view| Ok::<_, StorageFailure>(is_waiting(view)? && read::members(view)?.len() == 1))? {
+    if !state.view(|view| Ok::<_, StorageFailure>(is_waiting(view)? && read::joined_members(view)? == 1))? {
         return Ok(());
     }
     let members = if mutation!(ServeRestoredAlone) { 1 } else { others.div_ceil(2) + 1 };

@@ -8,7 +8,7 @@ use raft_kv_formats::messages::policy::ServedBy;
 use raft_kv_formats::messages::{Request, Response, ServiceResult, WatchAuthors};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
-    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
+    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver, RequestStream, Turn,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
@@ -16,7 +16,7 @@ use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
 use super::context::{RequestOrigin, Service};
-use super::join::{RequestedMember, join, rejoin};
+use super::join::{RequestedMember, join, join_as_peer, rejoin};
 use super::renewals::{ConnectionLimits, follow};
 use super::{backup, worker_access};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
@@ -162,6 +162,10 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
 
 async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
     let origin = origin(service, stream)?;
+    if let Request::ReadTxn(txn) | Request::Command { command: raft_kv_store::Command::Txn(txn), .. } = &call
+    {
+        raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
+    }
     let timeout = service.member.runtime.request_timeout();
     let repeat = matches!(origin.caller, Caller::User { .. }).then(|| call.clone());
     match (service.call_as(&origin, call, timeout).await, repeat) {
@@ -231,12 +235,12 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
     let (from, session) = (connection.remote_addr().ip(), connection.session_id());
     let (caller, from_addr) = (Caller::Anonymous, Some(connection.remote_addr()));
     let origin = RequestOrigin { caller, from: from_addr, ..RequestOrigin::default() };
-    let mut is_listed = false;
+    let mut joiner = Joiner::default();
     while let Some(mut stream) = connection.next_stream().await {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
                 Ok(call) => {
-                    let served = serve_join_request(&service, from, &session, &mut is_listed, call.clone());
+                    let served = serve_join_request(&service, from, &session, &mut joiner, call.clone());
                     service.audited(&origin, &call, served).await
                 }
                 Err(error) => {
@@ -251,13 +255,21 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
     }
 }
 
-/// Handles a request with a join token instead of a certificate. `is_listed` says whether the node has said
-/// on this connection that it belongs to the list of members that form the cluster.
+/// What a node has said or proven on its connection.
+#[derive(Default)]
+struct Joiner {
+    /// It belongs to the list of members that form the cluster.
+    is_listed: bool,
+    /// It has no token, and its proof as a peer is valid.
+    is_peer: bool,
+}
+
+/// Handles a request of a node without a certificate of the cluster.
 async fn serve_join_request(
     service: &Arc<Service>,
     from: IpAddr,
     session: &TlsSessionId,
-    is_listed: &mut bool,
+    Joiner { is_listed, is_peer }: &mut Joiner,
     call: Request,
 ) -> ServiceResult {
     if service.member.is_witness() {
@@ -270,11 +282,17 @@ async fn serve_join_request(
         service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
+        Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
         Request::Enroll(request) => service.ca_response(service.ca.enroll(from, session, request).await?),
         Request::Readmit(request) => service.ca_response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {
-            let response = service.ca.prove_token(from, session, &proof).await?;
+            let has_token = !PeerProver::is_from_peer(session, &proof);
+            let response = match has_token {
+                true => service.ca.prove_token(from, session, &proof).await?,
+                false => service.prove_to_peer(from, *session, proof).await?,
+            };
+            *is_peer = !has_token;
             *is_listed = new_member.is_some();
             Ok((service.member.now()?, response))
         }

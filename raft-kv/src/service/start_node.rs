@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raft_kv_formats::messages::Joined;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
-use raft_kv_net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet, pki};
+use raft_kv_net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::{MemberLabels, NodeStanding};
@@ -28,7 +28,7 @@ use super::rate_limits::TenantRates;
 use super::restored_member::{await_list, find_rival};
 use super::retention::RetentionTask;
 use super::token_uses::TokenUses;
-use super::{rollback_points, server};
+use super::{quota, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::Ca;
@@ -41,7 +41,7 @@ use crate::member::addresses::advertised;
 use crate::member::background_tasks::{BackgroundTasks, TaskRegistry};
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::compare_data::{CompareTask, HASH_TIMEOUT};
-use crate::member::config::{Config, Overrides, Readmission, Tuning, UnlockMode};
+use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DataDir, holds_member, read_config_from};
 use crate::member::disk_alarm::DiskAlarm;
@@ -73,12 +73,14 @@ struct Startup {
     readmission: Option<Readmission>,
     /// Replace the member's labels, unless there are none.
     labels: MemberLabels,
+    peers: Option<Peers>,
 }
 
 impl Startup {
     fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
-        let NewMember { config: Config { tuning, labels, .. }, client_endpoint, signer, dir, .. } = new;
-        Self { dir, tuning, client_endpoint, signer, endpoints: Vec::new(), readmission, labels }
+        let NewMember { config: Config { tuning, labels, peers, .. }, client_endpoint, signer, dir, .. } =
+            new;
+        Self { dir, tuning, client_endpoint, signer, endpoints: Vec::new(), readmission, labels, peers }
     }
 }
 
@@ -124,10 +126,12 @@ impl Node {
                 advertise_addr: config.advertise_addr,
                 client_addr: Some(config.client_addr),
                 advertise_client_addr: config.advertise_client_addr,
+                client_url: config.client_url,
                 endpoints: endpoints.unwrap_or_default(),
                 readmission: token.map(|token| Readmission { token }),
                 external_signer: config.external_signer,
                 labels: config.labels,
+                peers: config.peers,
                 unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
                 ..Overrides::default()
             };
@@ -135,7 +139,28 @@ impl Node {
         }
         match config.join.take() {
             Some((token, endpoints)) => Self::join_or_create(config, &token.0, &endpoints).await,
-            None => Self::create(config).await,
+            None => match config.peers.clone() {
+                Some(peers) => Self::start_with_peers(config, peers).await,
+                None => Self::create(config).await,
+            },
+        }
+    }
+
+    async fn start_with_peers(
+        config: Config,
+        Peers { members, certificates }: Peers,
+    ) -> Result<Self, StartError> {
+        let prover = PeerProver::read(certificates.as_ref())?;
+        if members.is_empty() {
+            return Self::create(config).await;
+        }
+        let mut new = NewMember::prepare(config)?;
+        new.client_endpoint.close();
+        let joined = form_cluster(&new, Box::new(prover), &members).await?;
+        new.client_endpoint.reopen()?;
+        match joined {
+            Some((key, joined)) => Self::run_joined(new, &key, joined, None).await,
+            None => Self::run_first(new, None, voters_of_new_cluster(members.len())).await,
         }
     }
 
@@ -159,14 +184,16 @@ impl Node {
         new.client_endpoint.close();
         let (joined, cluster_token) = match token {
             MemberToken::Join(token) => (Some(join_cluster(&new, &token, endpoints).await?), None),
-            MemberToken::Cluster(token) => (form_cluster(&new, &token, endpoints).await?, Some(token)),
+            MemberToken::Cluster(token) => {
+                (form_cluster(&new, Box::new(token.secret()), endpoints).await?, Some(token))
+            }
         };
         new.client_endpoint.reopen()?;
         match joined {
-            Some((key, joined)) => Self::run_joined(new, &key, joined, readmission).await,
+            Some((key, joined)) => Self::run_joined(new, &key, joined, Some(readmission)).await,
             None => {
                 let voters = voters_of_new_cluster(endpoints.len());
-                Self::run_first(new, cluster_token.as_ref().map(|token| (token, voters))).await
+                Self::run_first(new, cluster_token.as_ref(), voters).await
             }
         }
     }
@@ -177,14 +204,15 @@ impl Node {
     /// # Errors
     /// [`StartError`]. Nothing is left behind that would prevent a second attempt.
     pub async fn create(config: Config) -> Result<Self, StartError> {
-        Self::run_first(NewMember::prepare(config)?, None).await
+        Self::run_first(NewMember::prepare(config)?, None, 1).await
     }
 
     async fn run_first(
         new: NewMember,
-        formation: Option<(&ClusterToken, usize)>,
+        token: Option<&ClusterToken>,
+        voters: usize,
     ) -> Result<Self, StartError> {
-        let (node_config, keystore) = new.create_cluster(formation).await?;
+        let (node_config, keystore) = new.create_cluster(token, voters).await?;
         let node = Self::run(Startup::of_new_member(new, None), node_config, keystore).await?;
         wait_until_formed(&node).await?;
         Ok(node)
@@ -206,20 +234,20 @@ impl Node {
         let endpoints = new.other_endpoints(endpoints);
         let connecting = connect_with_token(&token, &endpoints);
         let (key, joined) = new.ask_to_join(&token.secret(), connecting).await?;
-        Self::run_joined(new, &key, joined, readmission).await
+        Self::run_joined(new, &key, joined, Some(readmission)).await
     }
 
     async fn run_joined(
         new: NewMember,
         key: &NodeKey,
         joined: Joined,
-        readmission: Readmission,
+        readmission: Option<Readmission>,
     ) -> Result<Self, StartError> {
         let settings = new.node_config(joined.cluster, joined.node);
         new.dir.begin_data()?;
         let (node_config, keystore) =
             store_joined_member(&new.dir, &new.config.tuning, key, joined, settings)?;
-        Self::run(Startup::of_new_member(new, Some(readmission)), node_config, keystore).await
+        Self::run(Startup::of_new_member(new, readmission), node_config, keystore).await
     }
 
     /// Restarts a member from its data directory.
@@ -263,9 +291,9 @@ impl Node {
         let client_endpoint = ClientEndpoint::for_restart(&node_config, &before, &overrides)?;
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
-        let Overrides { endpoints, readmission, labels, .. } = overrides;
+        let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
         let (others, token) = (endpoints.clone(), readmission.as_ref().map(|it| it.token.clone()));
-        let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels };
+        let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels, peers };
         let node = Self::run(startup, node_config, keystore).await?;
         tokio::select! {
             biased;
@@ -277,7 +305,8 @@ impl Node {
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
     async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
-        let Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels } = startup;
+        let Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels, peers: admitted } =
+            startup;
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
         let token = readmission
@@ -330,7 +359,7 @@ impl Node {
             points_near_limit: Mutex::default(),
             differing_members: Mutex::default(),
         });
-        let service = Arc::new(new_service(&member, signer, &dir, &tuning)?);
+        let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
         let ca = &service.ca;
         transport.connect(&member);
         let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
@@ -400,6 +429,11 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     tasks.repeat("retention", RetentionTask::new(member.clone(), tuning.retention), |task| {
         task.round().boxed()
     });
+    if let Some(bytes) = tuning.quota {
+        tasks.repeat("quota", (member.clone(), bytes), |(member, bytes)| {
+            quota::set_from_options(member, *bytes).boxed()
+        });
+    }
     tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
@@ -414,6 +448,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
 fn new_service(
     member: &Arc<MemberContext>,
     external_signer: Option<Signer>,
+    peers: Option<Peers>,
     dir: &DataDir,
     tuning: &Tuning,
 ) -> Result<Service, StartError> {
@@ -427,6 +462,7 @@ fn new_service(
     Ok(Service {
         member: member.clone(),
         ca,
+        peers,
         requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
         renewals: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
         rates: TenantRates::default(),

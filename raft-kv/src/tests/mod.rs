@@ -16,6 +16,7 @@ mod metrics;
 mod moved_members;
 mod nodes;
 mod orchestration;
+mod peers;
 mod permissions;
 mod points;
 mod quorum_loss;

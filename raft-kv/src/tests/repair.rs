@@ -86,7 +86,8 @@ async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
     }
     assert!(all.contains(&dir.join("node")) && all.contains(&dir.join("spare")));
     let ahead = |path: &&PathBuf| path.to_str().unwrap().contains("segment-") && **path != segment(&dir);
-    for path in all.iter().filter(|path| !ahead(path)) {
+    // The content of the file that keeps etcd out is never read.
+    for path in all.iter().filter(|path| !ahead(path) && **path != dir.join("member")) {
         // Only the written part of a segment matters: the header and at least the first records.
         let end = if path.to_str().unwrap().contains("segment-") { 400 } else { len(path) };
         for step in 0..8 {

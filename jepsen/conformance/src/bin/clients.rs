@@ -6,9 +6,11 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcdctl, go, managers, rust, scripts};
+use raft_kv_conformance::clients::{
+    ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, rust, scripts,
+};
 
-const ALL: [&str; 13] = [
+const ALL: [&str; 14] = [
     "etcdctl",
     "rust",
     "python",
@@ -22,6 +24,7 @@ const ALL: [&str; 13] = [
     "kubernetes",
     "python-managers",
     "go-managers",
+    "etcd-tests",
 ];
 
 /// Run real etcd clients against real members.
@@ -37,7 +40,7 @@ struct Arguments {
     #[arg(long)]
     replica: bool,
     /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console, object-storage,
-    /// bugs, go, kubernetes, python-managers, go-managers [default: all].
+    /// bugs, go, kubernetes, python-managers, go-managers, etcd-tests [default: all].
     names: Vec<String>,
 }
 
@@ -64,6 +67,7 @@ async fn main() -> ExitCode {
             "kubernetes" => go::kubernetes(&setting),
             "python-managers" => managers::python(&setting),
             "go-managers" => managers::go(&setting),
+            "etcd-tests" => etcd_tests::run(&setting),
             other => Err(format!("unknown client {other:?}")),
         };
         let seconds = began.elapsed().as_secs_f64();

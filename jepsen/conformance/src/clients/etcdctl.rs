@@ -151,7 +151,7 @@ const USERS: &[EtcdctlCommand] = &[
 /// Commands for raft-kv only: they need more than one member, or raft-kv rejects them.
 const MEMBERS: &[EtcdctlCommand] = &[
     fails("downgrade validate 3.6", &["raft-kv does not support downgrades"]),
-    fails("member add n --peer-urls=https://127.0.0.1:1", &["new members join with a token"]),
+    fails("member add n --peer-urls=https://127.0.0.1:1,https://127.0.0.1:2", &["member URLs are invalid"]),
     ok("move-leader {OTHER}", &["Leadership transferred"]),
     ok("endpoint status --cluster -w table", &["true"]),
     ok("member remove {LAST}", &["removed from cluster"]),

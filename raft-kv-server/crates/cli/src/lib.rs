@@ -28,6 +28,7 @@
 mod args;
 mod bytes_arg;
 mod commands;
+mod compat;
 mod connect;
 mod console;
 mod etcd_command;

@@ -2,34 +2,36 @@
 //! first signal stops it cleanly, a second one immediately. Standard output contains a single line,
 //! printed when the member is ready. Everything else goes to standard error.
 
+use std::net::TcpListener;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
 use raft_kv::certificates::{UnlockKey, is_locked};
-use raft_kv::cluster::{MemberKind, MemberLabels};
+use raft_kv::cluster::{MemberKind, MemberLabels, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::tls::ClientPolicy;
 use raft_kv::{ClusterId, Config, Node, NodeId, Tuning};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
+use raft_kv_server::listener::socket::Socket;
 use raft_kv_server::listener::{ClientListener, open_files, start_leader_tasks};
 use raft_kv_server::telemetry::traces::Tracer;
 use sd_notify::NotifyState;
 use serde::Serialize;
 
-use crate::args::{
-    DEFAULT_REPLACE_AFTER, ListenArgs, MonitoringArgs, Settings, SignerArgs, TraceArgs, parse_duration,
-};
+use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, Settings, SignerArgs, TraceArgs, parse_duration};
+use crate::etcd_command::convert::convert;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::Summary;
 use crate::output::printed_commands::{data_dir_option, join_command, steps_to_add};
 use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
-use crate::self_restart;
 use crate::settings::{check, variables};
 use crate::signals::{Signals, ignore_hangups};
+use crate::{compat, self_restart};
 
 /// The exit code after a second signal. As after a crash, nothing is flushed.
 const EXIT_IMMEDIATELY: i32 = 130;
@@ -42,6 +44,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     variables::log_unknown();
     // Reading files can block. Until signals are watched, they end the process.
     let client_tls = check::client_tls(&settings)?;
+    convert(&settings.data_dir, || new_member(&settings)).await?;
     let mut signals = Signals::new()?;
     ignore_hangups()?;
     let data_dir = &settings.data_dir;
@@ -50,7 +53,10 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     if is_new || settings.listen.etcd_addr.is_some() {
         check::listeners(&settings).map_err(Failure::usage)?;
     }
-    let mut monitoring = open_monitoring(&settings.monitoring).await?;
+    let policy = compat::client_policy(&settings)?;
+    let mut monitoring = open_monitoring(&settings, policy.clone())?;
+    // Fail before anything is written. While the member waits for its cluster, clients should try another one.
+    drop(compat::client_sockets(&settings.compat)?);
     let unlock_key = unlock_key(&settings, is_new)?;
     let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
     let key_from_input = unlock_key.clone().filter(|_| is_from_input);
@@ -61,6 +67,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
         signals.until_signal(Node::start(new_member(&settings)?.unlock_key(unlock_key))).await
     } else {
         check::member_name(&settings)?;
+        compat::force_new_cluster(&settings, unlock_key.clone()).await?;
         let unlocking = unlocking(data_dir, unlock_key, &monitoring, output)?;
         let overrides = overrides(&settings)?.unlocking(unlocking);
         signals.until_signal(Node::open(data_dir, overrides, tuning(&settings))).await
@@ -73,14 +80,19 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     }
     warn_of_ignored_settings(&node, &settings).await;
     let etcd = etcd_api(&node, &settings);
-    let listener = open_listener(&node, etcd.clone(), &settings)?;
+    if settings.compat.is_on() && is_new && signals.until_signal(wait_for_vote(&node)).await.is_none() {
+        return stop(None, node).await;
+    }
+    let listener = open_listener(&node, etcd.clone(), &settings, policy.unwrap_or_default())?;
     monitoring.serve(&node, etcd);
-    // A member without data does not know its kind yet.
-    let kind = node.client().placements().await.ok().and_then(|all| all.get(&node.id())?.kind);
+    let kind = kind_of(&node).await;
     let is_witness = kind == Some(MemberKind::Witness) || (is_new && settings.witness);
     let report_ready = |node: &Node| -> Result<(), Failure> {
         print_addresses(node, is_witness, output)?;
-        if is_new && settings.join.is_empty() && !output.json() {
+        if settings.compat.is_on() {
+            // Scripts wait for this line of etcd.
+            tracing::info!("ready to serve client requests");
+        } else if is_new && settings.join.is_empty() && !output.json() {
             print_join_command(node, output)?;
         }
         notify_systemd(NotifyState::Ready);
@@ -135,10 +147,15 @@ fn notify_systemd(state: NotifyState<'_>) {
 fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
+        .client_url(settings.compat.advertise_client_url.clone())
         .no_create(settings.no_create)
         .kind(check::kind(settings).map_err(Failure::usage)?)
         .labels(MemberLabels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));
+    if let Some(peers) = compat::peers(settings) {
+        // As in etcd, the members of the list alone decide on a new cluster.
+        return Ok(config.peers(peers).tuning(tuning(settings).listen_before_create(Duration::ZERO)));
+    }
     let token_file = settings.token_file.as_deref();
     if !settings.join.is_empty() {
         return Ok(config.join(read_join_token(token_file)?.as_str(), &settings.join));
@@ -171,6 +188,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .max_lag(settings.max_lag)
         .auth_token_ttl(settings.auth_token_ttl)
         .retention(settings.auto_compaction_retention)
+        .quota(settings.compat.quota.map(|bytes| u64::try_from(bytes).unwrap_or(0)))
 }
 
 /// The settings that replace what an existing member remembers.
@@ -180,7 +198,9 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
         .listen_addr(listen.listen_addr)
         .advertise_addr(listen.advertise_addr.clone())
         .advertise_client_addr(listen.advertise_etcd_addr.clone())
+        .client_url(settings.compat.advertise_client_url.clone())
         .endpoints(settings.join.clone())
+        .peers(compat::peers(settings))
         .readmission(readmission(settings))
         .labels(MemberLabels::from_iter(settings.label.clone()))
         .external_signer(check::signer(&settings.signer)?);
@@ -239,11 +259,17 @@ fn unlocking(
 }
 
 /// Opens the listener for probes and metrics. The member does not serve requests yet.
-async fn open_monitoring(args: &MonitoringArgs) -> Result<MonitoringListener, Failure> {
-    MonitoringListener::open(args.metrics_addr, args.metrics_tls).await.map_err(|error| {
-        let addr = args.metrics_addr.map(|addr| addr.to_string()).unwrap_or_default();
-        let why = format!("--metrics-addr {addr} can't be used: {error}; choose another address");
-        Failure::rejected(why)
+fn open_monitoring(settings: &Settings, policy: Option<ClientPolicy>) -> Result<MonitoringListener, Failure> {
+    let mut sockets = compat::bind("listen-metrics-urls", &settings.compat.metrics_urls)?;
+    if let Some(addr) = settings.monitoring.metrics_addr {
+        let socket =
+            TcpListener::bind(addr).and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
+        sockets.push(socket.map_err(|error| {
+            Failure::rejected(format!("--metrics-addr {addr} can't be used: {error}; choose another address"))
+        })?);
+    }
+    MonitoringListener::open(sockets, policy).map_err(|error| {
+        Failure::new(Kind::Stopped, format!("failed to open the listener for metrics: {error}"))
     })
 }
 
@@ -251,6 +277,7 @@ async fn open_monitoring(args: &MonitoringArgs) -> Result<MonitoringListener, Fa
 fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
     let TraceArgs { trace_endpoint, trace_ratio } = settings.traces.clone();
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id())
+        .with_options(compat::api_options(&settings.compat))
         .with_tracer(trace_endpoint.map(|endpoint| Tracer::start(endpoint, trace_ratio, node)));
     // As in etcd, 0 means the default, and a short interval is no error.
     let (interval, shortest) = (settings.watch_progress_notify_interval, WATCH_PROGRESS_INTERVALS.0);
@@ -264,16 +291,23 @@ fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
 }
 
 /// Opens the client listener, unless the etcd API is off.
-fn open_listener(node: &Node, etcd: EtcdApi, settings: &Settings) -> Result<Option<ClientListener>, Failure> {
+fn open_listener(
+    node: &Node,
+    etcd: EtcdApi,
+    settings: &Settings,
+    policy: ClientPolicy,
+) -> Result<Option<ClientListener>, Failure> {
     open_files::raise_limit();
     let workers = SessionSettings::default()
         .heartbeat(settings.worker_heartbeat)
         .orphan_after(settings.worker_orphan_after);
-    let Some(socket) = node.client_listener() else {
+    if node.client_url().is_empty() {
         start_leader_tasks(&etcd, workers).detach();
         return Ok(None);
-    };
-    let opened = ClientListener::builder(node).socket(socket).api(etcd).workers(workers).open();
+    }
+    let sockets = compat::client_sockets(&settings.compat)?;
+    let opened =
+        ClientListener::builder(node).sockets(sockets).policy(policy).api(etcd).workers(workers).open();
     opened
         .map(Some)
         .map_err(|error| Failure::new(Kind::Stopped, format!("failed to open the client listener: {error}")))
@@ -284,6 +318,27 @@ async fn wait_for_data(node: &Node) {
     while node.local().local_header().is_err() {
         tokio::time::sleep(DATA_CHECK_INTERVAL).await;
     }
+}
+
+/// Waits until a new voter has its vote, or has stopped. Before that it is a learner, whose errors the clients of
+/// etcd do not expect.
+async fn wait_for_vote(node: &Node) {
+    let votes = async {
+        wait_for_data(node).await;
+        if kind_of(node).await.is_none() {
+            let mut leadership = node.local().leadership();
+            let _ = leadership.wait_for(|now| now.role != RaftRole::Learner && now.leader.is_some()).await;
+        }
+    };
+    tokio::select! {
+        () = votes => {}
+        _ = node.stopped() => {}
+    }
+}
+
+/// A member without data does not know its kind yet.
+async fn kind_of(node: &Node) -> Option<MemberKind> {
+    node.client().placements().await.ok()?.get(&node.id())?.kind
 }
 
 /// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it has its

@@ -38,10 +38,18 @@ async fn errors_equal_those_of_etcd() {
         let update = MemberUpdateRequest { id: me, peer_ur_ls };
         assert_eq!(rejection(cluster.member_update(by_member(&one.etcd, update)).await), bad);
     }
-    let add = MemberAddRequest { peer_ur_ls: vec!["https://h:1".into()], is_learner: true };
-    let (code, text) = rejection(cluster.member_add(by_member(&one.etcd, add)).await);
-    assert_eq!(code, Code::FailedPrecondition);
-    assert!(text.contains("raft-kv token create") && text.contains("raft-kv start"), "{text}");
+    let add = |url: &str, is_learner| {
+        cluster
+            .member_add(by_member(&one.etcd, MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner }))
+    };
+    for (url, is_learner) in [("https://127.0.0.1:1", true), ("https://127.0.0.1:2", false)] {
+        let added = add(url, is_learner).await.unwrap().into_inner().member.unwrap();
+        assert_eq!((&*added.name, &*added.peer_ur_ls[0], added.is_learner), ("", url, is_learner));
+        let taken = etcd_error(Code::FailedPrecondition, "Peer URLs already exists");
+        assert_eq!(rejection(add(url, is_learner).await), taken);
+    }
+    let too_many = etcd_error(Code::FailedPrecondition, "too many learner members in cluster");
+    assert_eq!(rejection(add("https://127.0.0.1:3", true).await), too_many);
 
     let unknown = etcd_error(Code::NotFound, "member not found");
     let remove = |id| by_member(&one.etcd, MemberRemoveRequest { id });

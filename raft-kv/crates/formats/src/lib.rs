@@ -5,6 +5,7 @@
 //! | [`messages`] | the table of requests, each with its response and its policy |
 //! | [`info`] | what a member reports about itself and its view of the cluster |
 //! | [`backup`] | the format of backup files, with its reader and writer |
+//! | [`etcd`] | the snapshots of etcd, with their reader and writer |
 //! | [`node_config`] | the file `node`, and the checks of names and addresses |
 //! | [`limits`] | the limits of the crates below |
 //!
@@ -18,6 +19,7 @@
 
 #[allow(missing_docs)]
 pub mod backup;
+pub mod etcd;
 pub mod info;
 pub mod limits;
 pub mod messages;

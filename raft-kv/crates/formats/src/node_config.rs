@@ -199,15 +199,16 @@ pub fn check_addr(addr: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Checks the URL of an etcd API: empty, or `https://host:port`.
+/// Checks the URL of an etcd API: empty, `http[s]://host:port` or `unix[s]://path`.
 ///
 /// # Errors
 /// The URL has another form.
 pub fn check_client_url(url: &str) -> Result<(), Rejection> {
-    match url.strip_prefix("https://") {
-        Some(addr) => check_addr(addr),
-        None if url.is_empty() => Ok(()),
-        None => Err(Rejection::invalid("client URL", format!("{url:?} is not https://HOST:PORT"))),
+    match url.split_once("://") {
+        Some(("https" | "http", addr)) => check_addr(addr),
+        Some(("unixs" | "unix", path)) if (1..=limits::MAX_ADDR_BYTES).contains(&path.len()) => Ok(()),
+        _ if url.is_empty() => Ok(()),
+        _ => Err(Rejection::invalid("client URL", format!("{url:?} is not https://HOST:PORT"))),
     }
 }
 

@@ -31,16 +31,17 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }
 
-/// The methods of a certificate verifier that check signatures, for TLS 1.3 only.
-macro_rules! tls13_signatures {
+/// The methods of a certificate verifier that check signatures.
+macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
             &self,
-            _: &[u8],
-            _: &rustls::pki_types::CertificateDer<'_>,
-            _: &rustls::DigitallySignedStruct,
+            message: &[u8],
+            cert: &rustls::pki_types::CertificateDer<'_>,
+            signature: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-            Err(rustls::Error::General("TLS 1.2 is not supported".into()))
+            let algorithms = $crate::chain_verifier::provider().signature_verification_algorithms;
+            rustls::crypto::verify_tls12_signature(message, cert, signature, &algorithms)
         }
 
         fn verify_tls13_signature(
@@ -58,7 +59,7 @@ macro_rules! tls13_signatures {
         }
     };
 }
-pub(crate) use tls13_signatures;
+pub(crate) use verify_signatures;
 
 /// A node's credentials in the form that rustls uses.
 pub(crate) struct TlsCredentials {

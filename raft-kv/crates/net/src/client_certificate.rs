@@ -1,5 +1,6 @@
 //! The certificate that a client presented on an open connection. For one of the cluster, the
-//! cluster's record of the node says what it allows. One of the client CA names a user.
+//! cluster's record of the node says what it allows. One of the client CA names a user. A client
+//! without any counts as one of the client CA without a name.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -7,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{IssuedFor, KeyDigest};
 
+use crate::client_policy::ExternalRights;
 use crate::pki::{Identity, key_digest_of};
 
 /// A client certificate that was verified in a handshake. Clones belong to the same connection.
@@ -15,6 +17,7 @@ pub struct ClientCertificate {
     identity: Identity,
     key: KeyDigest,
     common_name: Option<Arc<str>>,
+    rights: ExternalRights,
     issued_for: Arc<OnceLock<IssuedFor>>,
     remote: Option<SocketAddr>,
 }
@@ -22,7 +25,14 @@ pub struct ClientCertificate {
 impl ClientCertificate {
     /// The certificate with this identity and public key, which must have been verified.
     pub fn new(identity: Identity, key: KeyDigest) -> Self {
-        Self { identity, key, common_name: None, issued_for: Arc::default(), remote: None }
+        Self {
+            identity,
+            key,
+            common_name: None,
+            rights: ExternalRights::Limited,
+            issued_for: Arc::default(),
+            remote: None,
+        }
     }
 
     /// The certificate `leaf` (DER), which must have been verified.
@@ -37,6 +47,17 @@ impl ClientCertificate {
     /// apply to `identity`, which is no node of the cluster.
     pub fn of_client_ca(identity: Identity, common_name: Arc<str>) -> Self {
         Self { common_name: Some(common_name), ..Self::new(identity, KeyDigest::default()) }
+    }
+
+    /// The same certificate with other rights. They do not apply to one of the cluster.
+    #[must_use]
+    pub fn with_rights(self, rights: ExternalRights) -> Self {
+        Self { rights, ..self }
+    }
+
+    /// The rights of a certificate that is not one of the cluster.
+    pub fn rights(&self) -> ExternalRights {
+        self.rights
     }
 
     /// The same certificate, with the address of the client that presented it.

@@ -23,14 +23,23 @@ use crate::connections::{CLOSE_BUSY, CLOSE_REFUSED, ConnectionRegistry, Register
 use crate::endpoint::{ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, outgoing_transport};
 use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits;
-use crate::peers::NEXT_ADDRESS_DELAY;
 use crate::pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
 use crate::tls::{DialVerifier, ExpectedServer, VerifiedPeer, alert_rejection, client_config};
 
+/// How long one address of a peer may take to respond before the next one is tried.
+pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
 /// QUIC error code of the TLS alert 0.
 const CRYPTO_ERROR: u64 = 0x100;
 /// How often [`MemberConnection::silence`] checks the connection.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The error for an address that stays silent. UDP gives no reason.
+pub(crate) fn no_response() -> Error {
+    unreachable(
+        "there is no response; if the member runs, allow UDP to this port in both directions, with an MTU of at \
+         least 1280",
+    )
+}
 
 fn unreachable(why: impl Into<String>) -> Error {
     Error::NotDone(NotDone::Unreachable(why.into()))
@@ -66,7 +75,7 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         return Error::Rejected(rejection);
     }
     match error {
-        ConnectionError::TimedOut => unreachable("there is no response"),
+        ConnectionError::TimedOut => no_response(),
         ConnectionError::ApplicationClosed(close)
             if close.error_code.into_inner() == u64::from(CLOSE_BUSY) =>
         {
@@ -120,7 +129,7 @@ impl DialAttempt<'_> {
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
         let deadline = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, all);
-        deadline.await.unwrap_or_else(|_| Err(unreachable("there is no response")))
+        deadline.await.unwrap_or_else(|_| Err(no_response()))
     }
 }
 

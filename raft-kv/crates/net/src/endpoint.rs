@@ -397,6 +397,7 @@ impl ConnectionAcceptor {
             if is_for_peers { self.peer_handshakes.clone().try_acquire_owned().ok() } else { None };
         let runtime = self.runtime.clone();
         let _runtime = peer_handshake.is_none().then(|| runtime.enter());
+        let remote = incoming.remote_address();
         let Ok(connecting) = incoming.accept() else { return };
         // Subscribed before the handshake, so that no change during the handshake is missed.
         let changed = self.live.changed();
@@ -404,15 +405,15 @@ impl ConnectionAcceptor {
             let (turn_time, timeout) = (limits::HANDSHAKE_TURN, limits::HANDSHAKE_TIMEOUT);
             let handshake = run_handshake((turn, peer_handshake), turn_time, timeout, connecting).await;
             if let Some(Ok(connection)) = handshake {
-                self.admit(connection, changed).await;
+                self.admit(connection, remote, changed).await;
             }
         });
     }
 
     /// `changed` was subscribed before the handshake started.
-    async fn admit(&self, connection: quinn::Connection, changed: watch::Receiver<u64>) {
+    async fn admit(&self, connection: quinn::Connection, remote: SocketAddr, changed: watch::Receiver<u64>) {
         static REFUSED: LogLimit = LogLimit::new();
-        let from = connection.remote_address().ip();
+        let from = remote.ip();
         let (purpose, peer) = match VerifiedPeer::accept(&connection, &self.live) {
             Ok(verified) => verified,
             Err(rejection) => {
@@ -463,7 +464,7 @@ impl ConnectionAcceptor {
             ConnectionPurpose::Client => AcceptedConnection::Client(ClientConn(connection)),
             ConnectionPurpose::Join => {
                 tokio::spawn(close_after(connection.quic.clone(), limits::MAX_JOIN_CONNECTION_TIME));
-                AcceptedConnection::Join(JoinConn(connection))
+                AcceptedConnection::Join(JoinConn { connection, from: remote })
             }
         };
         let _ = self.accepted.send(accepted).await;

@@ -15,6 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use crate::chain_verifier::{bad, provider, root_store, verifiers};
 use crate::pki::{Credentials, Identity, certificate_validity, is_certificate_authority};
@@ -47,6 +48,53 @@ fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Rejection
     }
 }
 
+/// Why rustls rejects a certificate that Go, and so etcd, accepts.
+pub(crate) fn unusable_leaf(leaf: &[u8]) -> Option<&'static str> {
+    let (_, cert) = X509Certificate::from_der(leaf).ok()?;
+    if cert.version() == X509Version::V1 {
+        return Some(
+            "has X.509 version 1, which is not supported; sign it again with an extension, which makes it version \
+             3: `openssl x509 -req … -extfile <(echo basicConstraints=CA:FALSE)`",
+        );
+    }
+    cert.is_ca().then_some("is that of a CA; issue one with the extension basicConstraints=CA:FALSE")
+}
+
+/// Version 1 has no extension that marks a CA, so only a self-signed certificate counts as one.
+fn is_root_of_version_1(cert: &[u8]) -> bool {
+    X509Certificate::from_der(cert)
+        .is_ok_and(|(_, cert)| cert.version() == X509Version::V1 && cert.subject() == cert.issuer())
+}
+
+/// The CAs in a file (DER), and the number of its other certificates.
+pub(crate) fn certificate_authorities(pem: &[u8]) -> Result<(Vec<Vec<u8>>, usize), Rejection> {
+    let certificates = certificates_in(pem)?;
+    let mut roots: Vec<Vec<u8>> = Vec::new();
+    for cert in &certificates {
+        if is_certificate_authority(cert)? || is_root_of_version_1(cert) {
+            roots.push(cert.to_vec());
+        }
+    }
+    if roots.is_empty() {
+        return Err(bad("there is no CA in the file, only certificates that may not sign others"));
+    }
+    let others = certificates.len() - roots.len();
+    Ok((roots, others))
+}
+
+/// A chain with its private key (both PEM).
+pub(crate) fn certified_key(chain: &[u8], key: &[u8]) -> Result<CertifiedKey, Rejection> {
+    let chain = certificates_in(chain)?;
+    let key = PrivateKeyDer::from_pem_slice(key)
+        .map_err(|_| bad("there is no unencrypted private key in the key file (PEM)"))?;
+    let unusable = unusable_leaf(&chain[0]);
+
+    CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match (&error, unusable) {
+        (rustls::Error::InvalidCertificate(_), Some(why)) => bad(format!("it {why}")),
+        _ => bad(format!("the private key can't be used with it: {error}")),
+    })
+}
+
 impl EtcdClientTls {
     /// Also admits clients with a certificate from one of these CAs (PEM). Other certificates are
     /// ignored. Verifiers accept any root as a CA, so the owner of one could sign certificates for
@@ -55,17 +103,7 @@ impl EtcdClientTls {
     /// # Errors
     /// [`Rejection::CertificateRejected`] if a certificate can't be read, or if there is no CA.
     pub fn with_client_ca(self, pem: &[u8]) -> Result<Self, Rejection> {
-        let certificates = certificates_in(pem)?;
-        let mut roots: Vec<Vec<u8>> = Vec::new();
-        for cert in &certificates {
-            if is_certificate_authority(cert)? {
-                roots.push(cert.to_vec());
-            }
-        }
-        if roots.is_empty() {
-            return Err(bad("there is no CA in the file, only certificates that may not sign others"));
-        }
-        let ignored_certificates = certificates.len() - roots.len();
+        let (roots, ignored_certificates) = certificate_authorities(pem)?;
         let (clients, _) = verifiers(&root_store(&roots)?)?;
         let mut client_cas = Vec::new();
         for root in &roots {
@@ -91,11 +129,7 @@ impl EtcdClientTls {
     /// [`Rejection::CertificateRejected`] if one of them can't be read, or if they do not belong
     /// together.
     pub fn with_server_certificate(self, chain: &[u8], key: &[u8]) -> Result<Self, Rejection> {
-        let chain = certificates_in(chain)?;
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| bad("there is no unencrypted private key in the key file (PEM)"))?;
-        let server = CertifiedKey::from_der(chain, key, &provider())
-            .map_err(|error| bad(format!("the private key can't be used with it: {error}")))?;
+        let server = certified_key(chain, key)?;
         Ok(Self { server: Some(Arc::new(server)), ..self })
     }
 

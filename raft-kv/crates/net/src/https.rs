@@ -2,11 +2,12 @@
 //! connected.
 //!
 //! The same certificates, roots and rules apply as for QUIC, and each handshake uses the current
-//! ones. Clients must always present a certificate, and sessions are never resumed. A client is
+//! ones. Sessions are never resumed. Unless the [`ClientPolicy`] needs no certificate, a client is
 //! admitted only if its cluster and role are valid and its node has not been removed, or if it has a
 //! certificate of the client CA.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -20,13 +21,16 @@ use rustls::{CertificateError, OtherError};
 
 use crate::chain_verifier::{TlsCredentials, certificate_error};
 use crate::client_certificate::ClientCertificate;
+use crate::client_policy::ClientPolicy;
+use crate::etcd_client_tls::unusable_leaf;
+use crate::handshakes::source_of;
 use crate::limits::REPLACED_CERTIFICATE_GRACE;
 use crate::live_trust::LiveTrust;
 use crate::pki::{
     ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity, common_name_of,
     key_digest_of,
 };
-use crate::tls::{ClientVerifier, listener_config};
+use crate::tls::{ClientVerifier, VerifyClient, listener_config};
 
 /// A client connected through TLS over TCP. Its certificate was verified in the handshake, so only
 /// this module creates values of this type.
@@ -110,10 +114,7 @@ impl HandshakeError {
             Some(rustls::Error::InvalidMessage(_)) => Self::of("not_tls", "the client did not send TLS"),
             Some(rustls::Error::PeerIncompatible(why)) => Self::of(
                 "version",
-                format!(
-                    "the client does not support the required TLS 1.3 features \
-                                             ({why:?})"
-                ),
+                format!("the client supports no TLS version or cipher suite of this member ({why:?})"),
             ),
             Some(rustls::Error::AlertReceived(alert)) => Self::of(
                 "broken_off",
@@ -135,26 +136,34 @@ impl LiveTrust {
     /// Returns the TLS configuration for an HTTP listener. It stays valid when the credentials are
     /// replaced with [`swap`](Self::swap). `alpn` lists the supported protocols, the preferred one
     /// first. Clients that don't use ALPN are accepted too.
-    pub fn https_config(&self, alpn: &[&[u8]]) -> Arc<rustls::ServerConfig> {
-        let verifier = ClientVerifier {
-            live: self.clone(),
-            is_mandatory: true,
-            verify: |live, leaf, others, now| match check(live, &live.current(), leaf, others, now) {
-                Ok(()) => Ok(ClientCertVerified::assertion()),
-                Err(fault) => Err(CertificateError::Other(OtherError(Arc::new(fault))).into()),
-            },
-        };
-        Arc::new(listener_config(verifier, HttpsServerTls(self.clone()), alpn))
+    pub fn https_config(&self, alpn: &[&[u8]], policy: &ClientPolicy) -> Arc<rustls::ServerConfig> {
+        let is_mandatory = policy.requires_certificate;
+        let verify: VerifyClient = if is_mandatory { verify_client } else { verify_if_node };
+        let verifier = ClientVerifier { live: self.clone(), is_mandatory, verify };
+        Arc::new(listener_config(verifier, HttpsServerTls(self.clone()), alpn, policy.cipher_suites.clone()))
     }
 
-    /// Returns the client of a connection that has completed a handshake with
-    /// [`https_config`](Self::https_config).
+    /// What stands for the certificate of a client that has none. Clients at one address share their limits.
+    pub fn anonymous_client(&self, from: IpAddr) -> ClientCertificate {
+        let node = id_of("", &KeyDigest::of(source_of(from).to_string().as_bytes()));
+        let identity = Identity { cluster: self.identity().cluster, node, role: Role::Client };
+        ClientCertificate::of_client_ca(identity, "".into())
+    }
+
+    /// Returns the client of a connection that has completed a handshake with the
+    /// [`https_config`](Self::https_config) of the same `policy`; `None` if it has no certificate that counts.
     ///
     /// # Errors
-    /// [`HandshakeError`] if the client presented no certificate. The handshake does not allow
-    /// this.
-    pub fn https_peer(&self, connection: &rustls::ServerConnection) -> Result<HttpsPeer, HandshakeError> {
+    /// [`HandshakeError`] if a required certificate is missing. The handshake does not allow this.
+    pub fn https_peer(
+        &self,
+        connection: &rustls::ServerConnection,
+        policy: &ClientPolicy,
+    ) -> Result<Option<HttpsPeer>, HandshakeError> {
         let chain = connection.peer_certificates().unwrap_or_default();
+        if !policy.requires_certificate && !chain.first().is_some_and(is_of_node) {
+            return Ok(None);
+        }
         let chain: Arc<[_]> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
         let leaf = chain.first().ok_or(HandshakeError::of("no_certificate", "there is no certificate"))?;
         let unfit = |rejection: Rejection| HandshakeError::of("certificate", rejection.to_string());
@@ -170,7 +179,7 @@ impl LiveTrust {
                 ClientCertificate::of_client_ca(identity, name.into())
             }
         };
-        Ok(HttpsPeer { certificate, key, chain, expires })
+        Ok(Some(HttpsPeer { certificate, key, chain, expires }))
     }
 
     /// Waits until this member knows that `peer` is admitted. Don't serve the client before this
@@ -228,6 +237,36 @@ fn id_of(name: &str, key: &KeyDigest) -> NodeId {
     NodeId(u64::from_be_bytes(*first))
 }
 
+fn is_of_node(leaf: &CertificateDer<'_>) -> bool {
+    Identity::from_cert(leaf).is_ok()
+}
+
+fn verify_client(
+    live: &LiveTrust,
+    leaf: &CertificateDer<'_>,
+    others: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<ClientCertVerified, rustls::Error> {
+    match check(live, &live.current(), leaf, others, now) {
+        Ok(()) => Ok(ClientCertVerified::assertion()),
+        Err(fault) => Err(CertificateError::Other(OtherError(Arc::new(fault))).into()),
+    }
+}
+
+/// Lets other certificates pass, which etcd would not have asked for. [`LiveTrust::https_peer`] ignores them.
+fn verify_if_node(
+    live: &LiveTrust,
+    leaf: &CertificateDer<'_>,
+    others: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<ClientCertVerified, rustls::Error> {
+    if is_of_node(leaf) {
+        verify_client(live, leaf, others, now)
+    } else {
+        Ok(ClientCertVerified::assertion())
+    }
+}
+
 /// Runs all checks on a client's certificate chain.
 fn check(
     live: &LiveTrust,
@@ -244,7 +283,7 @@ fn check(
         let verified = clients.verify_client_cert(leaf, others, now);
         verified.map_err(|error| match reason_of(&error) {
             UNKNOWN_ROOT => failed(&error, "is signed by neither the client CA nor the cluster"),
-            _ => failed(&error, &certificate_error(&error)),
+            _ => failed(&error, unusable_leaf(leaf).unwrap_or(&certificate_error(&error))),
         })?;
         if etcd_clients.is_issued_by_valid_ca(leaf, others, now) {
             return Ok(());

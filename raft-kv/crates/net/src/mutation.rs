@@ -49,4 +49,6 @@ raft_kv_types::mutations! {
     ShowHostNames,
     /// A node with a cluster token trusts a server that does not know the token.
     TrustUnprovenServer,
+    /// A member with peer certificates accepts a peer with any certificate.
+    SkipPeerCertificate,
 }

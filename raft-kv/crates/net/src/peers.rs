@@ -14,13 +14,14 @@ use parking_lot::Mutex;
 use quinn::ConnectionError;
 use raft_kv_types::NodeId;
 use raft_kv_types::Role;
-use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::error::{Error, Rejection};
 use rand::Rng;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::connections::{PeerConn, RegisteredConnection};
+use crate::dial::{NEXT_ADDRESS_DELAY, no_response};
 use crate::endpoint::Endpoint;
 use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits::{MAX_DIAL_PAUSE, MAX_FRAME_BYTES, MIN_DIAL_PAUSE};
@@ -37,8 +38,6 @@ const FINAL_READ_TIME: Duration = Duration::from_millis(20);
 /// Random delay of a renewal, so that members that got new certificates at the same time do not all
 /// connect at once.
 const MAX_RENEWAL_JITTER: Duration = Duration::from_millis(100);
-/// How long one address of a peer may take to respond before the next one is tried.
-pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
 /// While a member has not yet learned of another's new certificate, the two may reject each other.
 /// Only longer rejections are logged.
 const EXPECTED_REJECTION_TIME: Duration = Duration::from_secs(3);
@@ -394,7 +393,7 @@ impl PeerSender {
             };
             let connected = tokio::select! {
                 connected = self.endpoint.dial(ConnectionPurpose::Peer, &addr, Some(self.node)) => connected,
-                () = next_address => Err(Error::NotDone(NotDone::Unreachable("there is no response".into()))),
+                () = next_address => Err(no_response()),
             };
             match connected {
                 Ok(connection) => {

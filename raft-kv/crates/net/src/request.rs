@@ -33,23 +33,26 @@ impl ClientConn {
 
 /// A connection from a joining node, which is not authenticated.
 #[derive(Debug)]
-pub struct JoinConn(pub(crate) Arc<RegisteredConnection>);
+pub struct JoinConn {
+    pub(crate) connection: Arc<RegisteredConnection>,
+    pub(crate) from: SocketAddr,
+}
 
 impl JoinConn {
-    /// Address of the joining node. Use it only in this node's log.
+    /// The address at which the joining node has received the handshake. A later one could be forged.
     pub fn remote_addr(&self) -> SocketAddr {
-        self.0.info.remote
+        self.from
     }
 
     /// The ID of the TLS session, with which both ends prove that they know a token.
     pub fn session_id(&self) -> TlsSessionId {
-        self.0.session_id()
+        self.connection.session_id()
     }
 
     /// Returns the next request; `None` after the connection has ended.
     pub async fn next_stream(&self) -> Option<RequestStream> {
         // Unauthenticated peers must not keep idle connections open.
-        let next = next_stream(&self.0, MAX_JOIN_FRAME_BYTES);
+        let next = next_stream(&self.connection, MAX_JOIN_FRAME_BYTES);
         tokio::time::timeout(REQUEST_READ_TIMEOUT, next).await.ok()?
     }
 }

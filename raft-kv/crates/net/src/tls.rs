@@ -13,16 +13,18 @@ use raft_kv_types::Role;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, DistinguishedName};
+use rustls::{CertificateError, DistinguishedName, SupportedCipherSuite};
 
 use crate::chain_verifier::{
-    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider, tls13_signatures,
+    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider, verify_signatures,
 };
 use crate::client_certificate::ClientCertificate;
+use crate::client_policy::ClientPolicy;
 use crate::live_trust::LiveTrust;
 use crate::pki::{
     ConnectionPurpose, Credentials, Identity, RootDigest, admit, check_server_identity, has_alternative_name,
@@ -121,10 +123,13 @@ pub(crate) fn listener_config(
     verifier: ClientVerifier,
     resolver: impl ResolvesServerCert + 'static,
     protocols: &[&[u8]],
+    cipher_suites: Vec<SupportedCipherSuite>,
 ) -> rustls::ServerConfig {
-    let mut config = rustls::ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("the provider supports TLS 1.3")
+    let versions: Vec<_> = cipher_suites.iter().map(SupportedCipherSuite::version).collect();
+    let provider = CryptoProvider { cipher_suites, ..CryptoProvider::clone(&provider()) };
+    let mut config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&versions)
+        .expect("each version has a suite")
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -142,8 +147,9 @@ pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
         is_mandatory: false,
         verify: |live, leaf, others, now| live.current().verifier.verify_client(leaf, others, now),
     };
+    let protocols = ConnectionPurpose::ALL.map(ConnectionPurpose::alpn);
     let config =
-        listener_config(verifier, QuicServerTls(live), &ConnectionPurpose::ALL.map(ConnectionPurpose::alpn));
+        listener_config(verifier, QuicServerTls(live), &protocols, ClientPolicy::default().cipher_suites);
     let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     quinn::ServerConfig::with_crypto(Arc::new(crypto))
 }
@@ -160,7 +166,7 @@ impl ResolvesServerCert for QuicServerTls {
     }
 }
 
-type VerifyClient =
+pub(crate) type VerifyClient =
     fn(&LiveTrust, &CertificateDer, &[CertificateDer], UnixTime) -> Result<ClientCertVerified, rustls::Error>;
 
 /// Verifies the certificates of a listener's clients.
@@ -190,7 +196,7 @@ impl ClientCertVerifier for ClientVerifier {
         (self.verify)(&self.live, leaf, others, now)
     }
 
-    tls13_signatures!();
+    verify_signatures!();
 }
 
 /// What a connecting node expects of the listener.
@@ -312,7 +318,7 @@ impl ServerCertVerifier for DialVerifier {
         })
     }
 
-    tls13_signatures!();
+    verify_signatures!();
 }
 
 /// TLS configuration for connecting. Without `credentials`, only [`ConnectionPurpose::Join`] is

@@ -70,8 +70,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let fence = self.fence.as_ref().filter(|_| !mutation!(IgnoreFence));
         let request = txn.request(fence.map(Fence::compare))?;
         let (header, response) = match on_unknown {
-            OnUnknown::Fail => self.store.txn(request).await?,
-            OnUnknown::Resolve => self.send_until_known(request).await?,
+            OnUnknown::Fail if !self.always_resolves => self.store.txn(request).await?,
+            OnUnknown::Fail | OnUnknown::Resolve => self.send_until_known(request).await?,
         };
         if !response.succeeded {
             if let Some(fence) = fence {

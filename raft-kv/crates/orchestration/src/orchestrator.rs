@@ -24,6 +24,9 @@ pub struct Orchestrator<S, C> {
     pub(crate) clock: C,
     pub(crate) fence: Option<Fence>,
     pub(crate) commits: Arc<CommitState>,
+    /// Whether every write resolves an unknown outcome, as a closure does. A controller would otherwise decide again
+    /// on a cache that lacks the write.
+    pub(crate) always_resolves: bool,
 }
 
 /// A change in a batch.
@@ -70,7 +73,7 @@ pub enum Changed {
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Creates the layer on top of `store`. Times and generated IDs come from `clock`.
     pub fn new(store: S, clock: C) -> Self {
-        Self { store, clock, fence: None, commits: Arc::default() }
+        Self { store, clock, fence: None, commits: Arc::default(), always_resolves: false }
     }
 
     /// Returns a copy for a leader. After a later leader has acquired its own fence, every change

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
-use raft_kv_net::pki::{JoinSecret, MemberToken, TokenClaim};
+use raft_kv_net::pki::{JoinSecret, MemberToken, Prover, TokenClaim};
 use raft_kv_net::{MemberConnection, connect_first};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -50,7 +50,7 @@ pub struct Announcement<'a> {
 /// [`NotDone::Unreachable`] if there is no response that can be trusted, or the server waits with another
 /// secret.
 pub async fn find_cluster(
-    secret: &JoinSecret,
+    secret: &dyn Prover,
     endpoint: &str,
     new_member: Option<Announcement<'_>>,
 ) -> Result<FoundServer, Error> {
@@ -66,13 +66,10 @@ pub async fn find_cluster(
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?).map_err(printable)?;
         match response {
-            Response::FoundCluster { proof } if secret.verify(TokenClaim::Member, &session, &proof) => {
-                Ok(FoundServer::Member(connection))
-            }
-            Response::FoundCluster { .. } => {
-                let why = "the server there does not know the cluster token, so it is not trusted";
-                Err(Error::NotDone(NotDone::Unreachable(why.into())))
-            }
+            Response::FoundCluster { proof } => match secret.verify_member(endpoint, &session, &proof) {
+                Ok(()) => Ok(FoundServer::Member(connection)),
+                Err(why) => Err(Error::NotDone(NotDone::Unreachable(why))),
+            },
             Response::NoCluster { same_endpoints } => Ok(FoundServer::Waiting { same_endpoints }),
             other => Err(unexpected(&other)),
         }

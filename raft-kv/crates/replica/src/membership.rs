@@ -37,7 +37,7 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
                 return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
             }
             if !caught_up(status, *id) {
-                let why = "has not caught up yet; it is promoted automatically when it has".into();
+                let why = "has not caught up yet; wait for that".into();
                 return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
             }
             Ok(())
@@ -61,7 +61,7 @@ pub fn automatic_change() -> Error {
 fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> Result<(), Rejection> {
     for member in members.iter().filter(|member| member.record.id != record.id) {
         let owner = member.record.id;
-        if member.record.name == record.name {
+        if member.record.name == record.name && !record.is_announced() {
             return Err(Rejection::MemberConflict {
                 field: "name".into(),
                 value: record.name.clone(),

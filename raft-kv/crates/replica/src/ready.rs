@@ -6,7 +6,9 @@ use std::time::Duration;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
-use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, witness_in};
+use raft_kv_types::{
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, kind_in, witness_in,
+};
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::feeders::Feeders;
@@ -224,7 +226,9 @@ impl<L: LogView> Replica<L> {
 
     fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
         let status = self.core.status();
-        let learner = membership::to_promote(&self.members, &status).find(|id| self.may_get_vote(now, *id));
+        let waits = |id| kind_in(&self.placements, id) == Some(MemberKind::Learner);
+        let learner = membership::to_promote(&self.members, &status)
+            .find(|id| !waits(*id) && self.may_get_vote(now, *id));
         learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
     }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_kind, validate_repeatable};
+use raft_kv_store::{
+    Command, CommandResponse, Origin, validate, validate_kind, validate_member, validate_repeatable,
+};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term, TrustChange};
 
@@ -125,12 +127,10 @@ pub fn admit(request: &NodeRequest) -> Result<(), Error> {
             }
             Ok(admit_command(origin, command)?)
         }
-        NodeRequest::Conf(ConfChange::AddLearner(record)) => {
-            validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
-        }
+        NodeRequest::Conf(ConfChange::AddLearner(record)) => Ok(validate_member(record)?),
         NodeRequest::Conf(ConfChange::AddAs(record, kind)) => {
             validate_kind(*kind)?;
-            validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+            Ok(validate_member(record)?)
         }
         NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. }) => Err(automatic_change()),
         NodeRequest::Conf(_)

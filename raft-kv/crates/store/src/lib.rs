@@ -56,15 +56,18 @@ pub use apply::batch::{ApplyOutput, AuditEvent};
 pub use apply::error::StateResult;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use command::FutureValue;
-pub use command::field_limits::{kind as validate_kind, labels as validate_labels};
+pub use command::field_limits::{
+    kind as validate_kind, labels as validate_labels, member as validate_member,
+};
 pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
-pub use command::validate::{validate, validate_repeatable, validate_txn};
+pub use command::validate::{validate, validate_repeatable, validate_txn, validate_txn_within};
 pub use command::{Command, CommandResponse, RetentionChange};
 pub use kv::count_cache;
 pub use lease::LeaseChange;
 pub use machine::{ApplyProgress, StateMachine};
 pub use members::epoch::NewEpoch;
 pub use members::genesis::{Genesis, RestoreOptions};
+pub use members::import::{Import, ImportOptions};
 pub use members::restore::{RestoreResult, await_members, check_raise};
 pub use members::upgrade::check_command;
 pub use members::{check_one_witness, check_room, cluster_version, newer_build, witness};

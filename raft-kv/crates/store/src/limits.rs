@@ -8,7 +8,7 @@ pub use raft_kv_types::limits::*;
 
 /// Maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 8;
-/// Maximum number of ranges in a transaction. One without nested transactions never has more.
+/// Maximum number of ranges in a transaction.
 ///
 /// The search for keys takes time even if there are none, because keys that were deleted lately are
 /// skipped one by one.

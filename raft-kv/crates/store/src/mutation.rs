@@ -37,6 +37,8 @@ raft_kv_types::mutations! {
     ActAsNamesake,
     /// A certificate of the client CA with the name of an administrator acts as that one.
     AdministerByCommonName,
+    /// A client with etcd's rights keeps them after authentication is enabled.
+    KeepEtcdRights,
     /// Every user can renew every lease.
     RenewAnyLease,
     /// Puts are accepted while the `NOSPACE` alarm is active.

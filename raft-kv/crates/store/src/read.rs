@@ -205,6 +205,11 @@ pub fn history(
     })())
 }
 
+/// Returns the number of members, without those that are only announced.
+pub fn joined_members(view: &dyn StateView) -> Result<usize, StorageFailure> {
+    Ok(members::records(view)?.iter().filter(|record| !record.is_announced()).count())
+}
+
 /// Returns the members with their Raft roles, ordered by ID.
 pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
     members::list(view, &applied(view)?.conf)

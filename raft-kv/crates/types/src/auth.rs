@@ -30,10 +30,13 @@ pub enum Caller {
     Administrator,
     /// Like [`Anonymous`](Self::Anonymous), but while authentication is disabled, it may also change tasks and state.
     Orchestrator,
+    /// A client with etcd's rights that named no user. While authentication is disabled, it may do everything.
+    /// Unlike an administrator, it is checked again when its command is applied.
+    EtcdClient,
 }
 wire_enum!(Caller {
     1 => Internal, 2 => Anonymous, 3 => User { name, revision }, 4 => Bearer { token }, 5 => Administrator,
-    6 => Orchestrator,
+    6 => Orchestrator, 7 => EtcdClient,
 });
 
 impl Caller {

@@ -10,8 +10,11 @@ pub const MAX_KEY_BYTES: usize = 32 * 1024;
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024 + 512 * 1024 - MAX_KEY_BYTES;
 /// Maximum size of an encoded request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 1024 * 1024 + 512 * 1024;
-/// Maximum number of operations in each of a transaction's three lists.
+/// Maximum number of operations in each of a transaction's three lists for a client, unless `raft-kv etcd` has
+/// `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
+/// Maximum number of operations in each list of a transaction in the member's own process, and the highest `--max-txn-ops`.
+pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
 
 // Ranges and watches
 

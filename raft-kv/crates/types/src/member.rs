@@ -9,14 +9,31 @@ use crate::{NodeId, wire_enum, wire_struct};
 pub struct MemberRecord {
     /// The member's node ID, which is also its Raft ID.
     pub id: NodeId,
-    /// A human-readable name, unique among members.
+    /// A human-readable name, unique among members; empty until an [announced](Self::is_announced) member has joined.
     pub name: String,
     /// The address for members, joining nodes and clients, as `host:port`.
     pub addr: String,
-    /// The URL of the etcd API, `https://host:port`, or empty if the member does not serve it.
+    /// The URL of the etcd API, usually `https://host:port`, or empty if the member does not serve it.
     pub client_url: String,
 }
 wire_struct!(MemberRecord { id, name, addr, client_url });
+
+impl MemberRecord {
+    /// Whether it only reserves an ID and an address for a member that has not joined yet.
+    pub fn is_announced(&self) -> bool {
+        self.name.is_empty()
+    }
+}
+
+/// A change of the members that a client can ask for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs)]
+pub enum MemberAction {
+    Add,
+    Promote,
+    Remove,
+}
+wire_enum!(MemberAction { 1 => Add, 2 => Promote, 3 => Remove });
 
 /// One run of a member, from opening its log until the process ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -73,7 +90,8 @@ wire_enum!(StaleDirectory { 1 => Run { newest }, 2 => Promised { term, index } }
 pub enum MemberRole {
     /// Votes and counts towards the quorum.
     Voter,
-    /// Replicates the log and becomes a voter once it has caught up.
+    /// Replicates the log and becomes a voter once it has caught up, or
+    /// [on request](crate::MemberKind::Learner).
     Learner,
     /// Replicates the log and never votes: see [`MemberKind::Replica`](crate::MemberKind::Replica).
     Replica,

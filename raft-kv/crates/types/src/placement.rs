@@ -25,8 +25,17 @@ pub enum MemberKind {
     },
     /// A voter without keys and values. It never leads, and serves no clients. A cluster has at most one.
     Witness,
+    /// A learner as in etcd: it becomes a voter only on request.
+    Learner,
 }
-wire_enum!(MemberKind { 1 => Replica, 2 => Spare { replace_after as micros }, 3 => Witness });
+wire_enum!(MemberKind { 1 => Replica, 2 => Spare { replace_after as micros }, 3 => Witness, 4 => Learner });
+
+impl MemberKind {
+    /// Whether it is a read replica or a spare.
+    pub fn is_standby(self) -> bool {
+        matches!(self, Self::Replica | Self::Spare { .. })
+    }
+}
 
 /// What a member is for and where it runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

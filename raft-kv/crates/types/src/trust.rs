@@ -612,13 +612,13 @@ pub enum TrustChange {
     },
     /// Takes all access away from a thief, and requests a new data key and a new root.
     Purge(Box<Purge>),
-    /// Changes nothing, but has all members log the client that asks to remove or promote a member. The entry of a
+    /// Changes nothing, but has all members log the client that asks to add, promote or remove a member. The entry of a
     /// membership change has no author.
     MemberRequest {
         /// The member.
         id: NodeId,
-        /// Whether it is to be removed.
-        is_removal: bool,
+        /// What is to happen to it.
+        action: crate::MemberAction,
     },
     /// Adds a key for objects of the kind `secret`.
     ObjectKey {
@@ -637,7 +637,7 @@ wire_enum!(TrustChange {
     14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
     30 => KeyNext { id, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id, token_key },
     33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version }, 36 => Purge(purge),
-    37 => MemberRequest { id, is_removal }, 38 => ObjectKey { number, key },
+    37 => MemberRequest { id, action }, 38 => ObjectKey { number, key },
 });
 
 impl TrustChange {

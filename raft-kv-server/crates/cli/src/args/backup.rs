@@ -24,9 +24,11 @@ pub enum BackupCommand {
     Archive(BackupArchiveArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
-    /// Create the first member of a new cluster from a backup or an archive, offline; start it with
-    /// `raft-kv start`
+    /// Create the first member of a new cluster from a backup, an archive or a snapshot of etcd, offline;
+    /// start it with `raft-kv start`
     Restore(Box<BackupRestoreArgs>),
+    /// Convert a backup to a snapshot of etcd, offline, for `etcdutl snapshot restore`
+    Export(BackupExportArgs),
     /// Create an encryption key for backups
     Key {
         /// File to write the key to; must not exist
@@ -153,6 +155,21 @@ pub struct BackupRestoreArgs {
     pub listen: ListenArgs,
     #[command(flatten)]
     pub signer: SignerArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct BackupExportArgs {
+    /// Backup file, archive directory, or the URL of a backup or an archive in object storage
+    pub backup: PathBuf,
+    /// File to write the snapshot to; it is not encrypted
+    pub snapshot: PathBuf,
+    /// File with the encryption key of the backup, or `-` for standard input [env:
+    /// RAFT_KV_BACKUP_KEY, the key itself]. Only an encrypted backup includes the passwords of users
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+    /// Overwrite an existing file
+    #[arg(long)]
+    pub force: bool,
 }
 
 fn parse_file_size(text: &str) -> Result<u64, String> {

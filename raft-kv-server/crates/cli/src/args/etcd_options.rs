@@ -1,18 +1,18 @@
 //! All options of etcd, and what raft-kv does with each. `raft-kv etcd --help` shows this table.
 
-use raft_kv::limits::{MAX_REQUEST_BYTES, MAX_TXN_OPS};
+use raft_kv::limits::{MAX_REQUEST_BYTES, MAX_STORE_TXN_OPS};
 
 use crate::output::text::wrap;
 
 /// What raft-kv does with an option of etcd.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Treatment {
-    /// It becomes this setting of `raft-kv start`. `translate.rs` says how.
+    /// It works as the text says. `translate.rs` turns it into a setting of `raft-kv start`.
     Setting(&'static str),
+    /// It is a limit that works as in etcd, up to this number.
+    AtMost(usize),
     /// It has no effect, because raft-kv does by itself what it asks for. The text says what that is.
     NoEffect(&'static str),
-    /// Only values up to this number are accepted. They have no effect.
-    AtMost(usize, &'static str),
     /// Only these values are accepted, and those that turn the option off. They have no effect. The
     /// text says why, and what to do instead.
     Rejected(&'static [&'static str], &'static str),
@@ -22,25 +22,47 @@ use Treatment::{AtMost, NoEffect, Rejected, Setting};
 
 /// The options, without the prefix `experimental-` that many had before etcd 3.6.
 pub const OPTIONS: &[(&[&str], Treatment)] = &[
-    (&["name"], Setting("name")),
-    (&["data-dir"], Setting("data-dir")),
-    (&["listen-client-urls"], Setting("etcd-addr")),
-    (&["advertise-client-urls"], Setting("advertise-etcd-addr")),
-    (&["listen-peer-urls"], Setting("listen-addr")),
-    (&["initial-advertise-peer-urls"], Setting("advertise-addr")),
-    (&["initial-cluster", "initial-cluster-state"], Setting("join")),
-    (&["cert-file"], Setting("etcd-cert")),
-    (&["key-file"], Setting("etcd-key")),
-    (&["trusted-ca-file", "client-cert-auth"], Setting("client-ca")),
-    (&["listen-metrics-urls"], Setting("metrics-addr, metrics-tls")),
+    (
+        &[
+            "name",
+            "data-dir",
+            "listen-client-urls",
+            "listen-client-http-urls",
+            "listen-metrics-urls",
+            "initial-cluster",
+            "initial-cluster-state",
+            "cert-file",
+            "key-file",
+            "trusted-ca-file",
+            "client-cert-auth",
+            "tls-min-version",
+            "tls-max-version",
+            "cipher-suites",
+            "enable-grpc-gateway",
+            "auth-token-ttl",
+            "max-learners",
+            "watch-progress-notify-interval",
+            "log-level",
+            "log-format",
+        ],
+        Setting("as in etcd"),
+    ),
+    (&["advertise-client-urls", "initial-advertise-peer-urls"], Setting("the first URL counts")),
+    (
+        &["listen-peer-urls"],
+        Setting("one address, over UDP and always encrypted; of several, the advertised one"),
+    ),
+    (&["auto-tls"], Setting("the certificate is from the cluster's own CA")),
+    (&["quota-backend-bytes"], Setting("sets the cluster's quota on live keys and values at each start")),
+    (&["max-request-bytes"], AtMost(MAX_REQUEST_BYTES)),
+    (&["max-txn-ops"], AtMost(MAX_STORE_TXN_OPS)),
+    (&["max-concurrent-streams"], AtMost(u32::MAX as usize)),
+    (&["force-new-cluster"], Setting("runs `raft-kv recover` before the start")),
     (
         &["auto-compaction-mode", "auto-compaction-retention"],
         Setting("the limits of the cluster that `raft-kv quota history` shows"),
     ),
-    (&["watch-progress-notify-interval"], Setting("watch-progress-notify-interval")),
-    (&["election-timeout"], Setting("election-timeout (at least 1s)")),
-    (&["auth-token-ttl"], Setting("auth-token-ttl")),
-    (&["log-level", "log-format"], Setting("log, json")),
+    (&["election-timeout"], Setting("at least 1000")),
     (
         &[
             "peer-cert-file",
@@ -51,27 +73,25 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "peer-client-key-file",
             "peer-cert-allowed-cn",
             "peer-cert-allowed-hostname",
-            "peer-crl-file",
-            "peer-auto-tls",
-            "peer-skip-client-san-verification",
-            "self-signed-cert-validity",
         ],
+        Setting(
+            "checked when a member joins, unless there is RAFT_KV_TOKEN. It then has a certificate of the cluster's own CA",
+        ),
+    ),
+    (
+        &["peer-auto-tls", "self-signed-cert-validity"],
         NoEffect("members get certificates from the cluster's own CA, and renew them"),
     ),
     (
-        &["initial-cluster-token"],
-        NoEffect("several members find each other by the secret token in RAFT_KV_TOKEN"),
+        &["peer-skip-client-san-verification"],
+        Rejected(&[], "members behind NAT need a token in RAFT_KV_TOKEN; remove the option"),
     ),
+    (&["initial-cluster-token"], NoEffect("each new cluster gets a random ID")),
+    (&["strict-reconfig-check"], NoEffect("no change of the members can cost the quorum")),
+    (&["peer-crl-file"], Rejected(&[], "removing a member revokes its certificate; remove the option")),
     (
-        &["auto-tls", "client-cert-file", "client-key-file"],
-        NoEffect("without --cert-file, a member presents a certificate of the cluster"),
-    ),
-    (&["tls-min-version", "cipher-suites", "host-whitelist"], NoEffect("all connections use TLS 1.3")),
-    (
-        &["quota-backend-bytes"],
-        NoEffect(
-            "the quota belongs to the cluster. It is 8 GiB, until you change it with `raft-kv quota set`",
-        ),
+        &["client-cert-file", "client-key-file"],
+        NoEffect("the JSON gateway needs no connection to its own member"),
     ),
     (
         &["snapshot-count", "snapshot-catchup-entries", "max-snapshots", "max-wals"],
@@ -114,10 +134,6 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         NoEffect("the store needs neither tuning nor defragmentation"),
     ),
     (
-        &["auth-token", "bcrypt-cost"],
-        NoEffect("all members accept a token while it is used, and new passwords have the cost 10"),
-    ),
-    (
         &["enable-lease-checkpoint", "enable-lease-checkpoint-persist"],
         NoEffect("leases get their whole time again when the leader changes"),
     ),
@@ -126,13 +142,12 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "grpc-keepalive-min-time",
             "grpc-keepalive-interval",
             "grpc-keepalive-timeout",
-            "max-concurrent-streams",
             "socket-reuse-address",
             "socket-reuse-port",
             "socket-options",
             "set-member-localaddr",
         ],
-        NoEffect("the limits of connections are fixed"),
+        NoEffect("the settings of sockets are fixed"),
     ),
     (
         &["logger", "log-outputs", "enable-log-rotation", "log-rotation-config-json"],
@@ -152,26 +167,22 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         NoEffect("the setting trace-endpoint turns on traces"),
     ),
     (
-        &[
-            "enable-grpc-gateway",
-            "strict-reconfig-check",
-            "max-learners",
-            "downgrade-check-time",
-            "wait-cluster-ready-timeout",
-            "v2-deprecation",
-        ],
+        &["downgrade-check-time", "wait-cluster-ready-timeout", "v2-deprecation"],
         NoEffect("there is nothing to choose"),
     ),
     (&["unsafe-no-fsync"], NoEffect("members always sync their log")),
-    (&["max-request-bytes"], AtMost(MAX_REQUEST_BYTES, "larger requests are not possible")),
-    (&["max-txn-ops"], AtMost(MAX_TXN_OPS, "larger transactions are not possible")),
+    (
+        &["auth-token"],
+        Rejected(&["simple"], "tokens are not JWTs, but all members accept them; remove the option"),
+    ),
+    (&["bcrypt-cost"], Rejected(&["10"], "new passwords have the cost 10; remove the option")),
+    (
+        &["host-whitelist"],
+        Rejected(&["*"], "host names are not checked; use https:// URLs instead of the option"),
+    ),
     (
         &["wal-dir"],
         Rejected(&[], "the log is in the data directory, so put this directory on the faster disk"),
-    ),
-    (
-        &["listen-client-http-urls"],
-        Rejected(&[], "--listen-client-urls serves HTTP as well; send all clients there"),
     ),
     (
         &["client-crl-file", "client-cert-allowed-cn", "client-cert-allowed-hostname"],
@@ -181,21 +192,17 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
              can do nothing then",
         ),
     ),
-    (&["tls-max-version"], Rejected(&["TLS1.3"], "all connections use TLS 1.3")),
-    (&["cors"], Rejected(&["*"], "pages of other origins can't use the API")),
-    (&["enable-v2", "enable-v2v3"], Rejected(&[], "there is only the v3 API")),
+    (&["cors"], Rejected(&["*"], "pages of other origins can't use the API; remove the option")),
+    (&["enable-v2", "enable-v2v3"], NoEffect("there is only the v3 API, as in etcd since 3.6")),
     (
         &["enable-distributed-tracing"],
         Rejected(&[], "set RAFT_KV_TRACE_ENDPOINT to the collector's address for OTLP over HTTP"),
     ),
     (
         &[
-            "discovery",
             "discovery-cacert",
             "discovery-cert",
-            "discovery-config",
             "discovery-dial-timeout",
-            "discovery-endpoints",
             "discovery-fallback",
             "discovery-insecure-skip-tls-verify",
             "discovery-insecure-transport",
@@ -205,14 +212,16 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "discovery-password",
             "discovery-proxy",
             "discovery-request-timeout",
-            "discovery-srv",
             "discovery-srv-name",
-            "discovery-token",
             "discovery-user",
         ],
-        Rejected(&[], "list the members in --initial-cluster, and give them a token in RAFT_KV_TOKEN"),
+        NoEffect("they only apply to discovery"),
     ),
-    (&["force-new-cluster"], Rejected(&[], "`raft-kv recover` makes a cluster from one surviving member")),
+    (
+        &["discovery", "discovery-endpoints", "discovery-srv", "discovery-token"],
+        Rejected(&[], "list the members in --initial-cluster"),
+    ),
+    (&["proxy"], Rejected(&["off"], "there is no proxy; let clients connect to the members")),
 ];
 
 /// What raft-kv does with an option; `None` if etcd has no such option.
@@ -222,11 +231,13 @@ pub fn treatment_of(name: &str) -> Option<Treatment> {
 }
 
 /// Why an option can't have this value.
-pub fn rejection(name: &str, value: &str) -> Option<&'static str> {
+pub fn rejection(name: &str, value: &str) -> Option<String> {
     let is_off = ["", "0", "false"].contains(&value);
     match treatment_of(name)? {
-        Rejected(accepted, why) if !is_off && !accepted.contains(&value) => Some(why),
-        AtMost(most, why) if !value.parse().is_ok_and(|number: usize| number <= most) => Some(why),
+        Rejected(accepted, why) if !is_off && !accepted.contains(&value) => Some(why.to_owned()),
+        AtMost(most) if !value.parse().is_ok_and(|number: usize| number <= most) => {
+            Some(format!("use a number up to {most}"))
+        }
         _ => None,
     }
 }
@@ -234,18 +245,19 @@ pub fn rejection(name: &str, value: &str) -> Option<&'static str> {
 /// The end of the help text.
 pub fn help() -> String {
     let mut groups = [
-        ("Options that become settings of raft-kv:", String::new()),
+        ("Options that take effect:", String::new()),
         ("Options without effect:", String::new()),
         ("Options that are rejected, except with their default value:", String::new()),
     ];
     for (names, treatment) in OPTIONS {
         let names = names.iter().map(|name| format!("--{name}")).collect::<Vec<_>>().join(", ");
         let (group, why) = match treatment {
-            Setting(setting) => (0, *setting),
-            NoEffect(why) => (1, *why),
-            AtMost(_, why) | Rejected(_, why) => (2, *why),
+            Setting(how) => (0, how.to_string()),
+            AtMost(most) => (0, format!("as in etcd, up to {most}")),
+            NoEffect(why) => (1, why.to_string()),
+            Rejected(_, why) => (2, why.to_string()),
         };
-        groups[group].1.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(why, "          ")));
+        groups[group].1.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
     }
     let introduction = wrap(
         "Environment variables such as ETCD_DATA_DIR, and --config-file, work as with etcd. Settings of \
@@ -284,8 +296,8 @@ mod tests {
         }
         for (name, value) in [
             ("wal-dir", "/fast"),
-            ("force-new-cluster", "true"),
-            ("tls-max-version", "TLS1.2"),
+            ("auth-token", "jwt,pub-key=k"),
+            ("host-whitelist", "localhost"),
             ("max-request-bytes", "33554432"),
         ] {
             assert!(rejection(name, value).is_some(), "{name} {value}");

@@ -13,6 +13,7 @@ mod ca;
 mod cert;
 mod check;
 mod command_line;
+pub mod compat;
 mod completion;
 mod connection;
 mod console;

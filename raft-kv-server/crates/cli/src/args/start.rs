@@ -27,6 +27,7 @@ use raft_kv::limits::{
 };
 use tracing_subscriber::EnvFilter;
 
+use super::compat::CompatArgs;
 use super::{
     DEFAULT_DATA_DIR, MonitoringArgs, TraceArgs, parse_duration, parse_endpoint, parse_period,
     parse_retention, parse_size,
@@ -176,6 +177,8 @@ pub struct Settings {
     /// The limits on the history that the options of `raft-kv etcd` ask for
     #[arg(long, value_name = "TIME", value_parser = parse_retention, hide = true)]
     pub auto_compaction_retention: Option<Retention>,
+    #[command(flatten)]
+    pub compat: CompatArgs,
 }
 
 /// The name and the addresses of a member. Its data directory remembers them.

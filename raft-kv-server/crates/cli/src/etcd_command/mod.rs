@@ -2,9 +2,11 @@
 //! a service. The options are translated to those of `raft-kv start`, with which the process then
 //! replaces itself.
 
+pub(crate) mod convert;
 mod translate;
 
 use std::ffi::{OsStr, OsString};
+use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -68,14 +70,11 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     reject_in(words.iter().map(OsString::from))?;
     let options = read_options(words)?;
     let data_dir = translate::data_dir(&options);
-    let has_member = raft_kv::config::holds_member(Path::new(&data_dir));
-    if !has_member && Path::new(&data_dir).join("member").exists() {
-        return Err(Failure::usage(format!(
-            "{data_dir} contains the data of etcd, which raft-kv can't read. Start with an empty directory, \
-             and copy the data from the running etcd with `raft-kv import` or `raft-kv import --mirror`"
-        )));
-    }
-    let machine = Machine { has_member, has_token: JOIN_TOKEN.is_in_environment() };
+    let has_member =
+        raft_kv::config::holds_member(Path::new(&data_dir)) || convert::is_needed(Path::new(&data_dir));
+    let stored = raft_kv::config::stored_config(Path::new(&data_dir)).ok();
+    let last_addr = stored.as_ref().map(|stored| &*stored.advertise_addr);
+    let machine = Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };
     let translated = translate(&options, machine).map_err(|problems| {
         let problems = problems.join("\n  ");
         Failure::usage(format!("can't take the place of etcd with these options:\n  {problems}"))
@@ -86,6 +85,10 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
         tracing::info!("these options of etcd have no effect; `raft-kv etcd --help` says why: {ignored}");
     }
     Ok(translated)
+}
+
+fn free_port(addr: SocketAddr) -> Option<u16> {
+    Some(UdpSocket::bind(addr).ok()?.local_addr().ok()?.port())
 }
 
 /// The options from the configuration file or, if there is none, from the command line and the
@@ -101,7 +104,8 @@ fn read_options(words: &[String]) -> Result<EtcdOptions, Failure> {
         tracing::warn!("unknown environment variables of etcd: {}", unknown.join(", "));
     }
     options.extend(given);
-    let Some(file) = options.remove("config-file").filter(|file| !file.is_empty()) else {
+    options.retain(|_, value| !value.is_empty());
+    let Some(file) = options.remove("config-file") else {
         return Ok(options);
     };
     let failed = |why: String| Failure::usage(format!("--config-file={file}: {why}"));

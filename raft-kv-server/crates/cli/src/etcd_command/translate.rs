@@ -2,23 +2,22 @@
 //! and the environment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::str::FromStr;
 use std::time::Duration;
 
 use http::Uri;
 use http::uri::Scheme;
 use raft_kv::limits::{ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL};
+use raft_kv_server::listener::socket::{ListenAddr, ListenUrl};
 use serde_json::Value;
 
+use crate::args::compat::parse_tls_version;
 use crate::args::etcd_options::{Treatment, rejection, treatment_of};
 use crate::args::parse_duration;
 use crate::settings::variables::is_from_kubernetes;
 
 const PREFIX: &str = "ETCD_";
-/// What a new member of several needs.
-const MISSING_TOKEN: &str = "it names several members, which need a common secret to trust each other. Give \
-    it to each one in RAFT_KV_TOKEN, or in the file that RAFT_KV_TOKEN_FILE names. For a new cluster, create it \
-    with `raft-kv token generate`; for an existing one, with `raft-kv token create manager` on a member";
 
 /// The options of etcd, with their values. Names have no prefix `experimental-`.
 pub type EtcdOptions = BTreeMap<String, String>;
@@ -65,7 +64,7 @@ pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> (
     (options, unknown)
 }
 
-/// Reads etcd's configuration file. As in etcd, unknown keys have no effect.
+/// Reads etcd's configuration file. As in etcd, unknown keys and empty values have no effect.
 pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
     let values: BTreeMap<String, Value> = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
     let mut options = EtcdOptions::new();
@@ -74,6 +73,7 @@ pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
         let (own, allowed) = match key.as_str() {
             "client-transport-security" => ("", "client-cert-"),
             "peer-transport-security" => ("peer-", "peer-cert-"),
+            "discovery-config" => ("", ""),
             // Durations are in nanoseconds.
             "watch-progress-notify-interval" if value.is_number() => {
                 options.insert(key, format!("{value}ns"));
@@ -89,7 +89,7 @@ pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
             options.insert(format!("{prefix}{key}"), text_of(value));
         }
     }
-    options.retain(|name, _| treatment_of(name).is_some());
+    options.retain(|name, value| !value.is_empty() && treatment_of(name).is_some());
     Ok(options)
 }
 
@@ -104,11 +104,15 @@ fn text_of(value: &Value) -> String {
 
 /// What the translation needs to know about the machine.
 #[derive(Clone, Copy, Debug)]
-pub struct Machine {
+pub struct Machine<'a> {
     /// Whether the data directory holds a member of raft-kv.
     pub has_member: bool,
+    /// The address that this member has advertised so far.
+    pub last_addr: Option<&'a str>,
     /// Whether the environment has a token.
     pub has_token: bool,
+    /// Chooses a UDP port for an address with the port 0.
+    pub free_port: fn(SocketAddr) -> Option<u16>,
 }
 
 /// The data directory, which has the name of the member by default.
@@ -130,9 +134,11 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
     }
     command.set("name", name(options).to_owned());
     command.set("data-dir", data_dir(options));
-    command.add_addresses();
+    command.add_client_urls();
     command.add_members(machine);
+    command.add_peer_tls(machine);
     command.add_client_tls();
+    command.add_limits();
     command.add_compaction();
     if let Some(interval) = options.get("watch-progress-notify-interval") {
         command.set("watch-progress-notify-interval", interval.clone());
@@ -146,7 +152,11 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
 /// The options that have no effect.
 pub fn without_effect(options: &EtcdOptions) -> Vec<&str> {
     let names = options.keys().map(String::as_str);
-    names.filter(|name| !matches!(treatment_of(name), Some(Treatment::Setting(_)) | None)).collect()
+    names
+        .filter(|name| {
+            !matches!(treatment_of(name), Some(Treatment::Setting(_) | Treatment::AtMost(_)) | None)
+        })
+        .collect()
 }
 
 struct StartCommand<'a> {
@@ -160,59 +170,91 @@ impl StartCommand<'_> {
         self.words.push(format!("--{setting}={value}"));
     }
 
-    fn is_on(&self, option: &str) -> bool {
-        self.options
-            .get(option)
-            .is_some_and(|value| ["true", "1", "t", "T", "TRUE", "True"].contains(&&**value))
+    /// Sets the hidden setting that stands for an option.
+    fn set_compat(&mut self, option: &str, value: impl ToString) {
+        self.set(&format!("compat-{option}"), value.to_string());
     }
 
-    /// The URLs of an option, or of its default value.
-    fn urls(&mut self, option: &str, default: &str) -> Vec<Url> {
+    /// The value of an option, if it is given and valid.
+    fn parse<T>(&mut self, option: &str, parse: impl Fn(&str) -> Result<T, String>) -> Option<T> {
+        let text = self.options.get(option)?;
+        parse(text).map_err(|why| self.problems.push(format!("--{option}={text}: {why}"))).ok()
+    }
+
+    /// Passes on an option that is on or off. Returns whether it is given, and on.
+    fn add_switch(&mut self, option: &str) -> bool {
+        self.parse(option, parse_switch).inspect(|is_on| self.set_compat(option, is_on)) == Some(true)
+    }
+
+    /// The different URLs of an option, or of its default value.
+    fn urls<U: FromStr<Err = String> + PartialEq>(&mut self, option: &str, default: &str) -> Vec<U> {
         let text = self.options.get(option).map_or(default, String::as_str);
-        let urls = text.split(',').map(str::trim).filter(|url| !url.is_empty()).map(Url::parse);
-        match urls.collect::<Result<Vec<_>, _>>() {
-            Ok(urls) => urls,
-            Err(why) => {
-                self.problems.push(format!("--{option}={text}: {why}"));
-                Vec::new()
+        let mut urls = Vec::new();
+        for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
+            match url.parse() {
+                Ok(url) if urls.contains(&url) => {}
+                Ok(url) => urls.push(url),
+                Err(why) => self.problems.push(format!("--{option}={text}: {why}")),
             }
-        }
-    }
-
-    /// Sets the address to listen on for the URLs of an option. Returns the URLs.
-    fn listen(&mut self, setting: &str, option: &str, default: &str) -> Vec<Url> {
-        let urls = self.urls(option, default);
-        match listen_addr(&urls) {
-            Ok(Some(addr)) => self.set(setting, addr.to_string()),
-            Ok(None) => {}
-            Err(why) => self.problems.push(format!("--{option}: {why}")),
         }
         urls
     }
 
-    fn add_addresses(&mut self) {
-        let clients = self.listen("etcd-addr", "listen-client-urls", "http://localhost:2379");
-        if clients.iter().any(|url| !url.is_tls) {
-            self.problems.push(
-                "--listen-client-urls: members serve clients only with TLS; use https:// URLs, and give \
-                 --cert-file, --key-file, --trusted-ca-file and --client-cert-auth"
-                    .to_owned(),
-            );
-        } else if !self.options.contains_key("trusted-ca-file") && !self.is_on("client-cert-auth") {
-            self.problems.push(
-                "--client-cert-auth is missing: members serve only clients with a certificate; add it, and \
-                 --trusted-ca-file with the CA of your clients"
-                    .to_owned(),
-            );
+    fn add_client_urls(&mut self) {
+        self.set("etcd-addr", "off".to_owned());
+        let mut all: Vec<ListenUrl> = Vec::new();
+        for (option, default) in [
+            ("listen-client-urls", "http://localhost:2379"),
+            ("listen-client-http-urls", ""),
+            ("listen-metrics-urls", ""),
+        ] {
+            let urls: Vec<ListenUrl> = self.urls(option, default);
+            if !urls.is_empty() {
+                self.set_compat(option, urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+            }
+            for url in urls {
+                if let Some(other) = all.iter().find(|other| other.addr == url.addr) {
+                    self.problems
+                        .push(format!("--{option}: {url} has the address of {other}; use another port"));
+                }
+                all.push(url);
+            }
         }
-        if let Some(url) = self.urls("advertise-client-urls", "").first() {
-            self.set("advertise-etcd-addr", url.authority());
+        let given = self.options.get("advertise-client-urls").and_then(|urls| urls.split(',').next());
+        let given = given.map(|url| url.trim().trim_end_matches('/').to_owned());
+        if let Some(url) = given.or(all.first().map(ToString::to_string)) {
+            self.set_compat("advertise-client-urls", url);
         }
-        self.listen("listen-addr", "listen-peer-urls", "http://localhost:2380");
-        let metrics = self.listen("metrics-addr", "listen-metrics-urls", "");
-        if metrics.iter().any(|url| url.is_tls) {
-            self.set("metrics-tls", "true".to_owned());
+    }
+
+    /// Sets the one address on which the member listens for others. Returns the one that it advertises.
+    fn add_peer_addresses(&mut self, advertised: Option<String>, machine: Machine) -> Option<String> {
+        let urls: Vec<ListenUrl> = self.urls("listen-peer-urls", "http://localhost:2380");
+        // etcd needs the options `--initial-…` only once.
+        let has_port = |addr: &str, url: &ListenUrl| matches!(url.addr, ListenAddr::Tcp(it) if addr.ends_with(&format!(":{}", it.port())));
+        let last_addr = machine.last_addr.filter(|addr| urls.iter().any(|url| has_port(addr, url)));
+        let advertised = advertised.or(last_addr.map(str::to_owned));
+        let advertised_addr = advertised.as_ref().and_then(|addr| addr.parse::<SocketAddr>().ok());
+        let listen = peer_listen_addr(&urls, advertised_addr);
+        let mut listen =
+            listen.map_err(|why| self.problems.push(format!("--listen-peer-urls: {why}"))).ok()?;
+        if listen.port() == 0 {
+            listen.set_port((machine.free_port)(listen).unwrap_or(0));
         }
+        self.set("listen-addr", listen.to_string());
+        let advertised = match advertised {
+            Some(name) if advertised_addr.is_none() => name,
+            _ => {
+                let mut addr = advertised_addr.unwrap_or(listen);
+                // etcd accepts this for a member that stays alone.
+                if addr.ip().is_unspecified() {
+                    addr.set_ip(Ipv4Addr::LOCALHOST.into());
+                }
+                addr.to_string()
+            }
+        };
+        self.set("advertise-addr", advertised.clone());
+        Some(advertised)
     }
 
     /// The own address, and the members that form or have formed the cluster.
@@ -221,7 +263,7 @@ impl StartCommand<'_> {
         let mut members = BTreeMap::new();
         for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let parsed = entry.split_once('=').ok_or("expected NAME=URL".to_owned());
-            match parsed.and_then(|(name, url)| Ok((name, Url::parse(url)?.authority()))) {
+            match parsed.and_then(|(name, url)| Ok((name, url.parse::<PeerUrl>()?.addr))) {
                 // A member can have several URLs. The first one counts.
                 Ok((name, addr)) => {
                     members.entry(name).or_insert(addr);
@@ -230,14 +272,25 @@ impl StartCommand<'_> {
             }
         }
         let listed = members.remove(name(self.options));
-        let own = self.urls("initial-advertise-peer-urls", "").first().map(Url::authority).or(listed);
+        if listed.is_none() && !members.is_empty() && !machine.has_member {
+            self.problems
+                .push(format!("--initial-cluster: add this member, whose --name is {}", name(self.options)));
+        }
+        let advertised = self.urls::<PeerUrl>("initial-advertise-peer-urls", "").into_iter().next();
+        let own = self.add_peer_addresses(advertised.map(|url| url.addr).or(listed), machine);
+        if self.add_switch("force-new-cluster") && machine.has_member {
+            return;
+        }
         // The members that form a cluster need the same list, so it is sorted.
         let mut join: BTreeSet<String> = members.into_values().collect();
         if let Some(addr) = &own {
             join.remove(addr);
-            self.set("advertise-addr", addr.clone());
         }
-        let exists = self.options.get("initial-cluster-state").is_some_and(|state| state == "existing");
+        let exists = self.parse("initial-cluster-state", |state| match state {
+            "new" | "existing" => Ok(state == "existing"),
+            _ => Err("expected new or existing".to_owned()),
+        });
+        let exists = exists == Some(true);
         if join.is_empty() {
             if machine.has_member {
                 return;
@@ -252,19 +305,65 @@ impl StartCommand<'_> {
             }
             return;
         }
-        if !machine.has_member && !machine.has_token {
-            self.problems.push(format!("--initial-cluster: {MISSING_TOKEN}"));
-        }
         join.extend(own.filter(|_| !exists));
         self.set("join", join.into_iter().collect::<Vec<_>>().join(","));
+    }
+
+    /// As in etcd, the certificates count only with `https://`.
+    fn add_peer_tls(&mut self, machine: Machine) {
+        let options = self.options;
+        let has = |option: &&str| options.contains_key(*option);
+        if !options.get("listen-peer-urls").is_some_and(|urls| urls.contains("https://")) {
+            return self.set_compat("peer-tls", false);
+        }
+        let restrictions = ["peer-trusted-ca-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
+        let is_required =
+            self.parse("peer-client-cert-auth", parse_switch) == Some(true) || restrictions.iter().any(has);
+        if !is_required || machine.has_token {
+            return;
+        }
+        for option in
+            ["peer-trusted-ca-file", "peer-cert-file", "peer-key-file"].into_iter().filter(|it| !has(it))
+        {
+            self.problems.push(format!("--{option} is missing: members need it to verify each other"));
+        }
+        let files = ["peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file"];
+        for option in restrictions.into_iter().chain(files).filter(has) {
+            self.set_compat(option, &options[option]);
+        }
     }
 
     fn add_client_tls(&mut self) {
         for (option, setting) in
             [("cert-file", "etcd-cert"), ("key-file", "etcd-key"), ("trusted-ca-file", "client-ca")]
         {
-            if let Some(file) = self.options.get(option).filter(|file| !file.is_empty()) {
+            if let Some(file) = self.options.get(option) {
                 self.set(setting, file.clone());
+            }
+        }
+        self.add_switch("client-cert-auth");
+        for option in ["tls-min-version", "tls-max-version"] {
+            if self.parse(option, parse_tls_version).is_some() {
+                self.set_compat(option, &self.options[option]);
+            }
+        }
+        if let Some(suites) = self.options.get("cipher-suites") {
+            self.set_compat("cipher-suites", suites);
+        }
+    }
+
+    fn add_limits(&mut self) {
+        self.add_switch("enable-grpc-gateway");
+        for option in [
+            "quota-backend-bytes",
+            "max-txn-ops",
+            "max-request-bytes",
+            "max-concurrent-streams",
+            "max-learners",
+        ] {
+            // With 0, etcd uses a default.
+            if let Some(number) = self.parse(option, parse_number::<i64>).filter(|number| *number != 0) {
+                self.set_compat(option, number);
             }
         }
     }
@@ -287,11 +386,8 @@ impl StartCommand<'_> {
     /// Sets the setting with the name of an option, whose value is a number of `unit`. A smaller number than `least`
     /// is raised. With 0, etcd uses a default.
     fn add_time(&mut self, option: &str, unit: &str, least: u64) {
-        let Some(text) = self.options.get(option) else { return };
-        match text.parse::<u64>() {
-            Ok(0) => {}
-            Ok(number) => self.set(option, format!("{}{unit}", number.max(least))),
-            Err(_) => self.problems.push(format!("--{option}={text}: expected a whole number")),
+        if let Some(number) = self.parse(option, parse_number::<u64>).filter(|number| *number != 0) {
+            self.set(option, format!("{}{unit}", number.max(least)));
         }
     }
 
@@ -311,53 +407,57 @@ impl StartCommand<'_> {
     }
 }
 
-struct Url {
-    is_tls: bool,
-    host: String,
-    port: u16,
+fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "expected a whole number".to_owned())
 }
 
-impl Url {
-    fn parse(text: &str) -> Result<Self, String> {
+/// As in Go. A file can also have the words of YAML 1.1.
+fn parse_switch(text: &str) -> Result<bool, String> {
+    match &*text.to_lowercase() {
+        "true" | "t" | "1" | "yes" | "on" => Ok(true),
+        "false" | "f" | "0" | "no" | "off" => Ok(false),
+        _ => Err("expected true or false".to_owned()),
+    }
+}
+
+/// The URL at which a member is reached.
+#[derive(PartialEq)]
+struct PeerUrl {
+    /// `host:port`.
+    addr: String,
+}
+
+impl FromStr for PeerUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
         let parsed = text.parse::<Uri>().ok().and_then(|uri| {
-            let is_tls = uri.scheme() == Some(&Scheme::HTTPS);
-            let is_known = is_tls || uri.scheme() == Some(&Scheme::HTTP);
+            let is_known = [Scheme::HTTPS, Scheme::HTTP].contains(uri.scheme()?);
             let is_plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
-            let host = uri.host().filter(|host| is_known && is_plain && !host.is_empty())?.to_owned();
-            Some(Self { is_tls, host, port: uri.port_u16()? })
+            let host = uri.host().filter(|host| is_known && is_plain && !host.is_empty())?;
+            Some(Self { addr: format!("{host}:{}", uri.port_u16()?) })
         });
         parsed.ok_or_else(|| "expected https://HOST:PORT".to_owned())
     }
-
-    fn authority(&self) -> String {
-        format!("{}:{}", self.host, self.port)
-    }
-
-    /// The address to listen on. As in etcd, no other host name than `localhost` is possible.
-    fn addr(&self) -> Result<SocketAddr, String> {
-        let host = self.host.trim_matches(['[', ']']);
-        let ip = if host == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { host.parse::<IpAddr>() };
-        let ip = ip.map_err(|_| format!("expected an IP address instead of {host}"))?;
-        Ok(SocketAddr::new(ip, self.port))
-    }
 }
 
-/// The address to listen on for all URLs. Members have one socket for each purpose, so several URLs mean
-/// all addresses of the machine. Of several loopback addresses, the first one counts.
-fn listen_addr(urls: &[Url]) -> Result<Option<SocketAddr>, String> {
-    let addrs = urls.iter().map(Url::addr).collect::<Result<Vec<_>, _>>()?;
-    let Some(first) = addrs.first() else { return Ok(None) };
-    if addrs.iter().any(|addr| addr.port() != first.port()) {
-        return Err("all URLs must have the same port".to_owned());
-    }
-    if addrs.len() == 1 || addrs.iter().all(|addr| addr.ip().is_loopback()) {
-        return Ok(Some(*first));
-    }
-    let any: IpAddr = match addrs.iter().any(SocketAddr::is_ipv6) {
-        true => Ipv6Addr::UNSPECIFIED.into(),
-        false => Ipv4Addr::UNSPECIFIED.into(),
+/// A member has one socket for the others, which connect only to its advertised address.
+fn peer_listen_addr(urls: &[ListenUrl], advertised: Option<SocketAddr>) -> Result<SocketAddr, &'static str> {
+    let tcp = |url: &ListenUrl| match url.addr {
+        ListenAddr::Tcp(addr) => Ok(addr),
+        ListenAddr::Unix(_) => Err("members need an IP address; use https://IP:PORT"),
     };
-    Ok(Some(SocketAddr::new(any, first.port())))
+    let addrs = urls.iter().map(tcp).collect::<Result<Vec<_>, _>>()?;
+    if let Some(addr) = advertised.filter(|addr| addrs.contains(addr)) {
+        return Ok(addr);
+    }
+    let outward: Vec<SocketAddr> = addrs.iter().copied().filter(|addr| !addr.ip().is_loopback()).collect();
+    let (([addr], _) | ([], [addr, ..])) = (&outward[..], &addrs[..]) else {
+        return Err("a member listens for others on one address; list only the one that they use");
+    };
+    // In etcd, 0.0.0.0 includes IPv6.
+    let needs_ipv6 = addr.ip().is_unspecified() && advertised.is_some_and(|addr| addr.is_ipv6());
+    Ok(if needs_ipv6 { SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()) } else { *addr })
 }
 
 #[cfg(test)]

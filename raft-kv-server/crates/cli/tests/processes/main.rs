@@ -24,6 +24,7 @@ mod crash_points;
 mod custom_root;
 mod cut_off_member;
 mod drop_in;
+mod etcd_snapshots;
 mod etcdctl;
 mod external_roots;
 mod failing_disk;

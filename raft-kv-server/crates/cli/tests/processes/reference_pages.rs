@@ -109,8 +109,26 @@ fn threat_model() {
             Role::ALL.map(|role| [role.holders(), role.thief_can()].map(str::to_owned))
         ),
     );
-    check("threat-model.md", &page);
+    check("threat-model.md", &(page + UNDER_ETCD));
 }
+
+const UNDER_ETCD: &str = "
+## Under `raft-kv etcd`
+
+Options mean what they mean in etcd, which is weaker than `raft-kv start`. Traffic between members is always encrypted.
+
+| weaker | remedy |
+|---|---|
+| Without authentication, every client is an administrator of the etcd API. It can change tasks and users, read \
+secrets, and announce a member, which gets all secrets | `etcdctl auth enable` |
+| With `--client-cert-auth`, your CA can issue a certificate for root | guard its key |
+| `http://` and `unix://` need no certificate, and carry passwords in the clear. `https://` needs none without \
+`--trusted-ca-file`, and allows TLS 1.2 | `https://`, `--trusted-ca-file`, `--tls-min-version` |
+| Any process at an announced address can join in that place, and any at a listed address can pose as the cluster \
+towards a new member | `--peer-trusted-ca-file` with `--peer-cert-allowed-cn`, or `RAFT_KV_TOKEN` |
+| `ca rotate --stolen` does not revoke certificates of your CA. It only makes new members need a token | replace \
+that CA, too |
+";
 
 #[test]
 fn command_line() {

@@ -85,7 +85,7 @@ fn two_members_and_a_witness_survive_each_loss_with_tools() {
     etcdctl
         .run(&["--command-timeout=2s", "--insecure-skip-tls-verify", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
-    witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);
+    raft_kv(&["get", "before", "--data-dir", path_str(&witness.data_dir)]).assert_fails(3, &["witness"]);
     members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["already votes"]);
     let shown = members[0].cli_text(&["status", "members"]).stdout;
     assert!(shown.contains(" witness "), "{shown}");

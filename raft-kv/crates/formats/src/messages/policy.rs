@@ -163,6 +163,7 @@ mod tests {
         ("Leases", Allowed::Users),
         ("Members", Allowed::Users),
         ("LocalMembers", Allowed::Users),
+        ("MemberAdd", Allowed::Admins),
         ("MemberPromote", Allowed::Admins),
         ("MemberRemove", Allowed::Admins),
         ("Info", Allowed::Users),

@@ -212,6 +212,8 @@ requests! {
     48 => SealSecret { id: String, plain: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
     /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.
     49 => OpenSecret { id: String, sealed: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
+    /// Announces a member that will join from `addr`.
+    50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
 }
 
 fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
@@ -258,7 +260,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
 /// The request of a joining member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinRequest {
-    /// The secret part of the join token.
+    /// The secret part of the join token; empty for a peer, which has none.
     pub secret: SecretString,
     /// The certificate signing request (DER).
     pub request: Bytes,

@@ -39,7 +39,8 @@ pub use root::{
     is_certificate_authority, key_digest_of,
 };
 pub use token::{ClusterToken, JoinSecret, JoinToken, MemberToken};
-pub use token_proof::{TlsSessionId, TokenClaim};
+pub(crate) use token_proof::proven;
+pub use token_proof::{Prover, TlsSessionId, TokenClaim};
 pub use verify::{
     ConnectionPurpose, TLS_NAME, admit, check_server_identity, pinned_root, predecessor_dns_name,
 };

@@ -66,6 +66,53 @@ impl JoinSecret {
     }
 }
 
+/// What a member without a certificate of the cluster identifies itself with, and recognizes the others by.
+pub trait Prover: Send + Sync {
+    /// Proves `claim` on the connection with this ID.
+    fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes;
+
+    /// Checks a proof of the connecting node.
+    ///
+    /// # Errors
+    /// The reason, for that node.
+    fn verify_node(&self, claim: TokenClaim<'_>, session: &TlsSessionId, proof: &Bytes)
+    -> Result<(), String>;
+
+    /// Checks the proof of the member that listens at `endpoint` (`host:port`).
+    ///
+    /// # Errors
+    /// Why it is not trusted.
+    fn verify_member(&self, endpoint: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String>;
+
+    /// What the request to join contains.
+    fn secret(&self) -> String;
+}
+
+impl Prover for JoinSecret {
+    fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes {
+        JoinSecret::prove(self, claim, session)
+    }
+
+    fn verify_node(
+        &self,
+        claim: TokenClaim<'_>,
+        session: &TlsSessionId,
+        proof: &Bytes,
+    ) -> Result<(), String> {
+        let why = "it was started with another cluster token; give all members the same";
+        if self.verify(claim, session, proof) { Ok(()) } else { Err(why.into()) }
+    }
+
+    fn verify_member(&self, _: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String> {
+        let why = "the server there does not know the cluster token, so it is not trusted";
+        if self.verify(TokenClaim::Member, session, proof) { Ok(()) } else { Err(why.into()) }
+    }
+
+    fn secret(&self) -> String {
+        self.to_text()
+    }
+}
+
 impl UnlockKey {
     /// Proves on the connection with this ID that the connecting node knows this key. The key itself is never
     /// sent, because a thief with the token can pose as the server.
@@ -83,7 +130,7 @@ impl UnlockKey {
     }
 }
 
-fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> BytesMut {
+pub(crate) fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> BytesMut {
     let mut message = BytesMut::from(CONTEXT);
     message.extend_from_slice(session);
     claim.encode(&mut message);

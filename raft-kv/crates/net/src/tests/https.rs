@@ -51,7 +51,7 @@ pub(super) fn handshake_trusting(
     };
     let name = ServerName::try_from(host).unwrap();
     let mut client = ClientConnection::new(Arc::new(config), name).unwrap();
-    let mut server = ServerConnection::new(live.https_config(&[b"h2"])).unwrap();
+    let mut server = ServerConnection::new(live.https_config(&[b"h2"], &Default::default())).unwrap();
     while server.is_handshaking() {
         let mut wire = Vec::new();
         while client.wants_write() {
@@ -69,7 +69,7 @@ pub(super) fn handshake_trusting(
         client.process_new_packets().expect("the listener presents a valid certificate");
     }
     let shown = client.peer_certificates().unwrap()[0].to_vec();
-    live.https_peer(&server).map(|peer| (peer, shown))
+    live.https_peer(&server, &Default::default()).map(|peer| (peer.unwrap(), shown))
 }
 
 pub(super) fn listener(authority: &TestCa) -> LiveTrust {

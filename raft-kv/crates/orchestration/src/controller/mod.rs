@@ -214,7 +214,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         Fut: Future<Output = Result<Next, E>>,
         E: Display,
     {
-        let orchestrator = self.orchestrator.fenced(fence.clone());
+        let orchestrator = Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
         let mut cache = orchestrator.cache().await?;
         let mut queue = RetryQueue::new(orchestrator.clock().clone());
         queue.extend(self.all_keys(cache.state()));

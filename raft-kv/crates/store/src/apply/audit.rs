@@ -5,8 +5,8 @@
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    AuthChange, Author, AuthorKind, ConfChange, IssuedFor, KeyRange, NodeId, PointChange, TrustChange,
-    readable,
+    AuthChange, Author, AuthorKind, ConfChange, IssuedFor, KeyRange, MemberAction, NodeId, PointChange,
+    TrustChange, readable,
 };
 
 use super::batch::{ApplyBatch, AuditEvent};
@@ -136,8 +136,15 @@ fn trust_action(
         TrustChange::KeyActivate { id, .. } => ("data-key-rotate", id.to_string()),
         TrustChange::Unlock { key: Some(_), .. } => ("unlock-key-set", String::new()),
         TrustChange::Unlock { key: None, .. } => ("autolock-off", String::new()),
-        TrustChange::MemberRequest { id, is_removal: true } => ("member-rm-request", label(view, *id)?),
-        TrustChange::MemberRequest { id, is_removal: false } => ("member-promote-request", label(view, *id)?),
+        TrustChange::MemberRequest { id, action: MemberAction::Add } => {
+            ("member-add-request", id.to_string())
+        }
+        TrustChange::MemberRequest { id, action: MemberAction::Remove } => {
+            ("member-rm-request", label(view, *id)?)
+        }
+        TrustChange::MemberRequest { id, action: MemberAction::Promote } => {
+            ("member-promote-request", label(view, *id)?)
+        }
         TrustChange::Purge(_)
         | TrustChange::Reissue { .. }
         | TrustChange::VerifiedCertificates { .. }

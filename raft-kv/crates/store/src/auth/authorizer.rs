@@ -119,8 +119,9 @@ impl Authorizer {
         let access = match caller {
             Caller::Internal | Caller::Administrator => Access::Unchecked,
             Caller::Orchestrator if !status.enabled => Access::Orchestrator,
+            Caller::EtcdClient if !status.enabled || mutation!(KeepEtcdRights) => Access::Root,
             _ if !status.enabled => Access::Disabled,
-            Caller::Anonymous | Caller::Orchestrator => Access::NoUser,
+            Caller::Anonymous | Caller::Orchestrator | Caller::EtcdClient => Access::NoUser,
             // Tokens are resolved when a request is received, so none should arrive here.
             Caller::Bearer { .. } => return Err(Rejection::Auth(AuthRejection::InvalidToken).into()),
             Caller::User { revision: checked, .. } if *checked != revision => {

@@ -104,12 +104,15 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
         Caller::Internal
         | Caller::Administrator
         | Caller::Orchestrator
+        | Caller::EtcdClient
         | Caller::Anonymous
         | Caller::Bearer { .. } => (None, None),
     };
     let authorizer = match batch.authorizers.get(&name) {
-        // It has no name either, but other permissions than the callers that share this entry.
-        _ if *caller == Caller::Orchestrator => Rc::new(Authorizer::of(batch.view(), caller)?),
+        // They have no name either, but other permissions than the callers that share this entry.
+        _ if matches!(caller, Caller::Orchestrator | Caller::EtcdClient) => {
+            Rc::new(Authorizer::of(batch.view(), caller)?)
+        }
         Some(authorizer) => authorizer.clone(),
         None => {
             let authorizer = Rc::new(Authorizer::of(batch.view(), caller)?);

@@ -22,5 +22,5 @@ pub(crate) use change::purge;
 pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;
 pub use query::query;
-pub use records::{AuthStatus, UserRecord, status, user};
-pub(crate) use records::{ROOT, names, role, status_key, user_key, users};
+pub use records::{AuthStatus, RoleRecord, UserRecord, names, role, status, user, users};
+pub(crate) use records::{ROOT, status_key, user_key};

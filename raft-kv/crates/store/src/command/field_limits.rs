@@ -24,7 +24,9 @@ pub fn member(record: &MemberRecord) -> Result<(), Rejection> {
     if record.id == NodeId(0) {
         return Err(Rejection::invalid("member ID", "it must not be 0"));
     }
-    text("member name", &record.name, MAX_NAME_BYTES)?;
+    if !record.is_announced() {
+        text("member name", &record.name, MAX_NAME_BYTES)?;
+    }
     text("member address", &record.addr, MAX_ADDR_BYTES)?;
     match record.client_url.as_str() {
         "" => Ok(()),
@@ -52,6 +54,6 @@ pub fn kind(kind: MemberKind) -> Result<(), Rejection> {
             let why = format!("{replace_after:?} is too short; use at least {MIN_REPLACE_AFTER:?}");
             Err(Rejection::invalid("time until a spare replaces a voter", why))
         }
-        MemberKind::Spare { .. } | MemberKind::Replica | MemberKind::Witness => Ok(()),
+        MemberKind::Spare { .. } | MemberKind::Replica | MemberKind::Witness | MemberKind::Learner => Ok(()),
     }
 }

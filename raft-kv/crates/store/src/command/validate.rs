@@ -13,7 +13,7 @@ use crate::command::{Command, RetentionChange};
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,
-    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MAX_TXN_RANGES, MIN_LEASE_TTL,
+    MAX_REQUEST_BYTES, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MAX_TXN_RANGES, MIN_LEASE_TTL,
 };
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
@@ -36,6 +36,10 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
             let why = format!("{} leases in one step, the limit is {MAX_LEASES_PER_EXPIRY}", ids.len());
             Err(Rejection::invalid("ids", why))
         }
+        Command::MemberUpdate(record) if record.is_announced() => Err(Rejection::invalid(
+            "member name",
+            "it is empty; if the member has not joined yet, remove it and add it again",
+        )),
         Command::MemberUpdate(record) => member(record),
         Command::MemberLabels { labels, .. } => super::field_limits::labels(labels),
         Command::Tenant(change) => crate::quota::tenants::validate(change),
@@ -136,8 +140,13 @@ impl TxnSize {
 /// Rejects a transaction with too many operations or ranges, too much nesting or data, or a path
 /// that changes a key twice.
 pub fn validate_txn(request: &Txn) -> Result<(), Rejection> {
+    validate_txn_within(request, MAX_STORE_TXN_OPS)
+}
+
+/// Like [`validate_txn`], with at most `ops` operations in each list.
+pub fn validate_txn_within(request: &Txn, ops: usize) -> Result<(), Rejection> {
     let mut size = TxnSize::default();
-    txn_level(request, MAX_TXN_OPS, 1, &mut size)?;
+    txn_level(request, ops, 1, &mut size)?;
     let TxnSize { bytes, ranges } = size;
     if bytes > MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge { len: bytes as u64, max: MAX_REQUEST_BYTES as u64 });

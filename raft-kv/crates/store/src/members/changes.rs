@@ -42,8 +42,7 @@ pub fn config(
     if let Some(needed) = forming(batch.view())? {
         // Read replicas and spares never become voters by joining.
         let placements = placements::placements(batch.view())?;
-        let is_standby =
-            |id: &&NodeId| kind_in(&placements, **id).is_some_and(|kind| kind != MemberKind::Witness);
+        let is_standby = |id: &&NodeId| kind_in(&placements, **id).is_some_and(MemberKind::is_standby);
         if (batch.conf.voters.len() + batch.conf.learners.iter().filter(is_standby).count()) as u64 >= needed
         {
             batch.overlay.remove(Table::Meta, meta::FORMING);
@@ -116,6 +115,10 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
     let Some(old) = load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))? else {
         return Err(Rejection::MemberNotFound { id: record.id }.into());
     };
+    // Only a join ends an announcement.
+    if old.is_announced() {
+        return Err(Rejection::invalid("member name", "a member gets it when it joins").into());
+    }
     check_name(batch.view(), record)?;
     // A stolen member must not escape a purge by exchanging its name with another one.
     if old.name != record.name {
@@ -128,7 +131,7 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
 
 /// Rejects a name that another member uses.
 fn check_name(view: &dyn StateView, record: &MemberRecord) -> Result<(), ApplyError> {
-    check_unique(view, record, "name", |record| &record.name)
+    if record.is_announced() { Ok(()) } else { check_unique(view, record, "name", |record| &record.name) }
 }
 
 /// Rejects a name or address that another member uses.

@@ -1,10 +1,11 @@
 //! The members of the cluster: their records and runs, the cluster version that their builds support,
-//! and the three ways in which a cluster begins: genesis, a restore, and a new epoch.
+//! and the ways in which a cluster begins: genesis, an import, a restore, and a new epoch.
 
 pub(crate) mod changes;
 pub mod cluster_version;
 pub(crate) mod epoch;
 pub(crate) mod genesis;
+pub(crate) mod import;
 pub mod newer_build;
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod next_version;

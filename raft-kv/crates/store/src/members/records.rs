@@ -37,7 +37,7 @@ pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, Stora
         (_, true) => MemberRole::Voter,
         (Some(MemberKind::Replica), false) => MemberRole::Replica,
         (Some(MemberKind::Spare { .. }), false) => MemberRole::Spare,
-        (Some(MemberKind::Witness) | None, false) => MemberRole::Learner,
+        (Some(MemberKind::Witness | MemberKind::Learner) | None, false) => MemberRole::Learner,
     };
     let members = records(view)?;
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
@@ -52,6 +52,12 @@ pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
 /// Whether the node is a member.
 pub fn is_member(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
     Ok(view.get(Table::Members, &member_key(id))?.is_some())
+}
+
+/// Whether the node is a member that has joined, and was not only announced.
+pub fn has_joined(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
+    let record: Option<MemberRecord> = load(view, Table::Members, &member_key(id))?;
+    Ok(record.is_some_and(|record| !record.is_announced()))
 }
 
 /// Rejects a new read replica, or another new member, if there is no room for it.

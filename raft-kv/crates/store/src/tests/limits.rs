@@ -48,19 +48,19 @@ fn keys_values_and_requests() {
 #[test]
 fn operations_and_depth() {
     let bench = &mut Bench::new();
-    accepted(bench, txn(vec![TxnOp::get("a"); MAX_TXN_OPS]));
+    accepted(bench, txn(vec![TxnOp::get("a"); MAX_STORE_TXN_OPS]));
     rejected(
         bench,
-        txn(vec![TxnOp::get("a"); MAX_TXN_OPS + 1]),
-        |why| matches!(why, Rejection::TooManyOps { list, len: 129, max: 128 } if list == "success"),
+        txn(vec![TxnOp::get("a"); MAX_STORE_TXN_OPS + 1]),
+        |why| matches!(why, Rejection::TooManyOps { list, len: 32769, max: 32768 } if list == "success"),
     );
     // A nested transaction may only have as many operations as its parent left over.
     let inner = |len| TxnOp::Txn(Txn { failure: vec![TxnOp::get("a"); len], ..Default::default() });
-    accepted(bench, txn(vec![inner(MAX_TXN_OPS - 1)]));
+    accepted(bench, txn(vec![inner(MAX_STORE_TXN_OPS - 1)]));
     rejected(
         bench,
-        txn(vec![inner(MAX_TXN_OPS)]),
-        |why| matches!(why, Rejection::TooManyOps { list, max: 127, .. } if list == "failure"),
+        txn(vec![inner(MAX_STORE_TXN_OPS)]),
+        |why| matches!(why, Rejection::TooManyOps { list, max: 32767, .. } if list == "failure"),
     );
     accepted(bench, Command::Txn(nested(MAX_TXN_DEPTH)));
     rejected(bench, Command::Txn(nested(MAX_TXN_DEPTH + 1)), |why| {

@@ -7,6 +7,7 @@ mod costs;
 mod epoch;
 mod etcd_semantics;
 mod feeds;
+mod import;
 mod key_history;
 mod limits;
 mod model;

@@ -8,7 +8,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::*;
 
 use crate::limits::{
-    MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_RAISED_REVISION, MAX_TXN_DEPTH, MAX_TXN_OPS, MIN_LEASE_TTL,
+    MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_RAISED_REVISION, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MIN_LEASE_TTL,
 };
 use crate::{Command, CommandResponse};
 
@@ -74,7 +74,7 @@ impl Model {
                 Ok(CommandResponse::Delete(answer))
             }
             Command::Txn(request) => {
-                valid_txn(request, MAX_TXN_OPS, 1)?;
+                valid_txn(request, MAX_STORE_TXN_OPS, 1)?;
                 check_twice(request)?;
                 let before = self.newest().clone();
                 self.check_path(&before, request)?;

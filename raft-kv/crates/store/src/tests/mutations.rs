@@ -40,6 +40,7 @@ fn each_mutation_of_permissions_and_alarms_is_detected() {
     check(mutation::RollbackByReader, users::a_rollback_requires_read_and_write_permission);
     check(mutation::AdministerAsClient, users::clients_are_no_administrators);
     check(mutation::ActAsNamesake, users::a_certificate_acts_only_as_its_own_user);
+    check(mutation::KeepEtcdRights, users::the_rights_of_etcd_end_when_authentication_is_enabled);
     check(mutation::AdministerByCommonName, users::a_certificate_of_the_client_ca_never_administers);
     check(mutation::IgnoreNoSpace, alarms::low_space_rejects_writes_that_need_space);
     check(mutation::IgnoreDiskLow, alarms::a_voters_low_disk_rejects_only_writes_that_need_space);

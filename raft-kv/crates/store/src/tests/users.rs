@@ -335,6 +335,20 @@ pub fn a_certificate_of_the_client_ca_never_administers() {
     assert_eq!(caller(&bench, "user"), Caller::Anonymous);
 }
 
+/// A member that has not applied `auth enable` yet still proposes its commands.
+#[test]
+pub fn the_rights_of_etcd_end_when_authentication_is_enabled() {
+    let mut bench = Bench::with_permissions(&[]);
+    let administer = |bench: &mut Bench| {
+        let callers = [Caller::EtcdClient, Caller::Anonymous];
+        let entry = callers.map(|caller| by_caller(caller, Command::Quota { bytes: None })).to_vec();
+        bench.entries(&[entry]).outcomes.iter().map(|outcome| outcome.result.is_ok()).collect::<Vec<_>>()
+    };
+    assert_eq!(administer(&mut bench), [false, false]);
+    bench.auth_ok([AuthChange::Disable]);
+    assert_eq!(administer(&mut bench), [true, false]);
+}
+
 #[test]
 fn a_command_checked_against_older_users_and_roles_is_rejected() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);

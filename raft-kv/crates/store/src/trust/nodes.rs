@@ -89,13 +89,16 @@ pub(super) fn issue(
         return Err(Rejection::CertificateRejected { why }.into());
     }
     remove_expired(batch, now)?;
-    let known = node(batch.view(), new.id)?;
+    // The certificate of an interrupted join was never handed out.
+    let is_announced = crate::members::is_member(batch.view(), new.id)?
+        && !crate::members::has_joined(batch.view(), new.id)?;
+    let known = node(batch.view(), new.id)?.filter(|_| !is_announced);
     match &known {
         Some(known) if !renewal || known.role != new.role => {
             let why = "another node has this ID, or the role of the node has changed; try again".into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
-        None if renewal && !crate::members::is_member(batch.view(), new.id)? => {
+        None if renewal && !crate::members::has_joined(batch.view(), new.id)? => {
             let why = "the cluster does not know this node; let it join again with `raft-kv enroll`".into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
@@ -288,7 +291,7 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
     if revocation(view, id)?.is_some() {
         return Ok(NodeStanding::Removed);
     }
-    if crate::members::is_member(view, id)? {
+    if crate::members::has_joined(view, id)? {
         let role = node(view, id)?.map(|node| node.role).filter(|role| role.is_member());
         return Ok(NodeStanding::Known(role.unwrap_or(Role::Manager)));
     }

@@ -370,7 +370,7 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
     if let Some(next) = &sealing.next {
         let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
         let members: BTreeSet<NodeId> =
-            members::list(view, &conf)?.iter().map(|member| member.record.id).collect();
+            members::records(view)?.iter().filter(|it| !it.is_announced()).map(|it| it.id).collect();
         let witness = witness_in(&placements(view)?);
         let is_pending = |id: &NodeId| !next.stored.contains(id) && Some(*id) != witness;
         let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();

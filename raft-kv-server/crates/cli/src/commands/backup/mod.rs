@@ -2,21 +2,23 @@
 //! this file reads options and keys, and prints the results.
 
 mod archive;
+mod etcd_format;
 mod object_storage;
 mod summary;
 
 use std::path::Path;
 
-use raft_kv::backups::{BackupKey, RestorePlan, RestoreTo, RestoredCluster, restore_backup, verify_backup};
+use raft_kv::backups::{
+    BackupKey, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot, restore_backup, verify_backup,
+};
 use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::history::Moment;
 use raft_kv::tls::write_private;
-use serde::Serialize;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use self::object_storage::location;
-use self::summary::summary_text;
+use self::summary::{RestoredJson, summary_text};
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;
 use crate::failure::Failure;
@@ -33,6 +35,7 @@ pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
         BackupCommand::Archive(args) => archive::run(&args, output).await,
         BackupCommand::Verify(args) => verify(args, output).await,
         BackupCommand::Restore(args) => run_restore(*args, output).await,
+        BackupCommand::Export(args) => etcd_format::export(&args, output).await,
         BackupCommand::Key { file } => key(&file, output),
     }
 }
@@ -78,6 +81,9 @@ async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Fail
 
 async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_backup_key(args.key_file.as_deref())?;
+    if is_etcd_snapshot(&args.file) {
+        return etcd_format::verify(&args.file, key, output).await;
+    }
     let (file, measure) = (location(&args.file)?, Measure::reading(&args.file));
     if file.is_folder().await? {
         return archive::verify(file, measure, key, output).await;
@@ -87,13 +93,6 @@ async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failu
     let verified = progress.during("verify", measure, verify).await;
     let summary = verified.expect("verifying a backup does not panic")?;
     output.print(|| &summary, || summary_text(&file, &summary))
-}
-
-#[derive(Serialize)]
-struct RestoredJson<'a> {
-    #[serde(flatten)]
-    made: &'a RestoredCluster,
-    data_dir: String,
 }
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
@@ -124,6 +123,9 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
     let config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
+    if is_etcd_snapshot(&args.file) {
+        return etcd_format::restore(config, &args.file, &plan, output).await;
+    }
     let restore = restore_backup(config, location(&args.file)?, &plan);
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(

@@ -1,8 +1,17 @@
 //! The description of a backup, as JSON and as text.
 
 use raft_kv::backups::{BackupInfo, BackupSummary, Location};
+use serde::Serialize;
 
 use crate::output::text::{Text, fields, size, timestamp};
+
+/// The result of a restore.
+#[derive(Serialize)]
+pub(super) struct RestoredJson<'a, T> {
+    #[serde(flatten)]
+    pub made: &'a T,
+    pub data_dir: String,
+}
 
 /// What an incremental backup contains.
 pub(super) fn changes_text(info: &BackupInfo) -> String {

@@ -2,9 +2,9 @@
 
 use super::*;
 
-const NEW: Machine = Machine { has_member: false, has_token: false };
-const WITH_TOKEN: Machine = Machine { has_member: false, has_token: true };
-const EXISTING: Machine = Machine { has_member: true, has_token: false };
+const NEW: Machine = Machine { has_member: false, last_addr: None, has_token: false, free_port: |_| Some(7) };
+const WITH_TOKEN: Machine = Machine { has_token: true, ..NEW };
+const EXISTING: Machine = Machine { has_member: true, ..NEW };
 
 fn words(text: &str) -> EtcdOptions {
     let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
@@ -53,14 +53,19 @@ fn manifest_of_kubeadm_works() {
     let expect = "
         --name=node1
         --data-dir=/var/lib/etcd
-        --etcd-addr=0.0.0.0:2379
-        --advertise-etcd-addr=10.0.0.1:2379
+        --etcd-addr=off
+        --compat-listen-client-urls=https://127.0.0.1:2379,https://10.0.0.1:2379
+        --compat-listen-metrics-urls=http://127.0.0.1:2381
+        --compat-advertise-client-urls=https://10.0.0.1:2379
         --listen-addr=10.0.0.1:2380
-        --metrics-addr=127.0.0.1:2381
         --advertise-addr=10.0.0.1:2380
+        --compat-peer-trusted-ca-file=/etc/kubernetes/pki/etcd/ca.crt
+        --compat-peer-cert-file=/etc/kubernetes/pki/etcd/peer.crt
+        --compat-peer-key-file=/etc/kubernetes/pki/etcd/peer.key
         --etcd-cert=/etc/kubernetes/pki/etcd/server.crt
         --etcd-key=/etc/kubernetes/pki/etcd/server.key
         --client-ca=/etc/kubernetes/pki/etcd/ca.crt
+        --compat-client-cert-auth=true
         --auto-compaction-retention=off
         --watch-progress-notify-interval=5s";
     check(&words(KUBEADM), NEW, expect);
@@ -72,28 +77,17 @@ fn manifest_of_kubeadm_works() {
         .replace("--feature-gates=InitialCorruptCheck=true", "--experimental-initial-corrupt-check=true")
         .replace("--watch-progress", "--experimental-watch-progress");
     check(&words(&older), NEW, expect);
-    assert_eq!(
-        without_effect(&words(KUBEADM)),
-        [
-            "feature-gates",
-            "peer-cert-file",
-            "peer-client-cert-auth",
-            "peer-key-file",
-            "peer-trusted-ca-file",
-            "snapshot-count"
-        ]
-    );
+    assert_eq!(without_effect(&words(KUBEADM)), ["feature-gates", "snapshot-count"]);
 }
 
 #[test]
-fn second_control_plane_node_needs_a_token() {
+fn second_control_plane_node_only_joins() {
     let second = format!(
         "{KUBEADM} --name=node2 --initial-advertise-peer-urls=https://10.0.0.2:2380 \
          --initial-cluster=node1=https://10.0.0.1:2380,node2=https://10.0.0.2:2380 \
          --initial-cluster-state=existing"
     );
-    check_problems(&words(&second), NEW, &["RAFT_KV_TOKEN"]);
-    let translated = translate(&words(&second), WITH_TOKEN).unwrap();
+    let translated = translate(&words(&second), NEW).unwrap();
     assert!(translated.contains(&"--join=10.0.0.1:2380".to_owned()), "{translated:?}");
     assert_eq!(translate(&words(&second), EXISTING).unwrap(), translated);
 }
@@ -141,10 +135,12 @@ fn environment_of_a_chart_works() {
     assert!(options.contains_key("socket-reuse-port"));
     let addrs = [0, 1, 2].map(|number| format!("etcd-{number}.db.local:2380"));
     let expect = format!(
-        "--name=etcd-1 --data-dir=/bitnami/etcd/data --etcd-addr=0.0.0.0:2379 \
-         --advertise-etcd-addr=etcd-1.db.local:2379 --listen-addr=0.0.0.0:2380 \
+        "--name=etcd-1 --data-dir=/bitnami/etcd/data --etcd-addr=off \
+         --compat-listen-client-urls=https://0.0.0.0:2379 \
+         --compat-advertise-client-urls=https://etcd-1.db.local:2379 --listen-addr=0.0.0.0:2380 \
          --advertise-addr={} --join={} --etcd-cert=/opt/bitnami/etcd/certs/client/tls.crt \
-         --etcd-key=/opt/bitnami/etcd/certs/client/tls.key --client-ca=/opt/bitnami/etcd/certs/client/ca.crt",
+         --etcd-key=/opt/bitnami/etcd/certs/client/tls.key --client-ca=/opt/bitnami/etcd/certs/client/ca.crt \
+         --compat-client-cert-auth=true --compat-quota-backend-bytes=4294967296",
         addrs[1],
         addrs.join(",")
     );
@@ -177,10 +173,15 @@ log-level: debug
 unknown: 1
 ";
     let options = parse_file(file).unwrap();
-    let expect = "--name=one --data-dir=/data --etcd-addr=127.0.0.1:2 --listen-addr=127.0.0.1:1 \
-                  --etcd-cert=c --etcd-key=k --client-ca=ca --auto-compaction-retention=8h \
+    let expect = "--name=one --data-dir=/data --etcd-addr=off \
+                  --compat-listen-client-urls=https://127.0.0.1:2,https://[::1]:2 \
+                  --compat-advertise-client-urls=https://127.0.0.1:2 \
+                  --listen-addr=127.0.0.1:1 --advertise-addr=127.0.0.1:1 \
+                  --etcd-cert=c --etcd-key=k --client-ca=ca --compat-client-cert-auth=true \
+                  --auto-compaction-retention=8h \
                   --watch-progress-notify-interval=5000000000ns --log=error,raft=debug,audit=debug";
-    check(&options, NEW, expect);
+    check(&options, Machine { has_token: true, ..EXISTING }, expect);
+    check_problems(&options, NEW, &["--peer-trusted-ca-file is missing", "--peer-key-file is missing"]);
     assert_eq!(options["peer-cert-allowed-cn"], "a,b");
     assert!(parse_file("name: [").is_err());
 }
@@ -203,23 +204,45 @@ fn options_have_the_syntax_of_go() {
 }
 
 #[test]
-fn plaintext_and_missing_certificates_are_rejected() {
-    check_problems(&words(""), NEW, &["only with TLS"]);
-    check_problems(
-        &words("--listen-client-urls=https://127.0.0.1:1"),
-        NEW,
-        &["--client-cert-auth is missing"],
-    );
-    let many = "--client-cert-auth --listen-client-urls=https://h:1 --listen-peer-urls=http://127.0.0.1:1,\
-                http://127.0.0.1:2 --wal-dir=w --initial-cluster-state=existing --advertise-client-urls=h";
+fn all_problems_are_named() {
+    let many = "--client-cert-auth=maybe --listen-client-urls=https://h:1,http://[::1]:1,https://[::1]:1 \
+                --listen-peer-urls=http://10.0.0.1:1,http://10.0.0.2:1 --wal-dir=w --initial-cluster-state=existing";
     let expect = [
         "--wal-dir=w: the log is in the data directory",
-        "expected an IP address instead of h",
-        "expected https://HOST:PORT",
-        "same port",
+        "expected IP:PORT instead of h:1",
+        "use another port",
+        "on one address",
         "add the other members",
+        "expected true or false",
     ];
     check_problems(&words(many), NEW, &expect);
+}
+
+#[test]
+fn members_listen_for_each_other_on_one_listed_address() {
+    for (listen, advertise, expect) in [
+        ("http://127.0.0.1:1,http://10.0.0.1:1", "http://host:1", "10.0.0.1:1 --advertise-addr=host:1"),
+        (
+            "http://10.0.0.1:1,http://10.0.0.2:1",
+            "http://10.0.0.2:1",
+            "10.0.0.2:1 --advertise-addr=10.0.0.2:1",
+        ),
+        ("http://0.0.0.0:1", "http://[fd00::1]:1", "[::]:1 --advertise-addr=[fd00::1]:1"),
+        ("http://0.0.0.0:1", "http://0.0.0.0:1", "0.0.0.0:1 --advertise-addr=127.0.0.1:1"),
+        ("http://localhost:0", "", "127.0.0.1:7 --advertise-addr=127.0.0.1:7"),
+    ] {
+        let options =
+            words(&format!("--listen-peer-urls={listen} --initial-advertise-peer-urls={advertise}"));
+        let settings = translate(&options, NEW).unwrap().join(" ");
+        assert!(settings.contains(&format!("--listen-addr={expect} ")), "{settings}");
+    }
+}
+
+#[test]
+fn a_restart_needs_no_initial_options() {
+    let machine = Machine { last_addr: Some("host:1"), ..EXISTING };
+    let settings = translate(&words("--listen-peer-urls=http://0.0.0.0:1"), machine).unwrap();
+    assert!(settings.contains(&"--advertise-addr=host:1".to_owned()), "{settings:?}");
 }
 
 #[test]

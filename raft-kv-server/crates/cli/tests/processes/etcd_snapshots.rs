@@ -1,0 +1,216 @@
+//! Snapshots and data directories that are exchanged with a real etcd.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::client_files::ClientFiles;
+use crate::process::{
+    CommandOutput, Member, Process, cli_on, free_address, new_member, path_str, raft_kv, run, spawn,
+    wait_for_success,
+};
+
+const ROOT: &str = "--user=root:secret";
+
+/// The options with which `etcdctl` reaches a server.
+struct Etcdctl(Vec<String>);
+
+impl Etcdctl {
+    fn for_member(member: &Member, folder: &Path) -> Self {
+        let ClientFiles(certs) = ClientFiles::issue(member, "app", folder, &[]);
+        let mut options = vec![format!("--endpoints={}", member.etcd_url)];
+        for name in ["cacert", "cert", "key"] {
+            options.push(format!("--{name}={}.pem", certs.join(name).display()));
+        }
+        Self(options)
+    }
+
+    fn run(&self, line: &str, input: &str) -> CommandOutput {
+        let mut command = test_kit::etcdctl().unwrap();
+        command.args(&self.0).args(["--command-timeout=20s", "--dial-timeout=20s"]).args(line.split(' '));
+        run(command, input.as_bytes())
+    }
+
+    fn text(&self, line: &str) -> String {
+        self.run(line, "").success().unwrap()
+    }
+
+    /// All keys with their revisions, versions and leases, and the header.
+    fn all(&self) -> Value {
+        self.run(&format!("{ROOT} get / --prefix -w json"), "").json()
+    }
+
+    /// Writes enough keys for several levels of pages. The last revision deletes a key.
+    fn fill(&self) {
+        let value = "v".repeat(2000);
+        for round in 0..3 {
+            let puts: String =
+                (0..120).map(|number| format!("put /many/{number}/{round} {value}\n")).collect();
+            self.run("txn", &format!("\n{puts}\n\n")).assert_success();
+        }
+        self.run("put /large", &"v".repeat(100_000)).assert_success();
+        for line in ["put /app/a 1", "put /app/a 2", "put /gone 1", "del /gone"] {
+            self.text(line);
+        }
+    }
+}
+
+struct Etcd {
+    process: Process,
+    client: Etcdctl,
+}
+
+impl Etcd {
+    fn start(data_dir: &Path, options: &[&str]) -> Self {
+        let url = format!("http://{}", free_address());
+        let peer = format!("http://{}", free_address());
+        let mut command =
+            test_kit::etcd("default", data_dir, &url, &peer, &format!("default={peer}")).unwrap();
+        command.args(["--bcrypt-cost=4", "--heartbeat-interval=20", "--election-timeout=200"]).args(options);
+        let process = spawn(command);
+        let client = Etcdctl(vec![format!("--endpoints={url}")]);
+        wait_for_success("etcd responds", || client.run(&format!("{ROOT} get /"), ""));
+        Self { process, client }
+    }
+}
+
+fn etcdutl(words: &[&str]) -> CommandOutput {
+    let mut command = test_kit::etcdutl().unwrap();
+    command.args(words);
+    run(command, &[])
+}
+
+fn restore(file: &Path, data_dir: &Path) -> CommandOutput {
+    let addr = free_address();
+    cli_on(
+        data_dir,
+        &["backup", "restore", path_str(file), "--listen-addr", &addr, "--etcd-addr", "127.0.0.1:0"],
+    )
+}
+
+/// Exports the member's data, and returns the snapshot.
+fn export(member: &Member, folder: &Path) -> PathBuf {
+    let key = folder.join("backup.key");
+    let backup = folder.join("backup.rkb");
+    let snapshot = folder.join("export.db");
+    raft_kv(&["backup", "key", path_str(&key)]).assert_success();
+    member.cli(&["backup", "create", path_str(&backup), "--key-file", path_str(&key)]).assert_success();
+    let words = ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
+    raft_kv(&words).assert_success();
+    raft_kv(&words).assert_fails(1, &["exists already"]);
+    assert!(!folder.join("export.db.part.d").exists());
+    // Nobody without the key can forge a backup.
+    raft_kv(&["backup", "verify", path_str(&snapshot), "--key-file", path_str(&key)])
+        .assert_fails(1, &["was not made with the key"]);
+    snapshot
+}
+
+#[test]
+fn data_moves_from_etcd_and_back_with_tools() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let old = Etcd::start(&path("old"), &[]);
+    let granted = old.client.text("lease grant 600");
+    let lease = granted.split(' ').nth(1).unwrap();
+    old.client.text(&format!("put /leased v --lease={lease}"));
+    old.client.fill();
+    for line in [
+        "user add root:secret",
+        "user add reader:other",
+        "role add readers",
+        "role grant-permission readers read /app/ --prefix",
+        "user grant-role reader readers",
+        "auth enable",
+        &format!("{ROOT} snapshot save {}", path("etcd.db").display()),
+    ] {
+        old.client.text(line);
+    }
+    let expected = old.client.all();
+    let check = |client: &Etcdctl| {
+        assert!(client.all()["kvs"] == expected["kvs"], "the keys differ");
+        let status = client.text(&format!("{ROOT} lease timetolive {lease} --keys"));
+        assert!(status.contains("TTL(600s)") && status.contains("/leased"), "{status}");
+        assert_eq!(client.text("--user=reader:other get /app/a --print-value-only"), "2\n");
+        client.run("--user=reader:other put /app/a 3", "").assert_fails(1, &["permission denied"]);
+        client.run(&format!("{ROOT} get /app/a --rev=7"), "").assert_fails(1, &["compacted"]);
+    };
+
+    let database = path("old/member/snap/db");
+    restore(&database, &path("bare")).assert_fails(1, &["etcd is using it"]);
+    old.process.stop().unwrap();
+    assert_eq!(restore(&database, &path("bare")).json()["keys"], expected["count"]);
+
+    let mut damaged = fs::read(path("etcd.db")).unwrap();
+    damaged[50_000] ^= 1;
+    fs::write(path("damaged.db"), damaged).unwrap();
+    restore(&path("damaged.db"), &path("new")).assert_fails(5, &["checksum does not match"]);
+    assert!(!path("new").exists());
+
+    let verified = raft_kv(&["backup", "verify", path_str(&path("etcd.db")), "--json"]).json();
+    assert_eq!(verified["revision"], expected["header"]["revision"]);
+    restore(&path("etcd.db"), &path("new")).assert_success();
+    let member = Member::restart(&path("new"));
+    check(&Etcdctl::for_member(&member, folder.path()));
+
+    let snapshot = export(&member, folder.path());
+    let status = etcdutl(&["snapshot", "status", path_str(&snapshot), "-w", "json"]).json();
+    assert_eq!(status["totalKey"], expected["count"]);
+    assert_eq!(status["revision"], member.revision());
+    etcdutl(&["snapshot", "restore", path_str(&snapshot), "--data-dir", path_str(&path("back"))])
+        .assert_success();
+    let back = Etcd::start(&path("back"), &[]);
+    check(&back.client);
+    // This makes etcd merge the pages that raft-kv has written.
+    back.client.text(&format!("{ROOT} del /many --prefix"));
+    back.client.text(&format!("{ROOT} compact --physical {}", member.revision() + 1));
+    assert_eq!(back.client.all()["count"], 3);
+}
+
+#[test]
+fn directory_of_one_stopped_etcd_is_converted_with_tools() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().join("data");
+    let start = || Member::start_command(new_member("default", &[]), &dir);
+    let refuse = |parts: &[&str]| {
+        start().unwrap_err().assert_fails(1, parts);
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "nothing is left behind");
+    };
+    let mut etcd = Etcd::start(&dir, &["--backend-batch-interval=1h"]);
+    etcd.client.fill();
+    refuse(&["etcd is using it"]);
+    etcd.client.text("put /only-in-the-log v");
+    etcd.process.kill();
+    refuse(&["not stopped cleanly", "etcdctl snapshot save"]);
+
+    let etcd = Etcd::start(&dir, &["--strict-reconfig-check=false"]);
+    let added =
+        etcd.client.text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
+    etcd.process.stop().unwrap();
+    refuse(&["has 2 members", "raft-kv backup restore"]);
+
+    let etcd = Etcd::start(&dir, &[]);
+    etcd.client.text(&format!("member remove {}", added.split_whitespace().nth(1).unwrap()));
+    etcd.client.text("put _rk/t/1 v");
+    etcd.process.stop().unwrap();
+    refuse(&["_rk/t/1", "reserved"]);
+
+    let etcd = Etcd::start(&dir, &[]);
+    etcd.client.text("del _rk/t/1");
+    let expected = etcd.client.all();
+    etcd.process.stop().unwrap();
+    let original = fs::read(dir.join("member/snap/db")).unwrap();
+    // What a crash before the decision leaves.
+    fs::create_dir_all(dir.join("converting/state")).unwrap();
+    let member = start().unwrap();
+    assert_eq!(expected["header"]["revision"], member.revision());
+    assert!(Etcdctl::for_member(&member, folder.path()).all()["kvs"] == expected["kvs"], "the keys differ");
+    assert!(fs::read(dir.join("member.etcd/snap/db")).unwrap() == original);
+    member.put("/app/a", "3");
+    member.stop();
+
+    // What a crash after the decision leaves.
+    fs::create_dir(dir.join("converting")).unwrap();
+    fs::rename(dir.join("state"), dir.join("converting/state")).unwrap();
+    assert_eq!(start().unwrap().value("/app/a"), "3");
+}

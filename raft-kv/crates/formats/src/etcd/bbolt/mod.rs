@@ -1,0 +1,12 @@
+//! The file format of bbolt, etcd's database. Each bucket is a B+ tree, and a root bucket maps names to them.
+//!
+//! Existing crates need a list of free pages, which etcd does not write, or hold the whole file in memory.
+
+mod layout;
+mod reader;
+mod writer;
+
+pub use layout::is_database;
+pub(super) use layout::{SHA256_BYTES, damaged, read_failed, sha256};
+pub(super) use reader::{Cursor, Database, Pair};
+pub(super) use writer::DatabaseWriter;

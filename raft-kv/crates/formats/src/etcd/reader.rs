@@ -1,0 +1,191 @@
+//! Reads a snapshot of etcd, or the database in its data directory.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Seek, SeekFrom};
+
+use bytes::Bytes;
+use prost::Message;
+use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
+
+use super::bbolt::{Cursor, Database, Pair, SHA256_BYTES, damaged, read_failed, sha256};
+use super::schema::{
+    APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
+    MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
+};
+use crate::backup::BackupError;
+use crate::limits::MAX_RAISED_REVISION;
+
+/// The length of a database is a multiple of this. That is how etcd tells whether a checksum follows.
+const SECTOR_BYTES: u64 = 512;
+/// The maximum size of a user or a role in bytes. Their lists need much more memory when they are decoded.
+const MAX_AUTH_RECORD_BYTES: usize = 4 * 1024 * 1024;
+
+/// An open snapshot or database. Its methods fail with [`BackupError`] if it is damaged or can't be read.
+pub struct EtcdReader<R> {
+    database: Database<R>,
+    has_checksum: bool,
+}
+
+impl<R: Read + Seek> EtcdReader<R> {
+    /// Verifies the checksum, if the file has one.
+    pub fn open(mut file: R) -> Result<Self, BackupError> {
+        let file_bytes = file.seek(SeekFrom::End(0)).map_err(read_failed(0))?;
+        let rest = file_bytes % SECTOR_BYTES;
+        let len = file_bytes - rest;
+        let has_checksum = rest == SHA256_BYTES as u64;
+        if has_checksum {
+            let digest = sha256(&mut file, len).map_err(read_failed(0))?;
+            let mut stored = [0; SHA256_BYTES];
+            file.read_exact(&mut stored).map_err(read_failed(len))?;
+            if digest.as_ref() != stored {
+                return Err(damaged(len, "the checksum does not match the content"));
+            }
+        } else if rest != 0 {
+            return Err(damaged(file_bytes, "the file is truncated, or something was appended to it"));
+        }
+        Ok(Self { database: Database::open(file, len)?, has_checksum })
+    }
+
+    /// Whether the file has a checksum. Without one, damage within a key or a value is not detected.
+    pub fn has_checksum(&self) -> bool {
+        self.has_checksum
+    }
+
+    /// Whether authentication is enabled.
+    pub fn is_auth_enabled(&mut self) -> Result<bool, BackupError> {
+        let decode = |value: &[u8]| matches!(value, [0 | 1]).then(|| value == [1]);
+        Ok(self.setting(AUTH, AUTH_ENABLED, decode)?.unwrap_or_default())
+    }
+
+    /// The last entry of etcd's log that the database contains.
+    pub fn applied_index(&mut self) -> Result<u64, BackupError> {
+        let decode = |value: &[u8]| value.try_into().ok().map(u64::from_be_bytes);
+        Ok(self.setting(META, APPLIED_INDEX, decode)?.unwrap_or_default())
+    }
+
+    /// The IDs of the members, including learners.
+    pub fn members(&mut self) -> Result<Vec<u64>, BackupError> {
+        let mut members = Vec::new();
+        let mut cursor = self.bucket(MEMBERS)?;
+        while let Some(pair) = self.database.next(&mut cursor)? {
+            let id = u64::from_str_radix(&String::from_utf8_lossy(&pair.key), 16);
+            members.push(id.map_err(|_| invalid(MEMBERS, &pair))?);
+        }
+        Ok(members)
+    }
+
+    /// Passes all records to `take`: leases, roles, users, and then the changes of keys, the oldest first.
+    /// Returns the current revision, or the first error of `take`.
+    pub fn read_all<E>(
+        &mut self,
+        mut take: impl FnMut(EtcdRecord) -> Result<(), E>,
+    ) -> Result<Result<Revision, E>, BackupError> {
+        let mut revision = 1;
+        // A compaction removes the last revisions if they only deleted keys.
+        for name in COMPACTIONS {
+            let compaction = self.setting(META, name, RevisionKey::decode)?;
+            revision = revision.max(compaction.unwrap_or_default().revision);
+        }
+        for bucket in [LEASES, ROLES, USERS, KEYS] {
+            let mut cursor = self.bucket(bucket)?;
+            while let Some(pair) = self.database.next(&mut cursor)? {
+                let record = match bucket {
+                    LEASES => lease(&pair),
+                    ROLES | USERS if pair.value.len() > MAX_AUTH_RECORD_BYTES => None,
+                    ROLES => role(&pair),
+                    USERS => user(&pair),
+                    _ => {
+                        let key = RevisionKey::decode(&pair.key).ok_or_else(|| invalid(bucket, &pair))?;
+                        revision = revision.max(key.revision);
+                        // It only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
+                        if pair.value.is_empty() {
+                            continue;
+                        }
+                        change(key, &pair.value)
+                    }
+                };
+                if let Err(error) = take(record.ok_or_else(|| invalid(bucket, &pair))?) {
+                    return Ok(Err(error));
+                }
+            }
+        }
+        Ok(Ok(revision))
+    }
+
+    fn bucket(&mut self, name: &str) -> Result<Cursor, BackupError> {
+        let missing =
+            || damaged(0, format!("it lacks the bucket `{name}`, which every database of etcd has"));
+        self.database.bucket(name)?.ok_or_else(missing)
+    }
+
+    fn setting<T>(
+        &mut self,
+        bucket: &str,
+        key: &str,
+        decode: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<Option<T>, BackupError> {
+        let cursor = self.bucket(bucket)?;
+        let pair = self.database.find(cursor, key)?;
+        pair.map(|pair| decode(&pair.value).ok_or_else(|| invalid(bucket, &pair))).transpose()
+    }
+}
+
+fn invalid(bucket: &str, pair: &Pair) -> BackupError {
+    damaged(pair.offset, format!("a record in the bucket `{bucket}` is invalid"))
+}
+
+fn lease(pair: &Pair) -> Option<EtcdRecord> {
+    let LeaseMessage { id, ttl } = Message::decode(&*pair.value).ok()?;
+    (id != 0 && *pair.key == id.to_be_bytes()).then_some(EtcdRecord::Lease { id, ttl })
+}
+
+fn user(pair: &Pair) -> Option<EtcdRecord> {
+    let UserMessage { name, password_hash, roles, options } = Message::decode(&*pair.value).ok()?;
+    let password_hash = options.is_none_or(|options| !options.no_password).then_some(password_hash);
+    (pair.key == name).then_some(EtcdRecord::User { name, password_hash, roles })
+}
+
+/// Returns a role that allows the same as in etcd, with valid ranges, and each of them once.
+fn role(pair: &Pair) -> Option<EtcdRecord> {
+    let RoleMessage { name, permissions } = Message::decode(&*pair.value).ok()?;
+    let mut kinds = BTreeMap::new();
+    for PermissionMessage { kind, mut key, end } in permissions {
+        let kind = *PERMISSION_KINDS.get(kind as usize)?;
+        // Older releases of etcd accept any range.
+        if key.is_empty() && !end.is_empty() {
+            key = Bytes::from_static(b"\0");
+        }
+        let has_keys = !key.is_empty() && (end.is_empty() || end == "\0" || key < end);
+        if has_keys {
+            let known = kinds.entry((key, end)).or_insert(kind);
+            if *known != kind {
+                *known = PermissionKind::ReadWrite;
+            }
+        }
+    }
+    let permissions =
+        kinds.into_iter().map(|((key, end), kind)| Permission { kind, range: KeyRange { key, end } });
+    (pair.key == name).then(|| EtcdRecord::Role { name, permissions: permissions.collect() })
+}
+
+fn change(at: RevisionKey, message: &[u8]) -> Option<EtcdRecord> {
+    let KeyValueMessage { key, create_revision, mod_revision, version, value, lease } =
+        Message::decode(message).ok()?;
+    if key.is_empty() {
+        return None;
+    }
+    if at.is_delete {
+        return Some(EtcdRecord::Delete { key, revision: at.revision });
+    }
+    let is_valid = mod_revision == at.revision
+        && (1..=mod_revision).contains(&create_revision)
+        && (1..=MAX_RAISED_REVISION).contains(&version);
+    is_valid.then_some(EtcdRecord::Put(KeyValue {
+        key,
+        create_revision,
+        mod_revision,
+        version,
+        value,
+        lease,
+    }))
+}

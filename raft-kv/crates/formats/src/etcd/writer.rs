@@ -1,0 +1,88 @@
+//! Writes a snapshot for `etcdutl snapshot restore`, which adds the members and the position in the log.
+//!
+//! The snapshot names no storage version, because a release of etcd rejects that of a newer one.
+
+use std::io::{self, Read, Seek, SeekFrom, Write};
+
+use prost::Message;
+use raft_kv_types::{KeyValue, Permission, PermissionKind, Revision};
+
+use super::bbolt::{DatabaseWriter, sha256};
+use super::schema::{
+    ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
+    META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage, UserOptionsMessage,
+};
+
+/// A snapshot that is being written.
+pub struct EtcdWriter<W> {
+    database: DatabaseWriter<W>,
+    last_change: RevisionKey,
+}
+
+impl<W: Read + Write + Seek> EtcdWriter<W> {
+    /// Begins a snapshot in an empty file.
+    pub fn new(file: W) -> Self {
+        Self { database: DatabaseWriter::new(file, &ALL_BUCKETS), last_change: RevisionKey::default() }
+    }
+
+    /// Adds a record. Users and roles must be ordered by name, leases by their IDs as unsigned numbers, and
+    /// the changes of keys by revision.
+    pub fn add(&mut self, record: EtcdRecord) -> io::Result<()> {
+        match record {
+            EtcdRecord::Lease { id, ttl } => {
+                self.database.put(LEASES, &id.to_be_bytes(), &LeaseMessage { id, ttl }.encode_to_vec())
+            }
+            EtcdRecord::Role { name, permissions } => {
+                let role =
+                    RoleMessage { name, permissions: permissions.into_iter().map(permission).collect() };
+                self.database.put(ROLES, role.name.as_bytes(), &role.encode_to_vec())
+            }
+            EtcdRecord::User { name, password_hash, roles } => {
+                let options = Some(UserOptionsMessage { no_password: password_hash.is_none() });
+                let user =
+                    UserMessage { name, password_hash: password_hash.unwrap_or_default(), roles, options };
+                self.database.put(USERS, user.name.as_bytes(), &user.encode_to_vec())
+            }
+            EtcdRecord::Put(KeyValue { key, create_revision, mod_revision, version, value, lease }) => {
+                let message = KeyValueMessage { key, create_revision, mod_revision, version, value, lease };
+                self.add_change(mod_revision, &message)
+            }
+            EtcdRecord::Delete { key, revision } => {
+                self.add_change(revision, &KeyValueMessage { key, ..KeyValueMessage::default() })
+            }
+        }
+    }
+
+    fn add_change(&mut self, revision: Revision, message: &KeyValueMessage) -> io::Result<()> {
+        let position = if revision == self.last_change.revision { self.last_change.position + 1 } else { 0 };
+        self.last_change = RevisionKey { revision, position, is_delete: message.version == 0 };
+        self.database.put(KEYS, &self.last_change.encode(), &message.encode_to_vec())
+    }
+
+    /// Completes the snapshot. `revision` is its current revision, and all older ones are compacted.
+    pub fn finish(mut self, revision: Revision, is_auth_enabled: bool) -> io::Result<W> {
+        if self.last_change.revision < revision {
+            // `etcdutl` shows and bumps the revision of the last change. No client can watch the empty key.
+            self.add_change(revision, &KeyValueMessage::default())?;
+        }
+        let compacted = RevisionKey { revision, ..RevisionKey::default() };
+        for name in COMPACTIONS {
+            self.database.put(META, name.as_bytes(), &compacted.encode())?;
+        }
+        self.database.put(AUTH, AUTH_ENABLED.as_bytes(), &[is_auth_enabled.into()])?;
+        let mut file = self.database.finish()?;
+        let len = file.seek(SeekFrom::End(0))?;
+        let digest = sha256(&mut file, len)?;
+        file.write_all(digest.as_ref())?;
+        Ok(file)
+    }
+}
+
+fn permission(Permission { kind, range }: Permission) -> PermissionMessage {
+    let kind = match kind {
+        PermissionKind::Read => 0,
+        PermissionKind::Write => 1,
+        PermissionKind::ReadWrite => 2,
+    };
+    PermissionMessage { kind, key: range.key, end: range.end }
+}

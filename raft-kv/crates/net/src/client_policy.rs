@@ -1,0 +1,96 @@
+//! What the listener for etcd clients demands of them, and what it grants those without a certificate of
+//! the cluster. The default is strict. Connections between members never depend on it.
+
+use std::ops::RangeInclusive;
+
+use raft_kv_types::error::Rejection;
+use rustls::SupportedCipherSuite;
+
+use crate::chain_verifier::provider;
+
+/// The rights of a client that has no certificate of the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ExternalRights {
+    /// It never administers the cluster without a login. Its common name is its user, unless that has the role root.
+    #[default]
+    Limited,
+    /// As in etcd: it may do everything while authentication is disabled.
+    Etcd {
+        /// Whether its common name is its user, as with etcd's `--client-cert-auth`.
+        name_is_user: bool,
+    },
+}
+
+/// A version of TLS.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum TlsVersion {
+    /// TLS 1.2.
+    V12,
+    /// TLS 1.3.
+    V13,
+}
+
+/// The rules for the clients of a listener. By default, they need TLS 1.3 and a certificate.
+#[derive(Clone, Debug)]
+pub struct ClientPolicy {
+    /// Whether a TLS handshake needs a certificate. If not, only certificates of the cluster count.
+    pub requires_certificate: bool,
+    /// The rights of clients with a certificate of the client CA, or with none.
+    pub rights: ExternalRights,
+    /// Never empty.
+    pub(crate) cipher_suites: Vec<SupportedCipherSuite>,
+}
+
+impl Default for ClientPolicy {
+    fn default() -> Self {
+        Self::with_tls(TlsVersion::V13..=TlsVersion::V13, &[]).expect("the provider supports TLS 1.3")
+    }
+}
+
+impl ClientPolicy {
+    /// The default with other versions of TLS. Unless `cipher_suites` is empty, TLS 1.2 uses only the suites
+    /// with these names, as Go writes them.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if no cipher suite is left.
+    pub fn with_tls(
+        versions: RangeInclusive<TlsVersion>,
+        cipher_suites: &[String],
+    ) -> Result<Self, Rejection> {
+        let is_listed = |suite: &SupportedCipherSuite| {
+            let name = suite.suite().as_str().unwrap_or_default();
+            // Go also has the names of ChaCha20 without the hash.
+            cipher_suites.iter().any(|listed| name == listed || name.strip_suffix("_SHA256") == Some(listed))
+        };
+        let mut suites = provider().cipher_suites.clone();
+        suites.retain(|suite| match suite.tls13() {
+            Some(_) => versions.contains(&TlsVersion::V13),
+            None => versions.contains(&TlsVersion::V12) && (cipher_suites.is_empty() || is_listed(suite)),
+        });
+        if suites.is_empty() {
+            let why = "no cipher suite is left; allow TLS 1.3, or a suite with ECDHE and AES-GCM or ChaCha20";
+            return Err(Rejection::invalid("TLS settings", why));
+        }
+        Ok(Self { requires_certificate: true, rights: ExternalRights::Limited, cipher_suites: suites })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TlsVersion::{V12, V13};
+    use super::*;
+
+    #[test]
+    fn only_the_listed_versions_and_suites_are_offered() {
+        let offered = |versions, names: &[&str]| {
+            let names: Vec<String> = names.iter().map(ToString::to_string).collect();
+            ClientPolicy::with_tls(versions, &names).ok().map(|policy| policy.cipher_suites.len())
+        };
+        assert!(ClientPolicy::default().cipher_suites.iter().all(|suite| suite.tls13().is_some()));
+        let listed = ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"];
+        assert_eq!(offered(V12..=V12, &listed), Some(2));
+        assert_eq!(offered(V12..=V13, &listed), Some(5));
+        assert_eq!(offered(V12..=V12, &["TLS_RSA_WITH_AES_128_CBC_SHA"]), None);
+        assert_eq!(offered(V13..=V12, &[]), None);
+    }
+}

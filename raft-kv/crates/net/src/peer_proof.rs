@@ -1,0 +1,254 @@
+//! How members without a token recognize each other, as those of etcd do: by peer certificates of the
+//! operator's CA, or not at all.
+//!
+//! A proof is a chain, and a signature of what `pki/token_proof.rs` authenticates. So it is valid only on its own
+//! connection. It must never admit a member by itself: clients often have certificates of the same CA.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::wire_struct;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{RootCertStore, SignatureScheme};
+use webpki::{EndEntityCert, KeyUsage};
+use zeroize::Zeroizing;
+
+use crate::chain_verifier::{provider, root_store};
+use crate::etcd_client_tls::{certificate_authorities, certified_key, unusable_leaf};
+use crate::pki::{Prover, TlsSessionId, TokenClaim, common_name_of, proven};
+
+/// The files of a certificate with its chain, and of its private key (both PEM).
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct KeyPairFiles {
+    pub cert: PathBuf,
+    pub key: PathBuf,
+}
+
+/// The peer certificates of a member, as in etcd's options.
+#[derive(Clone, Debug)]
+pub struct PeerCertificates {
+    /// The file with the CAs of all members (PEM).
+    pub ca: PathBuf,
+    /// What the member presents to those that connect to it. It must name its advertised host.
+    pub server: KeyPairFiles,
+    /// What it presents when it connects.
+    pub client: KeyPairFiles,
+    /// Unless it is empty, other members need one of these common names.
+    pub allowed_names: Vec<String>,
+    /// Unless it is empty, the certificates of other members must be valid for one of these hosts.
+    pub allowed_hosts: Vec<String>,
+}
+
+struct PeerProof {
+    /// The digest of the claim. It is all that a member without certificates sends.
+    digest: Bytes,
+    chain: Vec<Bytes>,
+    signature: Bytes,
+}
+wire_struct!(PeerProof { digest, chain, signature });
+
+struct PeerKeys {
+    settings: PeerCertificates,
+    roots: Arc<RootCertStore>,
+    server: CertifiedKey,
+    client: CertifiedKey,
+}
+
+/// Creates and checks the proofs of peers. Without certificates, it accepts anyone.
+pub struct PeerProver(Option<PeerKeys>);
+
+fn unusable(file: &Path, why: impl ToString) -> Rejection {
+    Rejection::invalid(format!("peer certificate file {}", file.display()), why.to_string())
+}
+
+fn read(file: &Path) -> Result<Zeroizing<Vec<u8>>, Rejection> {
+    std::fs::read(file).map(Zeroizing::new).map_err(|error| unusable(file, error))
+}
+
+impl KeyPairFiles {
+    fn read(&self) -> Result<CertifiedKey, Rejection> {
+        certified_key(&read(&self.cert)?, &read(&self.key)?).map_err(|why| unusable(&self.cert, why))
+    }
+}
+
+impl PeerProver {
+    /// Reads the files, if there are any.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] with the file that can't be used.
+    pub fn read(certificates: Option<&PeerCertificates>) -> Result<Self, Rejection> {
+        let Some(settings) = certificates else { return Ok(Self(None)) };
+        let (roots, _) =
+            certificate_authorities(&read(&settings.ca)?).map_err(|why| unusable(&settings.ca, why))?;
+        Ok(Self(Some(PeerKeys {
+            settings: settings.clone(),
+            roots: root_store(&roots)?,
+            server: settings.server.read()?,
+            client: settings.client.read()?,
+        })))
+    }
+
+    /// Whether `proof` is from a connecting node without a token. It may be invalid.
+    pub fn is_from_peer(session: &TlsSessionId, proof: &Bytes) -> bool {
+        Self(None).verify_node(TokenClaim::Node, session, proof).is_ok()
+    }
+
+    /// `host` is that of a listening member.
+    fn verify(&self, message: &[u8], proof: &Bytes, host: Option<&str>) -> Result<(), String> {
+        let proof = PeerProof::from_bytes(proof.clone()).ok();
+        let proof = proof.filter(|proof| proof.digest == digest(&SHA256, message).as_ref());
+        let proof =
+            proof.ok_or("only one of the two members has a token; give it to all of them, or to none")?;
+        let Some(keys) = self.0.as_ref().filter(|_| !crate::mutation!(SkipPeerCertificate)) else {
+            return Ok(());
+        };
+        let owner = if host.is_some() { "its" } else { "the new member's" };
+        keys.verify(message, &proof, host).map_err(|why| format!("{owner} peer certificate {why}"))
+    }
+}
+
+impl PeerKeys {
+    fn verify(&self, message: &[u8], proof: &PeerProof, host: Option<&str>) -> Result<(), String> {
+        let chain: Vec<_> = proof.chain.iter().map(|cert| CertificateDer::from(&cert[..])).collect();
+        let (leaf, others) = chain.split_first().ok_or("is missing; give all members one")?;
+        let invalid = |error: webpki::Error| match unusable_leaf(leaf) {
+            Some(why) => why.to_owned(),
+            None => format!("is not valid with --peer-trusted-ca-file ({error})"),
+        };
+        let cert = EndEntityCert::try_from(leaf).map_err(invalid)?;
+        let algorithms = provider().signature_verification_algorithms.all;
+        let usage = if host.is_some() { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
+        cert.verify_for_usage(algorithms, &self.roots.roots, others, UnixTime::now(), usage, None, None)
+            .map_err(invalid)?;
+        if !algorithms
+            .iter()
+            .any(|algorithm| cert.verify_signature(*algorithm, message, &proof.signature).is_ok())
+        {
+            return Err("was sent without a signature of its key".to_owned());
+        }
+        let names_host = |host: &str| {
+            ServerName::try_from(host).is_ok_and(|name| cert.verify_is_valid_for_subject_name(&name).is_ok())
+        };
+        if let Some(host) = host.filter(|host| !names_host(host)) {
+            return Err(format!("does not name the host {host}"));
+        }
+        let PeerCertificates { allowed_names, allowed_hosts, .. } = &self.settings;
+        if !allowed_names.is_empty()
+            && !common_name_of(leaf).is_some_and(|name| allowed_names.contains(&name))
+        {
+            return Err("has no name of --peer-cert-allowed-cn".to_owned());
+        }
+        if !allowed_hosts.is_empty() && !allowed_hosts.iter().any(|host| names_host(host)) {
+            return Err("has no name of --peer-cert-allowed-hostname".to_owned());
+        }
+        Ok(())
+    }
+}
+
+impl Prover for PeerProver {
+    fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes {
+        let message = proven(claim, session);
+        let digest = Bytes::copy_from_slice(digest(&SHA256, &message).as_ref());
+        let mut proof = PeerProof { digest, chain: Vec::new(), signature: Bytes::new() };
+        if let Some(keys) = &self.0 {
+            let own = if matches!(claim, TokenClaim::Member) { &keys.server } else { &keys.client };
+            let schemes: Vec<SignatureScheme> =
+                provider().signature_verification_algorithms.supported_schemes();
+            let signature = own.key.choose_scheme(&schemes).and_then(|signer| signer.sign(&message).ok());
+            proof.chain = own.cert.iter().map(|cert| Bytes::copy_from_slice(cert)).collect();
+            // The other member reports a missing signature.
+            proof.signature = signature.unwrap_or_default().into();
+        }
+        proof.to_bytes()
+    }
+
+    fn verify_node(
+        &self,
+        claim: TokenClaim<'_>,
+        session: &TlsSessionId,
+        proof: &Bytes,
+    ) -> Result<(), String> {
+        self.verify(&proven(claim, session), proof, None)
+    }
+
+    fn verify_member(&self, endpoint: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String> {
+        let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
+        self.verify(&proven(TokenClaim::Member, session), proof, Some(host))
+    }
+
+    fn secret(&self) -> String {
+        String::new()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+
+    use super::*;
+
+    const SESSION: TlsSessionId = TlsSessionId([1; 32]);
+
+    /// A peer at the host `peer`, with a CA of its own.
+    fn peer(change: impl FnOnce(&mut PeerCertificates)) -> PeerProver {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, pem: String| {
+            std::fs::write(folder.path().join(name), pem).unwrap();
+            folder.path().join(name)
+        };
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let key = KeyPair::generate().unwrap();
+        let cert = CertificateParams::new(["peer".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
+        let files = KeyPairFiles { cert: write("cert", cert.pem()), key: write("key", key.serialize_pem()) };
+        let mut settings = PeerCertificates {
+            ca: write("ca", ca.pem()),
+            server: files.clone(),
+            client: files,
+            allowed_names: Vec::new(),
+            allowed_hosts: Vec::new(),
+        };
+        change(&mut settings);
+        PeerProver::read(Some(&settings)).unwrap()
+    }
+
+    fn accepts(listener: &PeerProver, node: &PeerProver) -> bool {
+        listener.verify_node(TokenClaim::Node, &SESSION, &node.prove(TokenClaim::Node, &SESSION)).is_ok()
+    }
+
+    #[test]
+    fn only_allowed_certificates_of_the_ca_are_accepted() {
+        let own = peer(|it| it.allowed_hosts.push("peer".into()));
+        assert!(accepts(&own, &own) && !accepts(&own, &PeerProver(None)));
+        let accepts_stranger = || accepts(&own, &peer(|_| ()));
+        assert!(
+            !accepts_stranger()
+                && crate::mutation::with(Some(crate::mutation::SkipPeerCertificate), accepts_stranger)
+        );
+        for strict in [
+            peer(|it| it.allowed_names.push("other".into())),
+            peer(|it| it.allowed_hosts.push("other".into())),
+        ] {
+            assert!(!accepts(&strict, &strict));
+        }
+    }
+
+    #[test]
+    fn a_proof_holds_only_for_its_host_and_its_connection() {
+        let own = peer(|_| ());
+        let proof = own.prove(TokenClaim::Member, &SESSION);
+        own.verify_member("peer:1", &SESSION, &proof).unwrap();
+        own.verify_member("other:1", &SESSION, &proof).unwrap_err();
+        let other = TlsSessionId([2; 32]);
+        let mut replayed = PeerProof::from_bytes(own.prove(TokenClaim::Member, &other)).unwrap();
+        replayed.signature = PeerProof::from_bytes(proof).unwrap().signature;
+        own.verify_member("peer:1", &other, &replayed.to_bytes()).unwrap_err();
+    }
+}

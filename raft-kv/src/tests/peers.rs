@@ -1,0 +1,111 @@
+//! Members that join without a token, as those of etcd do.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raft_kv_net::PeerProver;
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+use raft_kv_types::{MemberRole, NodeStanding};
+
+use super::support::{block_on, config, end, retried, tuning, wait_for_leader, wait_for_voters};
+use crate::config::Peers;
+use crate::service::create_member::NewMember;
+use crate::{Config, Node, StartError, mutation};
+
+fn with_peers(config: Config, members: &[String]) -> Config {
+    let peers = Peers { members: members.to_vec(), certificates: None };
+    config.peers(peers).tuning(tuning().listen_before_create(Duration::ZERO))
+}
+
+/// One attempt of a new member that advertises `addr`.
+async fn ask(through: &Node, name: &str, addr: &str) -> Result<(), StartError> {
+    let dir = tempfile::tempdir().unwrap();
+    let new = NewMember::prepare(config(dir.path(), name).advertise_addr(addr.to_owned()))?;
+    let prover = PeerProver::read(None)?;
+    let FoundServer::Member(connection) = find_cluster(&prover, through.addr(), None).await? else {
+        panic!("it has a cluster");
+    };
+    new.ask_to_join(&prover, async { Ok(connection) }).await.map(drop)
+}
+
+async fn three(dir: &Path) -> Vec<Node> {
+    let configs = ["a", "b", "c"].map(|name| config(dir, name));
+    let members = configs.each_ref().map(|config| config.listen_addr.to_string());
+    let starts = configs.map(|config| Node::start(with_peers(config, &members)));
+    let nodes = futures_util::future::try_join_all(starts).await.unwrap();
+    wait_for_voters(&nodes[0].client(), 3).await;
+    nodes
+}
+
+#[test]
+fn the_first_list_admits_each_member_once() {
+    let is_replaced = || {
+        block_on(async {
+            let dir = tempfile::tempdir().unwrap();
+            let mut nodes = three(dir.path()).await;
+            let lost = nodes.pop().unwrap();
+            let addr = lost.addr().to_owned();
+            let id = lost.id();
+            end([lost]).await;
+            let is_replaced = ask(&nodes[0], "c", &addr).await.is_ok();
+            if !is_replaced {
+                retried(async || nodes[0].client().member_remove(id, true).await).await;
+                let why = ask(&nodes[0], "c", &addr).await.unwrap_err().to_string();
+                assert!(why.contains("does not expect it"), "{why}");
+            }
+            end(nodes).await;
+            is_replaced
+        })
+    };
+    assert!(!is_replaced() && mutation::with(Some(mutation::PeerReplacesVoter), is_replaced));
+}
+
+#[test]
+fn a_peer_joins_only_from_its_address_and_only_other_peers() {
+    let joins = |admits_peers: bool, addr: &str| {
+        block_on(async {
+            let dir = tempfile::tempdir().unwrap();
+            let config = config(dir.path(), "a");
+            let node =
+                Node::start(if admits_peers { with_peers(config, &[]) } else { config }).await.unwrap();
+            retried(async || node.client().member_add(addr, false).await).await;
+            let joined = ask(&node, "b", addr).await;
+            end([node]).await;
+            joined.is_ok()
+        })
+    };
+    assert!(joins(true, "127.0.0.1:1") && !joins(false, "127.0.0.1:1"));
+    let from_elsewhere = || joins(true, "192.0.2.1:1");
+    assert!(!from_elsewhere() && mutation::with(Some(mutation::AdmitPeerFromAnywhere), from_elsewhere));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Node::start(with_peers(config(dir.path(), "a"), &[])).await.unwrap();
+    let client = first.client();
+    let start = async |name, is_learner| {
+        let config = with_peers(config(dir.path(), name), &[first.addr().to_owned()]);
+        let (_, members) =
+            retried(async || client.member_add(config.listen_addr.to_string(), is_learner).await).await;
+        let id = members.iter().find(|member| member.record.is_announced()).unwrap().record.id;
+        // No certificate with this ID is accepted yet.
+        assert_eq!(
+            first.service().member.read(|view| raft_kv_store::read::standing(view, id)),
+            Ok(NodeStanding::Unknown)
+        );
+        let node = Node::start(config).await.unwrap();
+        assert_eq!(node.id(), id);
+        wait_for_leader(&node).await;
+        node
+    };
+    let learner = start("b", true).await;
+    retried(async || learner.client().put("key", "value").await).await;
+    let voter = start("c", false).await;
+    wait_for_voters(&client, 2).await;
+    let (_, members) = client.members().await.unwrap();
+    assert!(members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner), "{members:?}");
+    retried(async || client.member_promote(learner.id()).await).await;
+    wait_for_voters(&client, 3).await;
+    end([first, learner, voter]).await;
+}

@@ -26,6 +26,9 @@ pub struct Args {
     /// Save the current counts to the file
     #[arg(long)]
     keep: bool,
+    /// Count only the paths with this in their name
+    #[arg(long, conflicts_with = "keep")]
+    only: Option<String>,
     /// The compiler that built this program
     #[arg(long, default_value = "an unknown compiler")]
     compiler: String,
@@ -47,7 +50,11 @@ pub fn run(args: Args) -> Result<(), String> {
         (path.run)(Rounds { run: args.run, prepared: 2 * path.rounds }, dir.path());
         return Ok(());
     }
-    let counts = ALL.iter().map(|path| Ok((path.name, count(path)?))).collect::<Result<Vec<_>, String>>()?;
+    let paths = ALL.iter().filter(|path| args.only.as_ref().is_none_or(|word| path.name.contains(word)));
+    let counts = paths.map(|path| Ok((path.name, count(path)?))).collect::<Result<Vec<_>, String>>()?;
+    if counts.is_empty() {
+        return Err("no path has such a name; see benches/counts.txt".to_owned());
+    }
     let Some(file) = &args.file else {
         print!("{}", written(&args.compiler, &counts));
         return Ok(());

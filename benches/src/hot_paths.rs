@@ -9,7 +9,7 @@ use raft_kv_consensus::log::{LogIdentity, LogOptions, LogWriter, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
-use raft_kv_store::{EntryData, StateMachine, StateStore, read};
+use raft_kv_store::{Command, EntryData, StateMachine, StateStore, read};
 use raft_kv_types::{
     ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta, WatchRequest,
 };
@@ -44,6 +44,7 @@ pub const ALL: &[HotPath] = &[
     HotPath { name: "an entry of 16 puts into the log", rounds: 200, run: log },
     HotPath { name: "apply an entry of 16 new keys", rounds: 100, run: apply_new },
     HotPath { name: "apply an entry of 16 known keys", rounds: 100, run: apply_known },
+    HotPath { name: "the same, scattered, read and flushed", rounds: 1000, run: apply_scattered },
     HotPath { name: "a put to 100 watchers", rounds: 200, run: watch },
     HotPath { name: "read a key", rounds: 1000, run: get },
     HotPath { name: "read 100 keys", rounds: 100, run: range },
@@ -118,6 +119,24 @@ fn apply_known(rounds: Rounds, dir: &Path) {
     let again = |entry| data::committed(known + entry + 2, entry * PUTS, PUTS);
     let entries: Vec<_> = (0..known).map(again).collect();
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
+}
+
+/// As in a member under load: the keys are in no order, a reader holds the previous state, and flushes count.
+fn apply_scattered(rounds: Rounds, dir: &Path) {
+    const KEYS: u64 = 10_000;
+    const ENTRIES_PER_FLUSH: u64 = 500;
+    let mut machine = machine(dir, KEYS / PUTS);
+    let store = machine.store().clone();
+    let first = machine.applied().index + 1;
+    let put = |number: u64| Command::Put(data::put(data::key(number * 7919 % KEYS)));
+    let entry = |at: u64| data::commands(first + at, (at * PUTS..(at + 1) * PUTS).map(put));
+    let entries: Vec<_> = (0..rounds.prepared as u64).map(entry).collect();
+    for entry in entries.into_iter().take(rounds.run) {
+        if (entry.index - first).is_multiple_of(ENTRIES_PER_FLUSH) {
+            store.flush().expect("the disk works");
+        }
+        store.view(|_| apply(&mut machine, entry));
+    }
 }
 
 /// A hub at revision 1 with idle watchers of a range.

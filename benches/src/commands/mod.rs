@@ -5,6 +5,7 @@ mod catchup;
 mod client;
 mod compare;
 mod handover;
+mod kubernetes;
 mod rollback;
 mod scale;
 mod slow_member;
@@ -25,6 +26,7 @@ pub enum Measurement {
     Client(client::Args),
     Compare(compare::Args),
     Handover(handover::Args),
+    Kubernetes(kubernetes::Args),
     Rollback(rollback::Args),
     Scale(scale::Args),
     SlowMember(slow_member::Args),
@@ -50,6 +52,7 @@ impl Measurement {
             Self::Client(args) => run_measurement(all, client::run(args)),
             Self::Compare(args) => run_measurement(half, compare::run(args)),
             Self::Handover(args) => run_measurement(all, handover::run(args)),
+            Self::Kubernetes(args) => run_measurement(half, kubernetes::run(args)),
             Self::Rollback(args) => rollback::run(args),
             Self::Scale(args) => run_measurement(half, scale::run(args)),
             Self::SlowMember(args) => run_measurement(all, slow_member::run(args)),

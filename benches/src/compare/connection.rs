@@ -1,27 +1,53 @@
-//! A gRPC connection for calls with one request and one response.
+//! A gRPC connection for calls with one short request and one response.
 //!
-//! The clients share the processors with the server that they measure. A call through tonic's channel
-//! passes several tasks and queues, and costs the client more than a read costs raft-kv. This
-//! connection uses the HTTP/2 library directly.
+//! The clients share the processors with the server that they measure, and an HTTP/2 library costs them
+//! as much as a read costs raft-kv. So this module writes the frames itself (RFC 9113), as a library
+//! would. It does not decode headers: a call has succeeded if its response has a message.
 
-use std::future::poll_fn;
+use std::collections::{HashMap, VecDeque};
+use std::io;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use h2::client::SendRequest;
-use http::uri::{Parts, PathAndQuery};
-use http::{HeaderMap, HeaderValue, Request, Uri, header};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raft_kv_grpc::codec::{PREFIX_BYTES, encode, message_len, single_message};
-use raft_kv_grpc::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
+use raft_kv_grpc::etcd_client::EtcdEndpoint;
 use rustls::ClientConfig;
-use tonic::{Code, Status};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{mpsc, oneshot};
+use tonic::Status;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER_BYTES: usize = 9;
+const MAX_FRAME_BYTES: usize = 16_384;
+const DEFAULT_WINDOW: usize = 65_535;
+const RECEIVE_WINDOW: u32 = 1 << 30;
+const READ_BYTES: usize = 64 << 10;
+
+// Types of frames.
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
+
+// Flags.
+const END_STREAM: u8 = 1;
+const ACK: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 
 /// A connection to a member. Clones share it, and it closes when the last clone is dropped.
 #[derive(Clone)]
-pub struct Connection {
-    requests: SendRequest<Bytes>,
-    origin: Uri,
+pub struct Connection(mpsc::UnboundedSender<Call>);
+
+struct Call {
+    path: &'static str,
+    request: Bytes,
+    response: BytesMut,
+    caller: oneshot::Sender<Bytes>,
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {
@@ -35,59 +61,179 @@ impl Connection {
     /// `Unavailable` if that fails.
     pub async fn open(endpoint: &EtcdEndpoint, tls: Arc<ClientConfig>) -> Result<Self, Status> {
         let stream = endpoint.connect(Some(&tls)).await.map_err(failed)?;
-        let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-        let (requests, connection) = builder.handshake(stream).await.map_err(failed)?;
+        let (calls, queue) = mpsc::unbounded_channel();
         // If it fails, so do its calls.
-        tokio::spawn(connection);
-        Ok(Self { requests, origin: endpoint.to_string().parse().map_err(failed)? })
+        tokio::spawn(Http2::new().run(stream, queue));
+        Ok(Self(calls))
     }
 
     /// Calls the method with this path, such as `/etcdserverpb.KV/Put`.
     ///
     /// # Errors
-    /// The server's status, or `Unavailable` if the connection has failed.
+    /// `Unavailable` if the server rejects the call, or if the connection has failed.
+    ///
+    /// # Panics
+    /// If the request has more than 16 KiB.
     pub async fn call<R: Message + Default>(
-        &mut self,
+        &self,
         path: &'static str,
         request: impl Message,
     ) -> Result<R, Status> {
-        poll_fn(|context| self.requests.poll_ready(context)).await.map_err(failed)?;
-        let (response, mut body) = self.requests.send_request(self.head(path)?, false).map_err(failed)?;
-        body.send_data(encode(&request), true).map_err(failed)?;
-        let (head, mut body) = response.await.map_err(failed)?.into_parts();
-        check_status(&head.headers)?;
-        let mut message = BytesMut::new();
-        while let Some(data) = body.data().await {
-            let data = data.map_err(failed)?;
-            body.flow_control().release_capacity(data.len()).map_err(failed)?;
-            if let (true, Some(prefix)) = (message.is_empty(), data.first_chunk()) {
-                message.reserve(PREFIX_BYTES + message_len(*prefix));
-            }
-            message.put(data);
-        }
-        let trailers = body.trailers().await.map_err(failed)?;
-        check_status(&trailers.ok_or_else(|| failed("the response has no status"))?)?;
-        let message = single_message(&message.freeze());
-        R::decode(message.ok_or_else(|| failed("the response is not a single message"))?).map_err(failed)
-    }
-
-    fn head(&self, path: &'static str) -> Result<Request<()>, Status> {
-        let mut uri = Parts::from(self.origin.clone());
-        uri.path_and_query = Some(PathAndQuery::from_static(path));
-        let head = Request::post(uri).header(header::TE, HeaderValue::from_static("trailers"));
-        head.header(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
-            .body(())
-            .map_err(failed)
+        let request = encode(&request);
+        assert!(request.len() <= MAX_FRAME_BYTES, "a request fits into one frame");
+        let (caller, response) = oneshot::channel();
+        self.0.send(Call { path, request, response: BytesMut::new(), caller }).map_err(failed)?;
+        let response = response.await.map_err(|_| failed("the connection has failed"))?;
+        let message =
+            single_message(&response).ok_or_else(|| failed(format!("the server rejected {path}")))?;
+        R::decode(message).map_err(failed)
     }
 }
 
-/// Fails if the headers or trailers of a response contain an error.
-fn check_status(headers: &HeaderMap) -> Result<(), Status> {
-    match headers.get("grpc-status") {
-        Some(code) if Code::from_bytes(code.as_bytes()) != Code::Ok => {
-            Err(Status::from_header_map(headers).unwrap_or_else(|| failed("the status is malformed")))
+/// The client's side of an HTTP/2 connection.
+#[derive(Default)]
+struct Http2 {
+    output: BytesMut,
+    /// Calls that wait for `send_window`.
+    unsent: VecDeque<Call>,
+    streams: HashMap<u32, Call>,
+    next_stream: u32,
+    send_window: usize,
+    /// Bytes received since the last update of the receive window.
+    received: u32,
+    /// The values in the server's table of headers, newest first. They are too few to be evicted.
+    header_table: VecDeque<&'static str>,
+}
+
+impl Http2 {
+    fn new() -> Self {
+        let mut new =
+            Self { output: PREFACE.into(), next_stream: 1, send_window: DEFAULT_WINDOW, ..Self::default() };
+        let window = RECEIVE_WINDOW.to_be_bytes();
+        new.send(SETTINGS, 0, 0, &[&SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window].concat());
+        new.send(WINDOW_UPDATE, 0, 0, &window);
+        new
+    }
+
+    async fn run(
+        mut self,
+        mut stream: impl AsyncRead + AsyncWrite + Unpin,
+        mut calls: mpsc::UnboundedReceiver<Call>,
+    ) -> io::Result<()> {
+        let mut input = BytesMut::new();
+        loop {
+            input.reserve(READ_BYTES);
+            tokio::select! {
+                call = calls.recv() => {
+                    let Some(call) = call else { return Ok(()) };
+                    self.unsent.push_back(call);
+                    // The other callers that have just got their responses share this write.
+                    tokio::task::yield_now().await;
+                    self.unsent.extend(std::iter::from_fn(|| calls.try_recv().ok()));
+                }
+                read = stream.read_buf(&mut input) => {
+                    if read? == 0 {
+                        return Ok(());
+                    }
+                    while let Some(len) = self.receive(&input) {
+                        input.advance(len);
+                    }
+                }
+            }
+            while self.send_window >= MAX_FRAME_BYTES
+                && let Some(call) = self.unsent.pop_front()
+            {
+                self.begin(call);
+            }
+            stream.write_all_buf(&mut self.output).await?;
+            stream.flush().await?;
         }
-        _ => Ok(()),
+    }
+
+    fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.output.put_uint(payload.len() as u64, 3);
+        self.output.put_slice(&[kind, flags]);
+        self.output.put_u32(stream);
+        self.output.put_slice(payload);
+    }
+
+    fn begin(&mut self, call: Call) {
+        let headers = self.headers(call.path);
+        self.send(HEADERS, END_HEADERS, self.next_stream, &headers);
+        self.send(DATA, END_STREAM, self.next_stream, &call.request);
+        self.send_window -= call.request.len();
+        self.streams.insert(self.next_stream, call);
+        self.next_stream += 2;
+    }
+
+    /// The headers of a call (RFC 7541). Each is sent once, and from then on as its index.
+    fn headers(&mut self, path: &'static str) -> Vec<u8> {
+        const INDEXED: u8 = 0x80;
+        const NEW_ENTRY: u8 = 0x40;
+        const METHOD_POST: u8 = 3;
+        const SCHEME_HTTPS: u8 = 7;
+        const NEWEST_ENTRY: u8 = 62;
+        let mut block = Vec::with_capacity(8);
+        block.extend([INDEXED | METHOD_POST, INDEXED | SCHEME_HTTPS]);
+        let headers = [
+            (":authority", "localhost"),
+            (":path", path),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+        ];
+        for (name, value) in headers {
+            if let Some(age) = self.header_table.iter().position(|known| *known == value) {
+                block.push(INDEXED | (NEWEST_ENTRY + age as u8));
+                continue;
+            }
+            self.header_table.push_front(value);
+            block.push(NEW_ENTRY);
+            for text in [name, value] {
+                block.push(text.len() as u8);
+                block.extend(text.bytes());
+            }
+        }
+        block
+    }
+
+    /// Handles the first frame of `input` and returns its length, if it is complete.
+    fn receive(&mut self, input: &[u8]) -> Option<usize> {
+        let (mut header, rest) = input.split_at_checked(FRAME_HEADER_BYTES)?;
+        let len = header.get_uint(3) as usize;
+        let mut payload = rest.get(..len)?;
+        let kind = header.get_u8();
+        let flags = header.get_u8();
+        let stream = header.get_u32();
+        match kind {
+            DATA => self.receive_data(stream, payload),
+            HEADERS if flags & END_STREAM != 0 => self.end(stream),
+            RST_STREAM => self.end(stream),
+            SETTINGS if flags & ACK == 0 => self.send(SETTINGS, ACK, 0, &[]),
+            PING if flags & ACK == 0 => self.send(PING, ACK, 0, payload),
+            WINDOW_UPDATE if stream == 0 => self.send_window += payload.get_u32() as usize,
+            _ => {}
+        }
+        Some(FRAME_HEADER_BYTES + len)
+    }
+
+    fn receive_data(&mut self, stream: u32, data: &[u8]) {
+        if let Some(Call { response, .. }) = self.streams.get_mut(&stream) {
+            if let (true, Some(prefix)) = (response.is_empty(), data.first_chunk()) {
+                response.reserve(PREFIX_BYTES + message_len(*prefix));
+            }
+            response.put_slice(data);
+        }
+        self.received += data.len() as u32;
+        if self.received >= RECEIVE_WINDOW / 2 {
+            let increment = std::mem::take(&mut self.received);
+            self.send(WINDOW_UPDATE, 0, 0, &increment.to_be_bytes());
+        }
+    }
+
+    fn end(&mut self, stream: u32) {
+        if let Some(call) = self.streams.remove(&stream) {
+            // The caller may have given up.
+            let _ = call.caller.send(call.response.freeze());
+        }
     }
 }

@@ -10,8 +10,7 @@ use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::response_op::Response as Done;
 use raft_kv_grpc::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-    TxnResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -125,6 +124,13 @@ pub async fn cell(
     all
 }
 
+/// The response to a range, without the cost of decoding each key.
+#[derive(prost::Message)]
+struct RangeKeys {
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    kvs: Vec<bytes::Bytes>,
+}
+
 struct LoadClient {
     connection: Connection,
     /// To the same member, for streams.
@@ -197,7 +203,7 @@ impl LoadClient {
     async fn range(&mut self, from: u64, keys: u64, serializable: bool) -> Result<(), Status> {
         let range_end = if keys == 1 { Default::default() } else { key(from + keys) };
         let request = RangeRequest { key: key(from), range_end, serializable, ..RangeRequest::default() };
-        let found = self.connection.call::<RangeResponse>("/etcdserverpb.KV/Range", request).await?.kvs.len();
+        let found = self.connection.call::<RangeKeys>("/etcdserverpb.KV/Range", request).await?.kvs.len();
         if found as u64 == keys {
             Ok(())
         } else {

@@ -77,10 +77,18 @@ fn link_runtime_statically(directory: &Path) -> Result<(), String> {
         // This system has no static version.
         return Ok(());
     }
+    let source = include_str!("old_glibc.c");
+    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source)
+        || !directory.join("libold_glibc.a").exists()
+    {
+        files::write(&directory.join("old_glibc.c"), source)?;
+        run(Command::new("gcc").current_dir(directory).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
+        run(Command::new("ar").current_dir(directory).args(["crs", "libold_glibc.a", "old_glibc.o"]))?;
+    }
     // The linker follows these texts like a library.
     let texts = [
-        ("libstdc++.a", format!("GROUP ( {library} )\n")),
-        ("libgcc_s.a", "GROUP ( -lgcc_eh -lgcc )\n".into()),
+        ("libstdc++.a", format!("GROUP ( {library} -lold_glibc )\n")),
+        ("libgcc_s.a", "GROUP ( -lgcc_eh -lgcc -lold_glibc )\n".into()),
     ];
     for (name, text) in texts {
         let path = directory.join(name);
@@ -135,7 +143,11 @@ impl Sources {
         }
         let waiting = Mutex::new(0..groups.len());
         let next = || waiting.lock().ok()?.next();
-        let worker = || std::iter::from_fn(next).try_for_each(|at| self.compile_group(scratch, at, optimize));
+        let compile = |at| {
+            eprintln!("   Compiling RocksDB, part {} of {}", at + 1, groups.len());
+            self.compile_group(scratch, at, optimize)
+        };
+        let worker = || std::iter::from_fn(next).try_for_each(compile);
         let cores = thread::available_parallelism().map_or(1, usize::from);
         thread::scope(|scope| {
             let workers: Vec<_> = (0..cores).map(|_| scope.spawn(worker)).collect();

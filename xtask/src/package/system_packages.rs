@@ -9,6 +9,8 @@ use super::release::{Release, copy, publish};
 use crate::files::{self, create, write};
 use crate::workspace::run;
 
+/// The version 2.x of glibc that `install.md` promises.
+const PROMISED_GLIBC: u32 = 34;
 /// Libraries that every distribution has, because they are parts of glibc.
 const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-linux-aarch64.so."];
 
@@ -74,7 +76,13 @@ fn oldest_glibc(headers: &str) -> Result<String, String> {
     }
     let versions = headers.split_whitespace().filter_map(|word| word.strip_prefix("GLIBC_2."));
     let newest = versions.filter_map(|version| version.split('.').next()?.parse::<u32>().ok()).max();
-    newest.map(|minor| format!("2.{minor}")).ok_or_else(|| "the binary does not use glibc".to_owned())
+    match newest.ok_or("the binary does not use glibc")? {
+        minor @ ..=PROMISED_GLIBC => Ok(format!("2.{minor}")),
+        minor => Err(format!(
+            "the binary needs glibc 2.{minor}, but must run with 2.{PROMISED_GLIBC}; build it on Debian 12, or add \
+             the symbols that `objdump -T` lists for this version to xtask/src/old_glibc.c"
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -87,6 +95,7 @@ mod tests {
                        Version References:\n  required from libc.so.6:\n    0x09691974 0x00 42 GLIBC_2.3.4\n\
                        \x20   0x069691b4 0x00 02 GLIBC_2.34\n    0x09691a75 0x00 40 GLIBC_2.9\n";
         assert_eq!(oldest_glibc(headers), Ok("2.34".to_owned()));
+        assert!(oldest_glibc(&headers.replace("2.34", "2.35")).unwrap_err().contains("needs glibc 2.35"));
         let other = headers.replace("libm", "libstdc++");
         assert!(oldest_glibc(&other).unwrap_err().contains("libstdc++.so.6"));
     }

@@ -98,7 +98,12 @@ pub fn client_message(bytes: &[u8]) {
                 let _ = validate(&command);
             }
         }
-        _ => drop(decode_unique::<ServiceResult>(bytes)),
+        _ => {
+            // A response may have fields of a newer build, which are dropped.
+            if let Ok(response) = ServiceResult::from_bytes(Bytes::copy_from_slice(bytes)) {
+                assert_eq!(decode_unique(&response.to_bytes()), Some(response));
+            }
+        }
     }
 }
 

@@ -138,7 +138,6 @@ pub mod certificates {
 
 /// The members of a cluster, their roles and their zones.
 pub mod cluster {
-    pub use raft_kv_formats::info::ClusterVersions;
     pub use raft_kv_store::validate_labels;
     pub use raft_kv_types::{
         ClusterVersion, Index, Member, MemberKind, MemberLabels, MemberRecord, MemberRole, Placement,

@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::workspace::{Optimize, Workspace};
-use crate::{rocksdb, setup};
+use crate::workspace::{Optimize, Workspace, run};
+use crate::{files, rocksdb, setup};
 
 /// The package of the program `raft-kv`.
 pub const CLI: &str = "raft-kv-cli";
@@ -120,6 +120,46 @@ pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
     };
     PROGRAMS.into_iter().try_for_each(link).map_err(|error| format!("{}: {error}", directory.display()))?;
     Ok(directory.join("raft-kv"))
+}
+
+/// How long [`shipped`] will take, from the times of two cores.
+pub fn shipped_estimate(workspace: &Workspace) -> String {
+    const ROCKSDB_CORE_MINUTES: usize = 10;
+    const CRATES_CORE_MINUTES: usize = 10;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let minutes = |core_minutes: usize| core_minutes.div_ceil(cores).max(2);
+    let crates = minutes(CRATES_CORE_MINUTES);
+    if !workspace.rocksdb(Optimize::Little).exists() {
+        let rocksdb = minutes(ROCKSDB_CORE_MINUTES);
+        format!("about {} minutes this first time, of which RocksDB takes {rocksdb}", rocksdb + crates)
+    } else if !workspace.target.join("shipped").exists() {
+        format!("about {crates} minutes this first time")
+    } else {
+        "seconds, or a minute after a change".to_owned()
+    }
+}
+
+/// Builds `raft-kv` as the commit shipped it that has added the newest fixture of the formats. Returns its path.
+pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
+    const FIXTURES: &str = "raft-kv-server/crates/cli/tests/formats/*.tar.gz";
+    let git = |words: &[&str]| run(Command::new("git").current_dir(&workspace.root).args(words));
+    let commit = git(&["log", "-1", "--diff-filter=A", "--format=%H", "--", FIXTURES])?;
+    if commit.is_empty() {
+        return Err(format!("no commit adds {FIXTURES}; commit the fixture first"));
+    }
+    let directory = workspace.cache.join("earlier").join(&commit);
+    let program = directory.join("raft-kv");
+    if !program.exists() {
+        // With a target directory of its own: cargo would take its builds for newer ones.
+        let root = directory.join("checkout");
+        let earlier = Workspace { target: root.join("target"), root, cache: workspace.cache.clone() };
+        files::create(&earlier.root)?;
+        git(&["archive", "--output", &earlier.root.join("sources.tar").to_string_lossy(), &commit])?;
+        run(Command::new("tar").current_dir(&earlier.root).args(["-xf", "sources.tar"]))?;
+        fs::rename(shipped(&earlier)?, &program).map_err(files::at(&program))?;
+        files::remove(&earlier.root)?;
+    }
+    Ok(program)
 }
 
 /// Whether a program contains the name of the variable that selects a crash point. One feature turns

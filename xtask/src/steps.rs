@@ -107,6 +107,13 @@ const ALL: &[Step] = &[
         passed(package::check(run.workspace))
     }),
     Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace)?.run_all())),
+    Step("upgrade from the build of the newest fixture", &[], |run| {
+        let earlier = builds::of_newest_fixture(run.workspace)?;
+        let shipped = builds::shipped(run.workspace)?;
+        let mut command = run.program("jepsen")?;
+        command.arg("--bin").arg(earlier).arg("--other-bin").arg(shipped);
+        counted(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
+    }),
     Step("the program in the documentation compiles", &[], |run| {
         counted(&mut docs::linked_program(run.workspace)?)
     }),

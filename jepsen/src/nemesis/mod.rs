@@ -35,8 +35,7 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
 
 /// Selects faults for a cluster of `nodes` members: names separated by commas, `all` or `none`.
 /// Faults that may change a node's ID must be named explicitly, because the damage may only show
-/// during another fault. Faults that need another build are only included if there is one
-/// (`other`).
+/// during another fault. Faults that need another build must be named, too, and need `other`.
 ///
 /// # Errors
 /// A name is unknown, or a fault needs more members or another build.
@@ -56,7 +55,9 @@ pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault
     };
     match list {
         "none" => Ok(Vec::new()),
-        "all" => Ok(all().filter(|it| it.impact != Impact::Identity && it.fits(nodes) && can(it)).collect()),
+        "all" => Ok(all()
+            .filter(|it| it.impact != Impact::Identity && it.fits(nodes) && !it.needs.other_build)
+            .collect()),
         _ => list.split(',').map(found).collect(),
     }
 }

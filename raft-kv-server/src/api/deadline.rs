@@ -218,7 +218,8 @@ type TimedMessages<B> = GuardedBody<B, MessageTimer>;
 
 impl<B> TimedMessages<B> {
     fn new(inner: B, within: Duration, memory: Option<RequestMemory>, counts_buffer: bool) -> Self {
-        let (timer, unfinished) = (ReadTimer { within, over: None }, UnfinishedMessage::default());
+        let timer = ReadTimer { within, over: None };
+        let unfinished = UnfinishedMessage::default();
         Self(inner, MessageTimer { timer, unfinished, memory, counts_buffer })
     }
 }

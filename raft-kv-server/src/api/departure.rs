@@ -27,7 +27,8 @@ impl EtcdApi {
 
     /// Completes when this member lags, or has had no leader for three election timeouts, as in etcd.
     pub(crate) fn departure(&self) -> Departure {
-        let (leaderless, lagging) = (self.leaderless(3 * self.election_timeout()), self.client.lagging());
+        let leaderless = self.leaderless(3 * self.election_timeout());
+        let lagging = self.client.lagging();
         Box::pin(async move {
             tokio::select! {
                 () = leaderless => Status::unavailable(NO_LEADER),

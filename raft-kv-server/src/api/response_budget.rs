@@ -112,7 +112,8 @@ pub struct BudgetPermit(Option<Arc<Turn>>);
 impl ResponseBudget {
     /// Creates a budget of this many bytes, of which one caller can use `share` bytes.
     pub fn shared(bytes: usize, share: usize) -> Self {
-        let (whole, most) = (bytes / UNIT, share / UNIT);
+        let whole = bytes / UNIT;
+        let most = share / UNIT;
         let units = Arc::new(FairQueue::new(whole, most));
         Self { units, most, caller: None, stall: RESPONSE_STALL_TIMEOUT, sends: Arc::default() }
     }

@@ -1,6 +1,6 @@
 //! The Cluster service: the members of the cluster.
 
-use raft_kv::cluster::{Member, MemberKind, MemberRecord, MemberRole};
+use raft_kv::cluster::{Member, MemberRecord, MemberRole};
 use raft_kv::serving::AdminAction;
 use raft_kv::{Error, LocalMember, NodeId, Rejection};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
@@ -24,20 +24,9 @@ impl EtcdApi {
         Ok(client)
     }
 
-    /// The learners that wait for `MemberPromote`.
-    async fn waiting_learners(&self) -> Vec<NodeId> {
-        // A member that has just removed itself can't read them, but still responds.
-        let placements = self.own_client().placements().await.unwrap_or_default();
-        placements
-            .into_iter()
-            .filter(|(_, it)| it.kind == Some(MemberKind::Learner))
-            .map(|(id, _)| id)
-            .collect()
-    }
-
     /// The members as etcd messages.
     async fn listed(&self, members: Vec<Member>) -> Vec<pb::Member> {
-        let waiting = self.waiting_learners().await;
+        let waiting = self.own_client().waiting_learners();
         let scheme = if self.options().has_https_peers { "https" } else { "http" };
         let message = |Member { record, role }| {
             // An announced voter needs no promotion.
@@ -65,7 +54,7 @@ impl Cluster for EtcdApi {
         let (_, before) = client.members().await.map_err(status)?;
         let is_new = before.iter().all(|member| member.record.addr != addr);
         let max = self.options().max_learners;
-        if is_learner && is_new && self.waiting_learners().await.len() >= max {
+        if is_learner && is_new && self.own_client().waiting_learners().len() >= max {
             return Err(status(Rejection::TooManyMembers { max: max as u64 }.into()));
         }
         // A new member votes only when it has caught up, so it can't cost the quorum as in etcd.
@@ -83,7 +72,8 @@ impl Cluster for EtcdApi {
     async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
         // As in etcd, a member that responds is removed too. The request can't say whether that is
         // intended.
-        let (id, force) = (NodeId(request.get_ref().id), true);
+        let id = NodeId(request.get_ref().id);
+        let force = true;
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
         let (header, members) = client.member_remove(id, force).await.map_err(status)?;
         let members = self.listed(members).await;
@@ -91,7 +81,8 @@ impl Cluster for EtcdApi {
     }
 
     async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
-        let (id, addr) = (NodeId(request.get_ref().id), request.get_ref().peer_ur_ls.concat());
+        let id = NodeId(request.get_ref().id);
+        let addr = request.get_ref().peer_ur_ls.concat();
         let wanted = MemberRecord { id, addr, ..MemberRecord::default() };
         let client = self.manager(&request, AdminAction::UpdateMember(wanted)).await?;
         let request = request.into_inner();

@@ -112,7 +112,8 @@ impl Feeds for EtcdApi {
     type ReadStream = BudgetedResponses<pb::ReadFeedResponse>;
 
     async fn read(&self, request: Request<pb::ReadFeedRequest>) -> RpcResult<Self::ReadStream> {
-        let (client, identity) = (self.client_of(&request)?, self.identify(&request));
+        let client = self.client_of(&request)?;
+        let identity = self.identify(&request);
         let reader = client.read_feed(&request.into_inner().name).await.map_err(status)?;
         let budget = self.budget_for(&client);
         let feed = FeedStream {

@@ -1,7 +1,7 @@
 //! The KV service: keys, transactions and compaction.
 
 use futures_util::{Stream, StreamExt, stream};
-use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream};
+use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream, SortOrder, SortTarget};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
 use raft_kv::{Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown};
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
@@ -188,16 +188,29 @@ impl Kv for KvService {
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> RpcResult<Self::RangeStreamStream> {
         let (identity, request) = split(request);
-        let request = convert::range_request(request)?;
+        let mut request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of(&identity)?;
+        let budget = self.etcd.budget_for(&client);
+        match (request.sort_target, request.sort_order) {
+            (SortTarget::Key, SortOrder::Ascend | SortOrder::None) => request.sort_order = SortOrder::None,
+            // etcd accepts a sort target without an order. The sorted keys are a single part.
+            (_, SortOrder::None) if !request.has_filters() => {
+                let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
+                let found = budget.fetch(size, || client.range_as(request.clone())).await;
+                let ((header, response), permit) = found.map_err(status)?;
+                let whole =
+                    RangeStreamResponse { range_response: Some(convert::range_response(header, response)) };
+                return Ok(budget.limit(stream::iter([(Ok(whole), permit)]).boxed()).into_response());
+            }
+            _ => {}
+        }
         let range = client.range_stream(request).await.map_err(|error| match error {
             Error::Rejected(Rejection::Invalid { field, why }) => {
                 Status::unimplemented(format!("{field}: {why}"))
             }
             other => status(other),
         })?;
-        let budget = self.etcd.budget_for(&client);
         Ok(budget.limit(chunks(range, budget.clone()).boxed()).into_response())
     }
 

@@ -75,7 +75,8 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        let (response, budget) = (self.inner.call(request), self.budget.clone());
+        let response = self.inner.call(request);
+        let budget = self.budget.clone();
         Box::pin(async move {
             let mut response = response.await?;
             match response.extensions_mut().remove::<LargeRange>() {

@@ -61,7 +61,8 @@ impl Lease for EtcdApi {
         })?;
         let needs_leader = Sender::of(&request).needs_leader();
         // The stream may last for months, so the caller is identified again for each renewal.
-        let (etcd, identity) = (self.clone(), self.identify(&request));
+        let etcd = self.clone();
+        let identity = self.identify(&request);
         let client = move || etcd.client_for(&identity);
         if !needs_leader {
             return Ok(Response::new(

@@ -60,7 +60,8 @@ impl Maintenance for EtcdApi {
         use raft_kv::quota::AlarmRequest as StoreAlarm;
         let client = self.client_of(&request)?;
         let request = request.into_inner();
-        let (member, kind) = (NodeId(request.member_id), kind(request.alarm)?);
+        let member = NodeId(request.member_id);
+        let kind = kind(request.alarm)?;
         let action = Action::try_from(request.action);
         let one = kind.unwrap_or(AlarmKind::NoSpace);
         let change = match action {

@@ -108,7 +108,8 @@ where
     let service = service.clone();
     post(move |request: axum::extract::Request| async move {
         let (parts, body) = request.into_parts();
-        let (connection, memory) = (parts.extensions.get().cloned(), parts.extensions.get().cloned());
+        let connection = parts.extensions.get().cloned();
+        let memory = parts.extensions.get().cloned();
         let head = match RequestHead::of(parts) {
             Ok(head) => head,
             Err(status) => return failure::plain(&status),

@@ -53,7 +53,8 @@ pub fn http_status(code: Code) -> StatusCode {
 
 /// The response for a rejected request.
 pub fn plain(status: &Status) -> Response {
-    let (error, code) = (status.message(), status.code() as i32);
+    let error = status.message();
+    let code = status.code() as i32;
     let body = serde_json::to_vec(&Plain { error, message: error, code }).expect("texts and a number");
     json(http_status(status.code()), Body::from(body))
 }

@@ -94,7 +94,8 @@ impl HandshakeQueue {
     ) -> Result<T, HandshakeError> {
         let turns = if is_known { &self.known } else { &self.others };
         let turn = turns.turn(source_of(from), 1).await;
-        let (turn_time, timeout) = (limits::CLIENT_HANDSHAKE_TURN, limits::CLIENT_HANDSHAKE_TIMEOUT);
+        let turn_time = limits::CLIENT_HANDSHAKE_TURN;
+        let timeout = limits::CLIENT_HANDSHAKE_TIMEOUT;
         let handshake = run_handshake(turn, turn_time, timeout, handshake);
         self.started.run(handshake).await?.ok_or_else(timed_out)
     }

@@ -58,7 +58,8 @@ impl FileSet {
         }
         let tls = (self.add)(EtcdClientTls::default(), &contents)
             .map_err(|rejection| format!("{}: {rejection}", self.files[0].display()))?;
-        let (file, now) = (self.files[0].display(), SystemTime::now());
+        let file = self.files[0].display();
+        let now = SystemTime::now();
         if let Err(rejection) = tls.check_server_date(now) {
             // At the start, there is no better one.
             if !self.used.is_empty() {
@@ -142,7 +143,8 @@ impl ClientTlsFiles {
         if self.0.is_empty() {
             return;
         }
-        let (trust, (sender, problems)) = (node.trust(), mpsc::channel(1));
+        let trust = node.trust();
+        let (sender, problems) = mpsc::channel(1);
         trust.set_etcd_client_tls(self.tls());
         // A file can be on the network, and block for as long as that fails. The process can end without
         // this thread, but not without those of the runtime.

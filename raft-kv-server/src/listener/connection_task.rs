@@ -105,7 +105,8 @@ impl ConnectionTask {
     /// The task of a connection whose requests `started` starts.
     pub fn new(started: RequestStarter) -> Self {
         let woken = Arc::<WokenParts>::default();
-        let (connection, watch) = (waker(CONNECTION, &woken), waker(WATCH, &woken));
+        let connection = waker(CONNECTION, &woken);
+        let watch = waker(WATCH, &woken);
         Self { woken, connection, watch, started, requests: Vec::new(), busy: 0 }
     }
 

@@ -372,7 +372,8 @@ impl ListenerContext {
 /// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it counts
 /// its leaders, and does the leader's work while it leads. Call this within a tokio runtime.
 pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> BackgroundTasks {
-    let (local, mut tasks) = (etcd.own_client(), etcd.own_client().background_tasks());
+    let local = etcd.own_client();
+    let mut tasks = etcd.own_client().background_tasks();
     tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
     raft_kv::orchestration::start_leader_tasks(&mut tasks, local, workers);
     tasks
@@ -564,8 +565,12 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         Role::Worker | Role::Witness => shared.worker_requests.clone(),
         Role::Manager | Role::Client => shared.requests.clone(),
     };
-    let (grpc, pages, metrics) = (shared.grpc.clone(), shared.pages.clone(), shared.metrics.clone());
-    let (keys, workers, tracer) = (shared.keys.clone(), shared.workers.clone(), shared.tracer.clone());
+    let grpc = shared.grpc.clone();
+    let pages = shared.pages.clone();
+    let metrics = shared.metrics.clone();
+    let keys = shared.keys.clone();
+    let workers = shared.workers.clone();
+    let tracer = shared.tracer.clone();
     let own = shared.own.clone();
     let in_flight = InFlight::default();
     let stream = CoalescingStream::new(stream, in_flight.clone());
@@ -595,10 +600,13 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         let counted = is_grpc && target != RequestTarget::Rejected;
         let rpc = if counted { metrics.rpcs.begin(request.uri().path()) } else { None };
         let trace = tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
-        let (memory, in_flight) = (RequestMemory::take(&requests, caller), in_flight.clone());
+        let memory = RequestMemory::take(&requests, caller);
+        let in_flight = in_flight.clone();
         if let (RequestTarget::Key(call), Ok(memory)) = (target, &memory) {
             let request = memory.count_body(request, rpc.as_ref().map(Rpc::received));
-            let (keys, certificate, memory) = (keys.clone(), certificate.clone(), memory.clone());
+            let keys = keys.clone();
+            let certificate = certificate.clone();
+            let memory = memory.clone();
             return Either::Left(async move {
                 let _under_way = in_flight;
                 // Boxed, because the future of a request is moved several times before it runs.

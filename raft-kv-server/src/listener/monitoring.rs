@@ -126,7 +126,8 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
     let connections = Arc::new(ConnectionStage::new(MAX_PROBE_CONNECTIONS));
     loop {
         let (stream, _) = next_connection("monitoring", &mut next).await;
-        let (pages, connections) = (pages.clone(), connections.clone());
+        let pages = pages.clone();
+        let connections = connections.clone();
         tokio::spawn(async move {
             let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());
             let served = tokio::time::timeout(PROBE_CONNECTION_TIMEOUT, serve(&pages, stream, tls));

@@ -33,12 +33,10 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         member(&mut registry, &info);
         let help = "Whether this member is a learner that will become a voter";
         gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.is_learner()));
-    }
-    if let Ok(versions) = etcd.own_client().cluster_versions().await {
         let help = "The cluster version, which every member supports";
-        gauge(&mut registry, "raft_kv_cluster_version", help, versions.cluster);
+        gauge(&mut registry, "raft_kv_cluster_version", help, info.cluster_version);
         let help = "The highest cluster version that this member supports";
-        gauge(&mut registry, "raft_kv_supported_cluster_version", help, versions.member);
+        gauge(&mut registry, "raft_kv_supported_cluster_version", help, info.supported_version);
     }
     if let Ok(metrics) = etcd.own_client().metrics().await {
         measured(&mut registry, etcd.member(), &metrics);
@@ -83,7 +81,8 @@ fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
 /// The usage and the limits of prefixes, users and certificates. They are labeled with their IDs, because
 /// names are not public.
 fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
-    let (mut used, mut limits) = (Vec::new(), Vec::new());
+    let mut used = Vec::new();
+    let mut limits = Vec::new();
     for status in tenants {
         let sample = |resource: &str, value: u64| {
             ([("tenant", status.id.to_string()), ("resource", resource.to_owned())], ConstGauge::new(value))

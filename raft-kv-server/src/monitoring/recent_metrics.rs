@@ -75,7 +75,8 @@ impl RecentMetrics {
         let requests = etcd.metrics().rpcs.unary_durations();
         let now = Totals { at: Instant::now(), revision: info.revision, requests, syncs };
         if let Some(before) = before {
-            let (time, memory) = (to_seconds(SystemTime::now()), resident_bytes().unwrap_or_default());
+            let time = to_seconds(SystemTime::now());
+            let memory = resident_bytes().unwrap_or_default();
             self.add(Sample { time, memory, disk: info.state_bytes, ..now.since(before) });
         }
         *before = Some(now);
@@ -97,7 +98,8 @@ impl Totals {
         let added = |now: &Buckets, before: &Buckets| -> Buckets {
             now.iter().zip(before).map(|((limit, now), (_, before))| (*limit, now - before)).collect()
         };
-        let (requests, syncs) = (added(&self.requests, &before.requests), added(&self.syncs, &before.syncs));
+        let requests = added(&self.requests, &before.requests);
+        let syncs = added(&self.syncs, &before.syncs);
         let seconds = (self.at - before.at).as_secs_f64();
         Sample {
             requests: requests.iter().map(|(_, count)| count).sum::<u64>() as f64 / seconds,

@@ -115,7 +115,8 @@ impl Tracer {
 
 /// A span within this process that begins now.
 fn new_span(name: String, trace_id: TraceId, parent_span_id: SpanId) -> SpanData {
-    let (span_id, now) = (rand::random::<u64>().into(), SystemTime::now());
+    let span_id = rand::random::<u64>().into();
+    let now = SystemTime::now();
     SpanData {
         span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, false, TraceState::NONE),
         parent_span_id,
@@ -150,7 +151,10 @@ impl TraceParent {
             let is_hex = field.len() == digits && field.bytes().all(|byte| byte.is_ascii_hexdigit());
             is_hex.then(|| u128::from_str_radix(field, 16).ok()).flatten()
         };
-        let (version, trace_id, span_id, flags) = (number(2)?, number(32)?, number(16)?, number(2)?);
+        let version = number(2)?;
+        let trace_id = number(32)?;
+        let span_id = number(16)?;
+        let flags = number(2)?;
         let is_valid = version != 0xff && trace_id != 0 && span_id != 0;
         is_valid.then_some(Self { trace_id, span_id: span_id as u64, sampled: flags & 1 == 1 })
     }

@@ -42,7 +42,8 @@ pub(crate) fn read_all(
     mut take: impl FnMut(&str, u64, &mut dyn Read) -> Result<(), StorageFailure>,
 ) -> Result<(BackupSummary, Option<SealingKeys>), StartError> {
     let mut opener = open_backup(file, key)?;
-    let (info, encrypted) = (opener.info().clone(), opener.encrypted());
+    let info = opener.info().clone();
+    let encrypted = opener.encrypted();
     if info.since > 0 {
         let why = format!(
             "it is incremental and contains only changes since revision {}; start with a full backup",

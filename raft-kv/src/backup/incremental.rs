@@ -182,7 +182,8 @@ impl<'a> ChangesReader<'a> {
 
     /// Checks the end of the file, after the last item.
     pub(crate) fn finish(self) -> Result<BackupSummary, StartError> {
-        let (info, encrypted) = (self.info().clone(), self.reader.encrypted());
+        let info = self.info().clone();
+        let encrypted = self.reader.encrypted();
         let totals = self.reader.finish().map_err(|fault| backup_error(fault, self.file))?;
         Ok(BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest })
     }

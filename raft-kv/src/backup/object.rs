@@ -238,7 +238,9 @@ impl Download {
         });
         let (meta, part) = self.object.wait("reading", request)?;
         self.at += part.len() as u64;
-        (self.part, self.size, self.e_tag) = (part, meta.size, meta.e_tag);
+        self.part = part;
+        self.size = meta.size;
+        self.e_tag = meta.e_tag;
         Ok(())
     }
 }

@@ -27,8 +27,10 @@ pub(crate) struct Replayed {
     replay: Replay<StateDb>,
     /// All that the files have up to here is applied.
     applied: Position,
-    /// The end of the files that were read, and the digest of the last one.
-    read: (Position, Bytes),
+    /// The end of the files that were read.
+    read: Position,
+    /// The digest of the last one.
+    last_digest: Bytes,
     /// The time up to which these have all changes, in milliseconds since 1970.
     ends: i64,
     /// The time that the state has reached.
@@ -48,12 +50,14 @@ impl Replayed {
         key: Option<&BackupKey>,
     ) -> Result<Self, StartError> {
         to.check_base(&files.full, base)?;
-        let (applied, time) = (base.position(), to_millis(base.made));
+        let applied = base.position();
+        let time = to_millis(base.made);
         let mut this = Self {
             replay: Replay::open(state.clone())?,
             state,
             applied,
-            read: (applied, Bytes::new()),
+            read: applied,
+            last_digest: Bytes::new(),
             ends: time,
             time,
             records_time: None,
@@ -94,9 +98,9 @@ impl Replayed {
     ) -> Result<(), StartError> {
         let mut reader = ChangesReader::open(file, key)?;
         let info = reader.info().clone();
-        check_follows(file, &info, base, self.read.0)?;
+        check_follows(file, &info, base, self.read)?;
         if files.is_chain {
-            check_chain(file, &info, &self.read.1)?;
+            check_chain(file, &info, &self.last_digest)?;
         }
         let unfit = |failed: StorageFailure| {
             let why = format!("its changes do not match the backup: {}", failed.why);
@@ -137,7 +141,8 @@ impl Replayed {
                 StoredChange::Revision { .. } | StoredChange::Records(_) => {}
             }
         }
-        self.read = (self.read.0.max(info.position()), reader.finish()?.digest);
+        self.read = self.read.max(info.position());
+        self.last_digest = reader.finish()?.digest;
         if is_new && applies {
             self.applied = info.position();
             self.records_time = self.records_time.filter(|_| info.is_approximate);
@@ -160,7 +165,8 @@ impl Replayed {
             Some(records) => self.state.view(|view| later_revocations(view, records, with_secrets))?,
             None => Vec::new(),
         };
-        let (mut kept, mut lost) = (Vec::new(), Vec::new());
+        let mut kept = Vec::new();
+        let mut lost = Vec::new();
         for revocation in found {
             match !undo && self.replay.keep(&revocation)? {
                 true => kept.push(revocation),
@@ -206,10 +212,12 @@ impl LaterState {
         changes: &[Location],
         key: Option<&BackupKey>,
     ) -> Result<Self, StartError> {
-        let (mut records, mut end) = (None, (0, 0));
+        let mut records = None;
+        let mut end = (0, 0);
         let read = || {
             let (base, of_base) = full?;
-            let (records, mut reached) = (records.insert(of_base), base.position());
+            let records = records.insert(of_base);
+            let mut reached = base.position();
             end = (base.revision, base.term);
             for file in changes {
                 let mut reader = ChangesReader::open(file, key)?;

@@ -225,9 +225,19 @@ async fn make(
     (files, plan): (SelectedFiles, &RestorePlan),
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
-    let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
-    let Rebuilt { backup, state, keys, old_keys, time, records_time, revocations, end } =
-        blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
+    let root = dir.join("state");
+    let tuning = config.tuning.clone();
+    let owned = plan.clone();
+    let Rebuilt {
+        backup,
+        state,
+        keys,
+        old_keys,
+        time,
+        records_time,
+        revocations,
+        end: (last_revision, last_term),
+    } = blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let removed = plan.without.iter().map(|given| find_node(&state, given));
     let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
     // These nodes have no access, whatever happened to them later.
@@ -236,11 +246,13 @@ async fn make(
     let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
-    let (OldCluster { revision, term, .. }, now) = (&old_cluster, SystemTime::now());
-    let raise = plan.raise.unwrap_or_else(|| unused_revision(end.0.max(*revision), now) - *revision);
-    let raise_term = unused_term(end.1.max(*term), now) - *term;
+    let OldCluster { revision, term, .. } = &old_cluster;
+    let now = SystemTime::now();
+    let raise = plan.raise.unwrap_or_else(|| unused_revision(last_revision.max(*revision), now) - *revision);
+    let raise_term = unused_term(last_term.max(*term), now) - *term;
     check_raise(*revision, raise)?;
-    let (cluster, node) = (ClusterId(random()), NodeId(random()));
+    let cluster = ClusterId(random());
+    let node = NodeId(random());
     let old_object_keys = old_cluster.sealing.object_keys.clone();
     let has_lost_secrets = keys.is_none() && old_keys.is_none() && !old_object_keys.is_empty();
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
@@ -390,7 +402,8 @@ pub(super) fn rebuild(
     if let Some(keys) = &mut keys {
         keys.keys.append(&mut replayed.keys);
     }
-    let (time, records_time) = (from_millis(replayed.time), replayed.records_time.map(from_millis));
+    let time = from_millis(replayed.time);
+    let records_time = replayed.records_time.map(from_millis);
     // With a clock that is behind, revisions would be used again. One that was ahead has dated changes too late.
     if plan.raise.is_none() || matches!(plan.to, RestoreTo::Time(_)) {
         let dated =
@@ -425,8 +438,8 @@ fn extract_state(
         if let Some(problem) = damaged.iter().find(|problem| problem.severity >= Severity::Unseen) {
             return Err(problem.clone().into());
         }
-        let (applied, revision) =
-            (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
+        let applied = raft_kv_store::read::applied(view)?;
+        let revision = raft_kv_store::read::current_revision(view)?;
         let info = &summary.info;
         match (applied.index, applied.term, revision) == (info.index, info.term, info.revision) {
             true => Ok(()),
@@ -474,7 +487,8 @@ fn new_cluster(
         let id = sealing.newest + 1;
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
         let authority = initial_authority(config, cluster, &keyring)?;
-        let (roots, fresh) = (vec![authority.root.clone()], Some((authority.clone(), id)));
+        let roots = vec![authority.root.clone()];
+        let fresh = Some((authority.clone(), id));
         let keys = keyring.handed();
         return Ok(NewCluster { keys, keyring, authority, roots, fresh, predecessors: Vec::new() });
     };

@@ -70,7 +70,9 @@ impl StateCopies {
             };
             let number = self.counter.fetch_add(1, Ordering::Relaxed);
             let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
-            let (state, cluster, member) = (of.runtime.state().clone(), of.cluster, of.me);
+            let state = of.runtime.state().clone();
+            let cluster = of.cluster;
+            let member = of.me;
             let before = of.keyring.handed();
             // The task owns the folder and the share, so that a cancelled caller frees neither
             // while files are being written.
@@ -128,8 +130,8 @@ fn make(
 ) -> Result<Option<StateCopy>, StorageFailure> {
     state.checkpoint(&folder.path)?;
     let look = |view: &dyn raft_kv_store::StateView| {
-        let (applied, in_rollback) =
-            (raft_kv_store::read::applied(view)?, raft_kv_store::read::is_partially_applied(view)?);
+        let applied = raft_kv_store::read::applied(view)?;
+        let in_rollback = raft_kv_store::read::is_partially_applied(view)?;
         Ok((applied.index, applied.term, raft_kv_store::read::current_revision(view)?, in_rollback))
     };
     let (index, term, revision, in_rollback) =
@@ -140,7 +142,8 @@ fn make(
     let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
-    let (bytes, count) = (size + TAR_END, files.len() as u64);
+    let bytes = size + TAR_END;
+    let count = files.len() as u64;
     let made = from_millis(now_millis());
     let info = BackupInfo {
         cluster,

@@ -50,7 +50,8 @@ impl Ca {
     /// The trusted roots and the issuing one, as sent to followers.
     pub(crate) fn trusted_roots(&self) -> Result<CaResponse, Error> {
         let trusted = self.member.read(raft_kv_store::read::trusted)?;
-        let (roots, issuing) = (roots_of(&trusted), trusted.issuing_root().digest);
+        let roots = roots_of(&trusted);
+        let issuing = trusted.issuing_root().digest;
         Ok(CaResponse::Certificate { chain: Vec::new(), roots, issuing })
     }
 }

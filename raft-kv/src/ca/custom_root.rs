@@ -41,7 +41,8 @@ pub fn read_custom_root(
         file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(|error| why(error.to_string()))?;
         if text.len() as u64 > MAX_FILE_BYTES { Err(why("it is too large".into())) } else { Ok(text) }
     };
-    let (key, cross) = (key.map(read).transpose()?, cross.map(read).transpose()?);
+    let key = key.map(read).transpose()?;
+    let cross = cross.map(read).transpose()?;
     let own = pki::custom_root_from_pem(&read(cert)?, key.as_deref(), cross.as_deref())?;
     pki::check_custom_root(&own, SystemTime::now())?;
     Ok(own)

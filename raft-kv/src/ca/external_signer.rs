@@ -168,7 +168,8 @@ impl Signer {
     /// Runs the command and returns its standard output.
     async fn ask(&self, node: NodeId, document: Vec<u8>) -> Result<Vec<u8>, Rejection> {
         let turn = self.turns.turn(node, 1).await;
-        let (command, deadline) = (self.command.clone(), self.deadline);
+        let command = self.command.clone();
+        let deadline = self.deadline;
         let (answer, mut answered) = oneshot::channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         let guard = CancelOnDrop(cancelled.clone());
@@ -272,9 +273,11 @@ fn run(
 ) -> Result<Vec<u8>, Rejection> {
     let until = Instant::now() + deadline;
     let mut running = start(command)?;
-    let (mut stdin, stdout, stderr) =
-        (running.0.stdin.take(), running.0.stdout.take(), running.0.stderr.take());
-    let (stdout, stderr) = (stdout.expect("piped"), stderr.expect("piped"));
+    let mut stdin = running.0.stdin.take();
+    let stdout = running.0.stdout.take();
+    let stderr = running.0.stderr.take();
+    let stdout = stdout.expect("piped");
+    let stderr = stderr.expect("piped");
     // The command may exit without reading its input.
     let writer = thread::spawn(move || stdin.take().map(|mut stdin| stdin.write_all(&document)));
     let too_large = Arc::new(AtomicBool::new(false));
@@ -304,7 +307,8 @@ fn run(
     let status = running.end().map_err(|error| refused(format!("it can't be waited for: {error}")))?;
     // All pipes are closed now.
     let answer = reader.join().expect("the thread does not panic");
-    let (_, _) = (writer.join(), logger.join());
+    let _ = writer.join();
+    let _ = logger.join();
     if let Some(why) = why {
         return Err(refused(why));
     }

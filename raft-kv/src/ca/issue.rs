@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::pki::{
     Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of,
 };
@@ -69,7 +70,9 @@ pub(crate) struct CertificateSpec {
 impl CertificateSpec {
     /// The first certificate of a node, without rights, hosts or a token.
     pub(crate) fn new(node: NodeId, role: Role, name: String) -> Self {
-        let (hosts, token, after) = (Vec::new(), String::new(), SystemTime::UNIX_EPOCH);
+        let hosts = Vec::new();
+        let token = String::new();
+        let after = SystemTime::UNIX_EPOCH;
         Self { node, role, name, issued_for: IssuedFor::Anyone, hosts, token, replaces: None, after }
     }
 
@@ -77,7 +80,8 @@ impl CertificateSpec {
     pub(crate) fn next_of(record: &CertifiedNode, shown: KeyDigest) -> Self {
         let named = !record.name.is_empty() || record.role != Role::Client;
         let name = if named { record.name.clone() } else { record.id.to_string() };
-        let (issued_for, after) = (record.issued_for.clone(), record.valid_from);
+        let issued_for = record.issued_for.clone();
+        let after = record.valid_from;
         Self { issued_for, after, replaces: Some(shown), ..Self::new(record.id, record.role, name) }
     }
 }
@@ -237,7 +241,8 @@ impl LeafSigner<'_> {
         let leaf = match root_key(authority, self.keyring)? {
             Some(root) => pki::issue(&root, subject, public_key, now, left, &mut rand::rng())?.into(),
             None => {
-                let (from, until) = (now.checked_sub(pki::BACK_DATE).unwrap_or(now), now + left);
+                let from = now.checked_sub(pki::BACK_DATE).unwrap_or(now);
+                let until = now + left;
                 let wanted = LeafRequest { subject, public_key, request, from, until };
                 self.external_signer()?.leaf(authority, &wanted).await?
             }
@@ -262,6 +267,11 @@ impl LeafSigner<'_> {
 }
 
 impl Ca {
+    /// Adds the current header to a response.
+    pub(crate) fn response(&self, response: CaResponse) -> ServiceResult {
+        Ok((self.member.now()?, Response::Trust(response)))
+    }
+
     pub(crate) fn leaf_signer(&self) -> LeafSigner<'_> {
         let external = self.external_signer.as_ref();
         LeafSigner { keyring: &self.member.keyring, external, validity: self.leaf_validity }

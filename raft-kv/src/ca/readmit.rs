@@ -47,7 +47,8 @@ impl ReadmissionToken {
     /// one. With a join token, no cluster can be formed, so this is always false.
     pub(crate) async fn finds_no_cluster(&self) -> bool {
         let Ok(MemberToken::Cluster(token)) = self.text.0.parse::<MemberToken>() else { return false };
-        let (secret, mut is_waiting) = (token.secret(), false);
+        let secret = token.secret();
+        let mut is_waiting = false;
         for endpoint in &self.endpoints {
             match find_cluster(&secret, endpoint, None).await {
                 Ok(FoundServer::Waiting { .. }) => is_waiting = true,

@@ -51,8 +51,10 @@ pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
     token: Option<ReadmissionToken>,
-    /// The current leaf certificate and when it is to be renewed.
-    due: (Vec<u8>, SystemTime),
+    /// The current leaf certificate.
+    leaf: Vec<u8>,
+    /// When it is to be renewed.
+    due: SystemTime,
     /// The pause after the next failure, and the end of the current one.
     pause: Duration,
     not_before: tokio::time::Instant,
@@ -71,15 +73,19 @@ pub(crate) struct MemberRenewer {
 
 impl MemberRenewer {
     pub(crate) fn new(ca: Arc<Ca>, endpoint: Endpoint, token: Option<ReadmissionToken>) -> Self {
-        let (pause, not_before) = (FIRST_PAUSE, tokio::time::Instant::now());
-        let due = (Vec::new(), SystemTime::UNIX_EPOCH);
-        let (hosts, warned, failure) = (Vec::new(), None, None);
-        let (readmit_pause, readmit_not_before) = (CATCH_UP_PAUSE, not_before);
+        let pause = FIRST_PAUSE;
+        let not_before = tokio::time::Instant::now();
+        let hosts = Vec::new();
+        let warned = None;
+        let failure = None;
+        let readmit_pause = CATCH_UP_PAUSE;
+        let readmit_not_before = not_before;
         Self {
             ca,
             endpoint,
             token,
-            due,
+            leaf: Vec::new(),
+            due: SystemTime::UNIX_EPOCH,
             pause,
             not_before,
             readmit_pause,
@@ -254,9 +260,10 @@ impl MemberRenewer {
     async fn renew(&mut self, trusted: &TrustState) -> Result<(), Error> {
         let credentials = self.ca.member.trust.credentials();
         let leaf = credentials.chain.first().cloned().unwrap_or_default();
-        if self.due.0 != leaf {
+        if self.leaf != leaf {
             let (from, until) = pki::certificate_validity(&leaf)?;
-            self.due = (leaf.clone(), due(from, until));
+            self.leaf.clone_from(&leaf);
+            self.due = due(from, until);
         }
         let introducing = trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
         let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
@@ -276,7 +283,7 @@ impl MemberRenewer {
         if moved {
             self.update_chain(&credentials, authority)?;
         }
-        let due = SystemTime::now() >= self.due.1;
+        let due = SystemTime::now() >= self.due;
         if due {
             self.warn_of_expiry(&leaf)?;
         }
@@ -324,7 +331,8 @@ impl MemberRenewer {
     /// fails.
     fn warn_of_expiry(&mut self, leaf: &[u8]) -> Result<(), Error> {
         let Some(why) = &self.failure else { return Ok(()) };
-        let (now, (from, until)) = (SystemTime::now(), pki::certificate_validity(leaf)?);
+        let now = SystemTime::now();
+        let (from, until) = pki::certificate_validity(leaf)?;
         let lately = self.warned.is_some_and(|at| at.elapsed() < WARN_PAUSE);
         if pki::is_renewal_due(from, until, now) && !lately {
             self.warned = Some(tokio::time::Instant::now());
@@ -465,8 +473,8 @@ async fn reissued(
     authority: &CertificateAuthority,
     leaf_signer: &LeafSigner<'_>,
 ) -> Result<Credentials, Error> {
-    let (Identity { cluster, node, role }, own) =
-        (credentials.identity()?, NodeKey::from_der(&credentials.key)?);
+    let Identity { cluster, node, role } = credentials.identity()?;
+    let own = NodeKey::from_der(&credentials.key)?;
     let subject = Subject { cluster, node, role, name: String::new(), hosts };
     let chain = leaf_signer.sign(authority, &subject, &own.public(), &own.request()).await?;
     Ok(Credentials { chain: chain.iter().map(|cert| cert.to_vec()).collect(), ..credentials })

@@ -42,7 +42,8 @@ impl Ca {
             None => self.new_authority(&trusted).await?,
         };
         let id = trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
-        let (id, now) = (id.max(trusted.trust_revision + 1), now_seconds());
+        let id = id.max(trusted.trust_revision + 1);
+        let now = now_seconds();
         let deadline = now + i64::try_from(deadline).expect("bounded above");
         self.propose_trust(TrustChange::Rotate { id, authority, deadline, stolen, now }).await
     }
@@ -57,11 +58,13 @@ impl Ca {
     /// Cross-signs `other` with the active root. Returns the certificate with its chain to that
     /// root.
     async fn cross_sign(&self, trusted: &TrustState, other: &RootKey) -> Result<Bytes, Error> {
-        let (active, now) = (trusted.active_root(), SystemTime::now());
+        let active = trusted.active_root();
+        let now = SystemTime::now();
         let cross = match root_key(active, &self.member.keyring)? {
             Some(key) => key.cross_sign(other.cert_der(), now, CROSS_VALIDITY)?.into(),
             None => {
-                let (leaf_signer, request) = (self.leaf_signer(), other.cross_request()?);
+                let leaf_signer = self.leaf_signer();
+                let request = other.cross_request()?;
                 let signer = leaf_signer.external_signer()?;
                 signer.cross(active, &request, other.cert_der(), now + CROSS_VALIDITY).await?
             }

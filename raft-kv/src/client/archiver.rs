@@ -271,9 +271,11 @@ impl Client {
         let mut tick = interval_at(Instant::now() + every / 2, every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let folder = archive.folder.clone();
-        let (mut making, mut retry): (Option<Task<'_, WrittenFull>>, _) = (None, Instant::now());
+        let mut making: Option<Task<'_, WrittenFull>> = None;
+        let mut retry = Instant::now();
         let check_pause = every.saturating_mul(CHECK_FACTOR).min(LONGEST_CHECK_PAUSE);
-        let (mut checking, mut next_check): (Option<Task<'_, ()>>, _) = (None, Instant::now() + check_pause);
+        let mut checking: Option<Task<'_, ()>> = None;
+        let mut next_check = Instant::now() + check_pause;
         let mut session = ArchiveSession {
             client: self,
             cluster,
@@ -313,7 +315,8 @@ impl Client {
                 }
                 checked = finished(&mut checking) => {
                     checked?;
-                    (checking, next_check) = (None, Instant::now() + check_pause);
+                    checking = None;
+                    next_check = Instant::now() + check_pause;
                 }
                 _ = tick.tick() => {
                     session.look().await?;
@@ -409,7 +412,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     /// only records that the archiver is alive.
     async fn close(&mut self) -> Result<(), StartError> {
         let mut target = self.take_target().await?;
-        let ((revision, at), since, key) = (self.last(), self.tail.entry.to, self.plan.key.as_ref());
+        let (revision, at) = self.last();
+        let since = self.tail.entry.to;
+        let key = self.plan.key.as_ref();
         let revisions = std::mem::take(&mut self.waiting).revisions;
         let has_changes = !revisions.is_empty() || target.has_records();
         let mut blocks = Vec::from_iter(target.keys());
@@ -459,7 +464,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             }
         };
         for (events, time) in changes {
-            let (revision, latest) = (events.revision, self.target.as_ref().map_or(i64::MAX, |it| it.time));
+            let revision = events.revision;
+            let latest = self.target.as_ref().map_or(i64::MAX, |it| it.time);
             let at = time.min(latest).min(self.archive.now()).max(self.last().1);
             if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
                 self.has_reported_clock = true;

@@ -77,7 +77,8 @@ impl Client {
     ) -> Result<BackupSummary, StartError> {
         let base = &base.into();
         let part = create(file.into(), key, force).await?;
-        let (opened, owned) = (base.clone(), key.cloned());
+        let opened = base.clone();
+        let owned = key.cloned();
         let since =
             blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
         let target = self.target(since.cluster, since.position(), key.is_some()).await?;

@@ -61,7 +61,8 @@ impl Client {
 
     /// The time on which this machine and a member agree, in milliseconds since 1970.
     pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
-        let (page, before) = (PageReader::new(Index::MAX).request, now_millis());
+        let page = PageReader::new(Index::MAX).request;
+        let before = now_millis();
         let (_, records) = self.send(call::ArchivedRecords { page, keys: false }).await?;
         Ok(agreed_time(before..=now_millis(), records.time)?)
     }

@@ -189,7 +189,8 @@ impl Client {
         ttl: Option<Duration>,
         uses: Option<u64>,
     ) -> Result<(String, String), Error> {
-        let (label, ttl) = (label.to_owned(), ttl.map_or(0, seconds_rounded_up));
+        let label = label.to_owned();
+        let ttl = ttl.map_or(0, seconds_rounded_up);
         let uses = uses.unwrap_or(0);
         self.ca_request(CaRequest::TokenCreate { role, issued_for, label, ttl, uses }).await
     }

@@ -26,7 +26,7 @@ use super::range_stream::RangeStream;
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
-use crate::service::context::RequestOrigin;
+use crate::service::origin::RequestOrigin;
 use raft_kv_remote::connection::{RemoteConnection, follow_members};
 use raft_kv_remote::outgoing::content_of;
 use raft_kv_remote::renewal;
@@ -380,7 +380,8 @@ impl Client {
     /// # Errors
     /// Those of [`txn`](Self::txn).
     pub async fn txn_once(&self, id: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
-        let (command, reason) = (Command::Txn(request), String::new());
+        let command = Command::Txn(request);
+        let reason = String::new();
         content_of(self.call(Request::Command { command, idempotency_key: Some(id), reason }).await)
     }
 

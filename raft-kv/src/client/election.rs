@@ -16,7 +16,7 @@ use raft_kv_types::{
 use super::client::Client;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
-use crate::service::rate_limits::Counted;
+use crate::service::origin::Counted;
 
 /// TTL of a lease that is granted to a candidate without one. It is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);
@@ -169,7 +169,8 @@ impl Election {
 
     /// The request for the oldest or the newest key of a candidate.
     fn by_age(&self, sort_order: SortOrder) -> RangeRequest {
-        let (range, sort_target) = (self.keys.clone(), SortTarget::Create);
+        let range = self.keys.clone();
+        let sort_target = SortTarget::Create;
         RangeRequest { limit: 1, sort_order, sort_target, ..RangeRequest::new(range) }
     }
 
@@ -224,7 +225,8 @@ impl CandidateKey {
 
     /// Runs `op` if the key was created at `created`. With revision 0, the key must not exist.
     fn if_unchanged(&self, op: TxnOp) -> Txn {
-        let (range, target) = (KeyRange::key(self.key.clone()), CompareTarget::Create(self.created));
+        let range = KeyRange::key(self.key.clone());
+        let target = CompareTarget::Create(self.created);
         let compares = vec![Compare { range, op: CompareOp::Equal, target }];
         Txn { compares, success: vec![op], failure: Vec::new() }
     }
@@ -265,7 +267,8 @@ impl Drop for Candidate {
         if self.kept || self.earlier_value.is_some() {
             return;
         }
-        let (election, delete) = (self.election.clone(), self.key.delete());
+        let election = self.election.clone();
+        let delete = self.key.delete();
         tokio::spawn(async move {
             let send = |client: Client, request| async move { client.txn(request).await };
             // If this fails, the key is deleted when the lease expires.

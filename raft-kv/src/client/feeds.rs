@@ -98,8 +98,8 @@ impl Client {
             progress_notify: true,
             ..WatchRequest::prefix(feed.prefix.clone())
         };
-        let (watch, waiting) =
-            (self.open_watch(request, WatchAuthors::Required).await?, WaitingChanges::after(feed.position));
+        let watch = self.open_watch(request, WatchAuthors::Required).await?;
+        let waiting = WaitingChanges::after(feed.position);
         Ok(FeedReader { client: self.clone(), feed, watch, waiting, compacted: 0, error: None })
     }
 }
@@ -181,10 +181,12 @@ impl FeedReader {
 
     /// After the watch has ended: the compaction may have moved the feed past the changes of other keys.
     async fn continue_at_position(&mut self) -> Result<(), Error> {
-        let (requested, compacted) = (self.waiting.complete + 1, self.compacted);
+        let requested = self.waiting.complete + 1;
+        let compacted = self.compacted;
         match self.client.read_feed(&self.feed.name).await {
             Ok(new) if new.feed.id == self.feed.id && new.feed.position >= requested => {
-                (self.watch, self.waiting.complete) = (new.watch, new.feed.position);
+                self.watch = new.watch;
+                self.waiting.complete = new.feed.position;
                 Ok(())
             }
             Ok(_) | Err(Error::Rejected(_)) => Err(Rejection::Compacted { requested, compacted }.into()),
@@ -239,7 +241,8 @@ impl WaitingChanges {
     }
 
     fn take_batch(&mut self) -> FeedBatch {
-        let (mut changes, mut authors) = (Vec::<RevisionEvents>::new(), BTreeMap::new());
+        let mut changes = Vec::<RevisionEvents>::new();
+        let mut authors = BTreeMap::new();
         let mut bytes = 0;
         for count in 0..MAX_FEED_BATCH_EVENTS {
             let fits = |event: &Event| count == 0 || bytes + bytes_of(event) <= MAX_FEED_BATCH_BYTES;

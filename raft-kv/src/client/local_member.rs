@@ -15,7 +15,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Feed, Header, KeyCollector, KeyRange,
-    KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus, TransferCounts,
+    KeyValue, Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus,
+    TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -24,8 +25,8 @@ use super::opaque::Opaque;
 use super::weak_service::WeakService;
 use crate::member::background_tasks::BackgroundTasks;
 use crate::member::metrics::MemberMetrics;
-use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
+use crate::service::origin::RequestOrigin;
 use crate::service::snapshot::Snapshot;
 use crate::service::token_uses::TokenInUse;
 use crate::service::watch_set::WatchSet;
@@ -147,14 +148,14 @@ impl LocalMember {
         token: Option<&str>,
         certificate: Option<&ClientCertificate>,
     ) -> Result<Caller, Error> {
-        self.here.service()?.caller(token, certificate)
+        self.here.service()?.access.caller(token, certificate)
     }
 
     /// Keeps a token from expiring at this member until the result is dropped. Use it while a stream with the token
     /// is open. A new password or the removal of the user still ends the token. Returns `None` for one that has
     /// expired, or that this member can't verify.
     pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
-        self.here.service().ok()?.keep_token(token)
+        self.here.service().ok()?.access.keep_token(token)
     }
 
     /// The same member with the current revision of users and roles. Use it to continue serving a
@@ -175,7 +176,7 @@ impl LocalMember {
     /// [`Error`].
     pub fn resolve_caller(&self) -> impl Future<Output = Result<Self, Error>> + Send {
         async move {
-            let origin = self.here.service()?.resolve_origin(self.origin(), self.timeout()).await?;
+            let origin = self.here.service()?.access.resolve_origin(self.origin(), self.timeout()).await?;
             Ok(self.clone().acting_as(origin.caller))
         }
     }
@@ -186,7 +187,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
-        self.here.service()?.may_watch(self.acts_for(), range)
+        self.here.service()?.access.may_watch(self.acts_for(), range)
     }
 
     /// Checks whether the caller may write these keys now. Does not wait for other members.
@@ -194,7 +195,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub fn may_write(&self, range: &KeyRange) -> Result<(), Error> {
-        self.here.service()?.may_write(self.acts_for(), range)
+        self.here.service()?.access.may_write(self.acts_for(), range)
     }
 
     /// Checks whether the caller may change the tasks and the state of an orchestrator.
@@ -202,7 +203,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub fn may_orchestrate(&self) -> impl Future<Output = Result<(), Error>> + Send {
-        async move { self.here.service()?.may_orchestrate(self.origin(), self.timeout()).await }
+        async move { self.here.service()?.access.may_orchestrate(self.origin(), self.timeout()).await }
     }
 
     /// Checks whether the caller is an administrator. Needed before operations that do not check it
@@ -211,7 +212,7 @@ impl LocalMember {
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not, and see [`Error`].
     pub fn may_manage(&self) -> impl Future<Output = Result<(), Error>> + Send {
-        async move { self.here.service()?.may_manage(self.origin(), self.timeout()).await }
+        async move { self.here.service()?.access.may_manage(self.origin(), self.timeout()).await }
     }
 
     /// Like [`may_manage`](Self::may_manage), before `action` is prepared. The audit log shows a
@@ -229,7 +230,7 @@ impl LocalMember {
             AdminAction::Alarm(request) => Request::Alarm(request),
             AdminAction::Auth(change) => Request::Auth(change),
         };
-        async move { self.here.service()?.may_send(self.origin(), &request, self.timeout()).await }
+        async move { self.here.service()?.access.may_send(self.origin(), &request, self.timeout()).await }
     }
 
     /// The revision of users and roles. It changes when users, roles or permissions change, and
@@ -372,10 +373,19 @@ impl LocalMember {
         self.here.service()?.local_rotation()
     }
 
+    /// The learners that wait to be promoted, as this member knows them. None once the member has ended.
+    pub fn waiting_learners(&self) -> Vec<NodeId> {
+        let placements =
+            self.here.service().and_then(|service| service.member.read(raft_kv_store::read::placements));
+        let mut placements = placements.unwrap_or_default();
+        placements.retain(|_, placement| placement.kind == Some(MemberKind::Learner));
+        placements.into_keys().collect()
+    }
+
     /// Snapshots sent and received by this member, even while it has no state yet. `None` once the
     /// member has ended.
     pub fn local_snapshots(&self) -> Option<TransferCounts> {
-        self.here.service().ok().map(|service| service.snapshots())
+        self.here.service().ok().map(|service| service.member.snapshots())
     }
 
     /// What this member has measured since it started: durations, proposals and traffic.

@@ -1,6 +1,6 @@
 //! The client's methods for the members: their list, status and alarms.
 
-use raft_kv_formats::info::{ClusterVersions, Info};
+use raft_kv_formats::info::Info;
 use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
@@ -33,9 +33,9 @@ impl Client {
     /// [`local_members`](Self::local_members), this works without a leader, but may be outdated.
     ///
     /// # Errors
-    /// [`Rejection::Malformed`] from a member of a build without labels, and see [`Error`].
+    /// See [`Error`].
     pub async fn placements(&self) -> Result<Placements, Error> {
-        Ok(self.send(call::Placements).await?.1)
+        Ok(self.info().await?.1.placements)
     }
 
     /// Changes a member's name or address.
@@ -92,14 +92,6 @@ impl Client {
     /// See [`Error`].
     pub async fn info(&self) -> Result<(Header, Info), Error> {
         self.send(call::Info).await.map(|(header, info)| (header, *info))
-    }
-
-    /// The cluster version, and the version that the responding member supports.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn cluster_versions(&self) -> Result<ClusterVersions, Error> {
-        Ok(self.send(call::ClusterVersions).await?.1)
     }
 
     /// The alerts that the leader keeps in memory: those of a cluster without workers, and those that it could

@@ -58,7 +58,9 @@ impl Client {
         let NewPoint { at, expires, comment } = new;
         let expires = expires.map(to_millis);
         // The member that handles the request fills in author and time.
-        let (name, author, now) = (name.to_owned(), String::new(), 0);
+        let name = name.to_owned();
+        let author = String::new();
+        let now = 0;
         let change = PointChange::Create { name, at, expires, author, comment, now };
         self.command_for(Command::Point(change)).await
     }
@@ -113,7 +115,9 @@ impl Client {
         prefix: Option<Bytes>,
     ) -> Result<(Header, RollbackResult), Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
-        let (point, author, now) = (point.to_owned(), String::new(), 0);
+        let point = point.to_owned();
+        let author = String::new();
+        let now = 0;
         let change = PointChange::Rollback { point, prefix, author, now };
         client.command_for(Command::Point(change)).await
     }

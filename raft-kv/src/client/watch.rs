@@ -58,7 +58,8 @@ impl Watch {
             stream: None,
             certificates,
             outage: Outage::default(),
-            delivered: (0, 0),
+            partial_revision: 0,
+            delivered_events: 0,
             duplicates: 0,
         };
         remote_watch.begin(Instant::now() + timeout).await?;
@@ -100,8 +101,10 @@ struct RemoteWatch {
     stream: Option<OpenStream>,
     certificates: watch::Receiver<u64>,
     outage: Outage,
-    /// The partly delivered revision, and the number of its events that were delivered.
-    delivered: (Revision, usize),
+    /// The partly delivered revision.
+    partial_revision: Revision,
+    /// The number of its events that were delivered.
+    delivered_events: usize,
     /// How many events of that revision this connection delivers again.
     duplicates: usize,
 }
@@ -141,7 +144,8 @@ impl RemoteWatch {
             // Fix the start revision now, in case this connection breaks before the first event.
             self.request.start_revision = opened.header.revision + 1;
         }
-        self.duplicates = if self.delivered.0 == self.request.start_revision { self.delivered.1 } else { 0 };
+        self.duplicates =
+            if self.partial_revision == self.request.start_revision { self.delivered_events } else { 0 };
         self.stream = Some(opened);
         Ok(())
     }
@@ -186,10 +190,11 @@ impl RemoteWatch {
             match answered {
                 Ok((_, Response::Watch(AuthoredBatch { batch, authors }))) => {
                     self.outage = Outage::default();
-                    let Some(batch) = remove_delivered(batch, self.delivered.0, &mut self.duplicates) else {
+                    let Some(batch) = remove_delivered(batch, self.partial_revision, &mut self.duplicates)
+                    else {
                         continue;
                     };
-                    let ends_parts = self.delivered.0 == self.request.start_revision;
+                    let ends_parts = self.partial_revision == self.request.start_revision;
                     self.note(&batch);
                     if self.request.progress_notify || ends_parts || !matches!(batch, WatchBatch::Progress(_))
                     {
@@ -230,10 +235,11 @@ impl RemoteWatch {
             WatchBatch::Compacted(_) => 0,
             WatchBatch::Part(change) => {
                 // A resumed watch gets the revision again from its first event.
-                if self.delivered.0 != change.revision {
-                    self.delivered = (change.revision, 0);
+                if self.partial_revision != change.revision {
+                    self.partial_revision = change.revision;
+                    self.delivered_events = 0;
                 }
-                self.delivered.1 += change.events.len();
+                self.delivered_events += change.events.len();
                 self.request.start_revision = self.request.start_revision.max(change.revision);
                 return;
             }

@@ -103,7 +103,8 @@ pub(crate) async fn own_endpoint(listen: SocketAddr, endpoints: &[String]) -> Re
 /// Whether `addr` leads to a member that listens on `listen`, on the machine with these addresses.
 /// Some systems resolve their own name to a loopback address.
 fn is_own(listen: SocketAddr, machine: &[IpAddr], addr: SocketAddr) -> bool {
-    let (own, ip) = (listen.ip(), addr.ip());
+    let own = listen.ip();
+    let ip = addr.ip();
     let is_machine = ip.is_loopback() || (own.is_unspecified() && machine.contains(&ip));
     addr.port() == listen.port() && (ip == own || (is_machine && !own.is_loopback()))
 }

@@ -82,7 +82,8 @@ pub(crate) struct TaskRegistry {
 
 impl TaskRegistry {
     pub(crate) fn new(runtime: &Arc<NodeRuntime>) -> Self {
-        let (leadership, ended) = (runtime.leadership(), runtime.ended());
+        let leadership = runtime.leadership();
+        let ended = runtime.ended();
         Self { runtime: Arc::downgrade(runtime), leadership, ended, tasks: Mutex::default() }
     }
 
@@ -167,10 +168,12 @@ impl BackgroundTasks {
         mut state: S,
         round: fn(&mut S) -> BoxFuture<'_, RoundResult>,
     ) {
-        let (registry, health) = (self.registry.clone(), self.registry.add(name));
+        let registry = self.registry.clone();
+        let health = self.registry.add(name);
         self.start(&Handle::current(), name, async move {
             let rounds = async {
-                let (mut pause, mut has_wait_failed) = (FIRST_PAUSE, false);
+                let mut pause = FIRST_PAUSE;
+                let mut has_wait_failed = false;
                 loop {
                     let error = match report_delay(round(&mut state), limit, &health).await {
                         Ok(NextRound(None)) => return health.lock().record_success(),
@@ -223,7 +226,8 @@ impl BackgroundTasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (registry, health) = (self.registry.clone(), self.registry.add(name));
+        let registry = self.registry.clone();
+        let health = self.registry.add(name);
         self.start(runtime, name, async move {
             task.await;
             // Some tasks end just before the member does.

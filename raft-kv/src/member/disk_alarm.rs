@@ -79,7 +79,8 @@ impl MemberContext {
             return Ok(());
         }
         let folder = self.disk.folder.display();
-        let (free, reserve) = (status.free, status.reserve);
+        let free = status.free;
+        let reserve = status.reserve;
         if low {
             tracing::error!(
                 %folder, free, reserve,

@@ -59,7 +59,8 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
     let request = call::MemberAddresses(others.addresses_for_others());
     let mut asked = JoinSet::new();
     for (id, addr) in given.chain(known) {
-        let (endpoint, request) = (endpoint.clone(), request.clone());
+        let endpoint = endpoint.clone();
+        let request = request.clone();
         asked.spawn(async move {
             let answered = send_request(endpoint.connect_to(&addr, id), request, TIMEOUT).await;
             (id.is_none().then_some(addr), answered)
@@ -69,8 +70,8 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
         match answered {
             Ok((given, Ok(mut addresses))) => {
                 // A given address works from here. The advertised one may not.
-                if let (Some(responder), Some(addr)) = (addresses.first_mut(), given) {
-                    responder.1 = addr;
+                if let (Some((_, advertised)), Some(addr)) = (addresses.first_mut(), given) {
+                    *advertised = addr;
                 }
                 let responder = addresses.first().map(|(id, _)| *id);
                 others.learn_addresses(responder, addresses);

@@ -70,7 +70,8 @@ impl Freshness {
 
     /// Finds out whether the state of `runtime` is complete now.
     pub(crate) async fn renew(&self, runtime: &NodeRuntime) -> RoundResult {
-        let (began, max_lag) = (Instant::now(), self.max_stream_lag);
+        let began = Instant::now();
+        let max_lag = self.max_stream_lag;
         let lagging_at = self.complete_at.lock().unwrap_or(self.started) + max_lag;
         let mut barrier = pin!(runtime.barrier(runtime.request_timeout()));
         tokio::select! {

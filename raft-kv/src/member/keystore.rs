@@ -323,7 +323,8 @@ impl Keystore {
                 Rejection::invalid(format!("file {}", at(name).display()), error.to_string())
             })
         };
-        let (cacert, cert) = (text("cacert.pem")?, text("cert.pem")?);
+        let cacert = text("cacert.pem")?;
+        let cert = text("cert.pem")?;
         for key in &open.content.node_keys {
             let key = key_text(key);
             match Credentials::from_pem(&PemFiles { cacert: cacert.clone(), cert: cert.clone(), key }) {

@@ -218,7 +218,8 @@ impl AddressUpdater {
         if members.is_empty() || members == self.node.members {
             return Ok(());
         }
-        let (dir, mut node) = (self.dir.clone(), self.node.clone());
+        let dir = self.dir.clone();
+        let mut node = self.node.clone();
         node.set_members(members);
         let write = tokio::task::spawn_blocking(move || write_config_in(&dir, &node).map(|()| node));
         let written = write.await.expect("writing a file does not panic");

@@ -98,8 +98,10 @@ pub(crate) fn damaged_files(dir: &Path, copies: &[(String, Bytes)]) -> Vec<&'sta
         }
     }
     // The certificate and the roots are checked together, because either may be damaged.
-    let (cacert, cert) = (read_original(dir, CACERT), read_original(dir, CERT));
-    let (spare_cacert, spare_cert) = (copy(CACERT), copy(CERT));
+    let cacert = read_original(dir, CACERT);
+    let cert = read_original(dir, CERT);
+    let spare_cacert = copy(CACERT);
+    let spare_cert = copy(CERT);
     let is_trusted =
         |cacert: &Option<Bytes>, cert: &Option<Bytes>| is_trusted(cacert.as_ref(), cert.as_ref());
     if !is_trusted(&cacert, &cert) && is_trusted(&spare_cacert, &spare_cert) {

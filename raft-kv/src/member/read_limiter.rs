@@ -40,7 +40,8 @@ pub(crate) async fn read_state<R: Send + 'static>(
 ) -> Result<R, Error> {
     let since = Instant::now();
     let read = Arc::new(read);
-    let (state, first) = (runtime.clone(), read.clone());
+    let state = runtime.clone();
+    let first = read.clone();
     let short = move || {
         let mut keys = limits::MAX_SHORT_READ_KEYS;
         state.read(|view| read_limited(view, &mut keys, &*first))

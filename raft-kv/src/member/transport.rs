@@ -50,8 +50,10 @@ impl MemberTransport {
     pub(crate) fn new(others: OtherMembers, snapshot_rate: u64) -> Self {
         let runtime = tokio::runtime::Handle::current();
         let (addresses, vouched_members) = Default::default();
-        let (known, member) = (watch::Sender::default(), OnceLock::new());
-        let (pace, transfers) = (Arc::new(TransferRateLimit::new(snapshot_rate)), Arc::default());
+        let known = watch::Sender::default();
+        let member = OnceLock::new();
+        let pace = Arc::new(TransferRateLimit::new(snapshot_rate));
+        let transfers = Arc::default();
         let others = Arc::new(others);
         Self { others, runtime, addresses, vouched_members, known, member, pace, transfers }
     }
@@ -122,8 +124,10 @@ impl PeerTransport for MemberTransport {
     }
 
     fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf) {
-        let (endpoint, addr) = (self.others.endpoint.clone(), self.others.peers.addresses().remove(&to));
-        let (pace, transfers) = (self.pace.clone(), self.transfers.clone());
+        let endpoint = self.others.endpoint.clone();
+        let addr = self.others.peers.addresses().remove(&to);
+        let pace = self.pace.clone();
+        let transfers = self.transfers.clone();
         // A weak reference, because the pause below may outlast the member.
         let member = self.member.get().cloned().unwrap_or_default();
         let index = message.snapshot_meta().map_or(0, |meta| meta.index);
@@ -219,7 +223,7 @@ impl PeerTransport for MemberTransport {
 /// The error that a removed member gets.
 pub(crate) fn removed_message() -> String {
     "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a recovery that started a new \
-     epoch without it; to join again, move or empty its data directory and use a join token"
+     epoch without it; to join again, move or empty its data directory and use a join token or `etcdctl member add`"
         .into()
 }
 
@@ -232,7 +236,8 @@ impl MemberContext {
     pub(crate) fn recheck(self: &Arc<Self>, endpoint: &Endpoint) {
         self.close_untrusted(endpoint, false);
         // Weak references, so that this task does not keep a stopped node alive.
-        let (member, endpoint) = (Arc::downgrade(self), endpoint.downgrade());
+        let member = Arc::downgrade(self);
+        let endpoint = endpoint.downgrade();
         tokio::spawn(async move {
             tokio::time::sleep(GRACE).await;
             if let (Some(member), Some(endpoint)) = (member.upgrade(), endpoint.upgrade()) {

@@ -159,14 +159,20 @@ impl AlertReconciler {
         let asked: Vec<_> = ids.iter().map(|id| self.leader.failures_of(*id)).collect();
         let responses = join_all(asked).await;
         for (id, response) in ids.into_iter().zip(responses) {
-            let report = self.reports.entry(id).or_insert((Instant::now(), Vec::new()));
+            let (responded, known) = self.reports.entry(id).or_insert((Instant::now(), Vec::new()));
             match response {
-                Ok(failures) => *report = (Instant::now(), failures),
-                Err(Error::NotDone(NotDone::NoState)) => *report = (Instant::now(), Vec::new()),
-                Err(error) if report.0.elapsed() >= TASK_ROUND_TIMEOUT => {
+                Ok(failures) => {
+                    *responded = Instant::now();
+                    *known = failures;
+                }
+                Err(Error::NotDone(NotDone::NoState)) => {
+                    *responded = Instant::now();
+                    known.clear();
+                }
+                Err(error) if responded.elapsed() >= TASK_ROUND_TIMEOUT => {
                     let why = format!("it does not respond to the requests of the leader: {error}");
-                    let since = SystemTime::now() - report.0.elapsed();
-                    report.1 = vec![BackgroundFailure { task: "member-listener".into(), why, since }];
+                    let since = SystemTime::now() - responded.elapsed();
+                    *known = vec![BackgroundFailure { task: "member-listener".into(), why, since }];
                 }
                 Err(_) => {}
             }
@@ -210,7 +216,8 @@ fn combine(kind: AlertKind, each: Vec<(String, String)>, all: &str, see: &str) -
 }
 
 async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, Error> {
-    let (mut down, mut page) = (Vec::new(), Page::first(MAX_KEYS_PER_LIST_STEP));
+    let mut down = Vec::new();
+    let mut page = Page::first(MAX_KEYS_PER_LIST_STEP);
     loop {
         let listed = orchestrator.workers(page).await?;
         for node in listed.items.into_iter().filter(|node| node.state == WorkerState::Down) {
@@ -271,7 +278,9 @@ fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
         let left = expires.duration_since(status.now).unwrap_or_default();
         let valid = expires.duration_since(node.issued).unwrap_or_default();
         let is_due = left < valid / 5 && (!left.is_zero() || node.role.is_member());
-        let (role, name, hours) = (node.role, named(&node.name, node.id), left.as_secs() / 3600);
+        let role = node.role;
+        let name = named(&node.name, node.id);
+        let hours = left.as_secs() / 3600;
         let text = format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
         is_due.then(|| (node.id.to_string(), text))
     });

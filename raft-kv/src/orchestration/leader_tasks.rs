@@ -43,7 +43,8 @@ async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
 }
 
 async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> RoundResult {
-    let (mut leadership, checking) = (local.leadership(), &mut *reconciler);
+    let mut leadership = local.leadership();
+    let checking = &mut *reconciler;
     leadership.mark_unchanged();
     let check = |term| async move {
         match without_workers_at(local).await? {
@@ -69,7 +70,9 @@ struct WorkerMonitor {
 
 impl WorkerMonitor {
     async fn round(&mut self) -> RoundResult {
-        let (local, settings, kept) = (&self.local, &self.settings, &mut self.monitor);
+        let local = &self.local;
+        let settings = &self.settings;
+        let kept = &mut self.monitor;
         let previous = kept.take();
         let step = |term| async move {
             let mut monitor = match previous {

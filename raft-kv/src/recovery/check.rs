@@ -240,10 +240,8 @@ fn check_secrets(dir: &Path, unlock: Option<&UnlockKey>, report: &mut CheckRepor
 /// Checks that the certificate is readable and valid under the stored roots. An expired certificate
 /// is not damaged.
 fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
-    let (cacert, cert) = (
-        metadata_copies::read_original(dir, metadata_copies::CACERT),
-        metadata_copies::read_original(dir, metadata_copies::CERT),
-    );
+    let cacert = metadata_copies::read_original(dir, metadata_copies::CACERT);
+    let cert = metadata_copies::read_original(dir, metadata_copies::CERT);
     let chain = cert.as_ref().and_then(|text| pem::parse_many(text).ok()).unwrap_or_default();
     let chain: Vec<Vec<u8>> = chain.into_iter().map(pem::Pem::into_contents).collect();
     let credentials = Credentials { chain, ..Credentials::default() };
@@ -265,7 +263,8 @@ fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
 
 /// Checks that the log, the state and the identity belong together.
 fn compare(dir: &Path, node: Option<&NodeConfig>, report: &mut CheckReport) {
-    let (log_dir, state_dir) = (dir.join("log"), dir.join("state"));
+    let log_dir = dir.join("log");
+    let state_dir = dir.join("state");
     if let Some(log) = report.log {
         if let Some(node) = node
             && (log.identity.cluster, log.identity.node) != (node.cluster, node.node)

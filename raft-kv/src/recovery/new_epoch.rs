@@ -204,7 +204,8 @@ impl StoppedMember {
             epoch,
             others,
             without_log: options.without_log,
-            last: (log.last.term, log.last.index),
+            last_index: log.last.index,
+            last_term: log.last.term,
             committed: log.hard.commit,
             applied: state.index,
             revision,
@@ -259,7 +260,8 @@ fn follow(
 ) -> Result<(ConfState, Vec<Member>), StorageFailure> {
     let mut records: BTreeMap<NodeId, MemberRecord> =
         members.into_iter().map(|member| (member.record.id, member.record)).collect();
-    let (mut conf, mut next) = (state.conf.clone(), state.index + 1);
+    let mut conf = state.conf.clone();
+    let mut next = state.index + 1;
     loop {
         let entries = log.committed_entries(next, &mut conf)?;
         let Some(last) = entries.last() else { break };
@@ -377,7 +379,8 @@ async fn certify(
     let keyring = found.keystore.keyring();
     let leaf_signer =
         LeafSigner { keyring: &keyring, external: signer.as_ref(), validity: options.tuning.leaf_validity };
-    let (roots, cluster) = (roots_of(&trusted), found.node_config.cluster);
+    let roots = roots_of(&trusted);
+    let cluster = found.node_config.cluster;
     let predecessors = state.view(read::predecessors)?;
     let signed = leaf_signer.first_member(authority, &roots, (cluster, &predecessors), me).await;
     let (credentials, node) = signed.map_err(|error| match error {

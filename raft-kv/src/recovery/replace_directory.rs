@@ -82,10 +82,12 @@ pub(crate) fn decide(dir: &DataDir, recovery: &Recovery) -> Result<(), StorageFa
 
 /// Moves every part to its place.
 pub(crate) fn finish(dir: &DataDir, recovery: &Recovery, step: &mut StepHook<'_>) -> Result<(), StartError> {
-    let (decided, aside) = (dir.join(RECOVERED_FOLDER), dir.join(&recovery.set_aside));
+    let decided = dir.join(RECOVERED_FOLDER);
+    let aside = dir.join(&recovery.set_aside);
     make_folder(&aside)?;
     for part in PARTS {
-        let (new, place) = (decided.join(part), dir.join(part));
+        let new = decided.join(part);
+        let place = dir.join(part);
         if !new.exists() {
             continue;
         }

@@ -63,8 +63,10 @@ pub struct Recovery {
     pub others: Vec<Member>,
     /// Whether the log is discarded.
     pub without_log: bool,
-    /// The last entry on this member's disk: (term, index).
-    pub last: (Term, Index),
+    /// The last entry on this member's disk.
+    pub last_index: Index,
+    /// The term of that entry.
+    pub last_term: Term,
     /// The last entry that it knows to be committed.
     pub committed: Index,
     /// The last entry in its state on disk.
@@ -93,7 +95,8 @@ wire_struct!(Recovery {
     epoch,
     others,
     without_log,
-    last,
+    last_term,
+    last_index,
     committed,
     applied,
     revision,
@@ -108,7 +111,7 @@ impl Recovery {
     /// The number of entries on this member's disk that are not known to be committed. They are
     /// kept, because a quorum with this member may have acknowledged them.
     pub fn uncertain(&self) -> u64 {
-        self.last.1.saturating_sub(self.committed.max(self.applied))
+        self.last_index.saturating_sub(self.committed.max(self.applied))
     }
 }
 

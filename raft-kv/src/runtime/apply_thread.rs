@@ -350,7 +350,9 @@ impl ApplyStage {
 
     /// Flushes on a thread of its own, because a flush may take seconds and applying continues.
     fn flush_in_background(&mut self, rewrite: bool) {
-        let (state, back, meta) = (self.state.clone(), self.back.clone(), self.applier.applied());
+        let state = self.state.clone();
+        let back = self.back.clone();
+        let meta = self.applier.applied();
         let thread = spawn("raft-kv flush", move || {
             let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
             let message = match flushed {

@@ -46,7 +46,8 @@ impl SharedLog {
         stats: Arc<Mutex<LogStats>>,
         durations: Histogram,
     ) -> Arc<Self> {
-        let (queued, slow) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let queued = AtomicUsize::new(0);
+        let slow = AtomicBool::new(false);
         Arc::new(Self {
             writer: Mutex::new(writer),
             queued,
@@ -62,7 +63,8 @@ impl SharedLog {
         writer: &mut LogWriter<FolderFiles>,
         writes: Vec<LogWrite>,
     ) -> Result<Durable, StorageFailure> {
-        let (syncs, begun) = (writes.iter().any(|write| write.bytes() > 0), Instant::now());
+        let syncs = writes.iter().any(|write| write.bytes() > 0);
+        let begun = Instant::now();
         let proof = self.while_busy(begun, || writer.write_all(writes))?;
         if syncs {
             let took = begun.elapsed();

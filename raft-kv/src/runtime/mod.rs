@@ -134,7 +134,8 @@ impl NodeRuntime {
         let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
         let checkpoints = snapshots::CheckpointStore::new(&folder)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
-        let (start, journal) = (applier.start()?, applier.journal().clone());
+        let start = applier.start()?;
+        let journal = applier.journal().clone();
         if let Some(members) = &start.members {
             transport.members(members);
         }

@@ -173,7 +173,9 @@ impl RaftThread {
         now: Instant,
         inputs: &mut Vec<ReplicaInput<Durable>>,
     ) -> Result<(), Error> {
-        let (mut frames, mut requests, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut requests = Vec::new();
+        let mut bytes = 0;
         for item in arrived {
             match item {
                 RaftThreadMessage::Frame(from, frame, size) => {

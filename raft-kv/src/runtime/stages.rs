@@ -171,7 +171,8 @@ impl TracedRequests {
         if self.0.is_empty() {
             return;
         }
-        let (now, status) = (Instant::now(), replica.status());
+        let now = Instant::now();
+        let status = replica.status();
         for (ticket, request) in &mut self.0 {
             // A request that was declined keeps its attempt until it has a new one.
             if let Some(seq) = replica.pending_requests().attempt_of(*ticket)

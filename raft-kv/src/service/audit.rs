@@ -4,6 +4,8 @@
 //! The policy of a request decides whether it has a line. The member that receives a request writes it,
 //! when the outcome is known. The store's `audit` adds the lines that all members write. A line never contains a password, a token or a key.
 
+use std::sync::Arc;
+
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::Identity;
 use raft_kv_store::Command;
@@ -16,8 +18,9 @@ use raft_kv_types::{
 };
 use tracing::Level;
 
-use super::context::{RequestOrigin, Service};
+use super::origin::RequestOrigin;
 use crate::limits::MAX_AUDIT_FIELD_BYTES;
+use crate::member::context::MemberContext;
 use crate::text::shortened;
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
@@ -26,7 +29,7 @@ use crate::text::shortened;
 pub(crate) struct AuditEntry<'a>(Option<Box<AuditLine<'a>>>);
 
 struct AuditLine<'a> {
-    service: &'a Service,
+    log: &'a AuditLog,
     level: Level,
     action: &'static str,
     caller: String,
@@ -35,8 +38,8 @@ struct AuditLine<'a> {
     /// The limit for failures of callers without permission.
     limit: &'a LogLimit,
     authorized: bool,
-    /// Whether the request was rejected, and its result.
-    result: (bool, String),
+    is_rejected: bool,
+    result: String,
 }
 
 impl AuditEntry<'_> {
@@ -53,10 +56,13 @@ impl AuditEntry<'_> {
         match result {
             Ok(_) => {
                 line.authorized = true;
-                line.result = (false, "ok".into());
+                line.result = "ok".into();
             }
             Err(Error::Unknown(_)) => {}
-            Err(error) => line.result = (matches!(error, Error::Rejected(_)), error.to_string()),
+            Err(error) => {
+                line.is_rejected = matches!(error, Error::Rejected(_));
+                line.result = error.to_string();
+            }
         }
     }
 
@@ -84,8 +90,8 @@ impl AuditLine<'_> {
             _ => None,
         };
         let Some(node) = node else { return };
-        self.object = self.service.node_label(node, None);
-        if let Ok((_, Some(record))) = self.service.member.node_records(node)
+        self.object = self.log.node_label(node, None);
+        if let Ok((_, Some(record))) = self.log.member.node_records(node)
             && self.caller == JOINING_NODE
         {
             // The records of clients do not name the cluster token.
@@ -100,8 +106,7 @@ impl AuditLine<'_> {
 
 impl Drop for AuditLine<'_> {
     fn drop(&mut self) {
-        let (is_rejected, result) = &self.result;
-        let level = if *is_rejected && !self.authorized { Level::INFO } else { self.level };
+        let level = if self.is_rejected && !self.authorized { Level::INFO } else { self.level };
         let mut omitted = None;
         if !self.authorized && level == Level::INFO {
             match self.limit.admit() {
@@ -110,9 +115,10 @@ impl Drop for AuditLine<'_> {
             }
         }
         // As text and not with `%`, because only text is escaped: names can contain line breaks.
-        let (action, from) = (self.action, self.from.as_str());
+        let action = self.action;
+        let from = self.from.as_str();
         let [caller, object, result] =
-            [&self.caller, &self.object, result].map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
+            [&self.caller, &self.object, &self.result].map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
         let object = Some(object).filter(|object| !object.is_empty());
         if level == Level::INFO {
             tracing::info!(target: "audit", action, caller, from, object, result, omitted);
@@ -143,9 +149,45 @@ fn limits_text(limits: &TenantLimits) -> String {
     all.into_iter().filter_map(|(limit, unit)| Some(format!(", {} {unit}", limit?))).collect()
 }
 
-impl Service {
-    /// Begins the line of a request. The caller must be [resolved](Self::resolve_origin).
-    pub(crate) fn audit(&self, origin: &RequestOrigin, request: &Request) -> AuditEntry<'_> {
+/// Writes the lines of this member's requests.
+pub(crate) struct AuditLog {
+    member: Arc<MemberContext>,
+    pub(super) limits: AuditLimits,
+}
+
+/// The limits for lines of the audit log that callers without permission can cause, one for each
+/// kind.
+pub(super) struct AuditLimits {
+    /// Wrong passwords.
+    logins: LogLimit,
+    /// Invalid tokens of users.
+    tokens: LogLimit,
+    /// Rejected join tokens, and other failed joins.
+    joins: LogLimit,
+    /// Requests that the caller may not send.
+    requests: LogLimit,
+}
+
+impl AuditLimits {
+    fn new() -> Self {
+        let [logins, tokens, joins, requests] = std::array::from_fn(|_| LogLimit::new());
+        Self { logins, tokens, joins, requests }
+    }
+
+    /// Forgets all earlier lines.
+    #[cfg(test)]
+    pub(super) fn reset(&self) {
+        [&self.logins, &self.tokens, &self.joins, &self.requests].into_iter().for_each(LogLimit::reset);
+    }
+}
+
+impl AuditLog {
+    pub(super) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, limits: AuditLimits::new() }
+    }
+
+    /// Begins the line of a request. The token of the caller must be resolved.
+    pub(crate) fn begin(&self, origin: &RequestOrigin, request: &Request) -> AuditEntry<'_> {
         let described = request.policy();
         let Some(level) = described.audit else { return AuditEntry(None) };
         // The process itself reads all the time, for example to check for alerts.
@@ -160,32 +202,33 @@ impl Service {
         };
         let (action, object) = self.action(request);
         let limit = match request {
-            Request::Authenticate { .. } => &self.audit_limits.logins,
+            Request::Authenticate { .. } => &self.limits.logins,
             Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::FindCluster { .. } => {
-                &self.audit_limits.joins
+                &self.limits.joins
             }
-            _ => &self.audit_limits.requests,
+            _ => &self.limits.requests,
         };
         self.entry(origin, level, (action, object), limit)
     }
 
     /// Serves a request and writes its line.
-    pub(crate) async fn audited(
+    pub(crate) async fn record(
         &self,
         origin: &RequestOrigin,
         request: &Request,
         work: impl Future<Output = ServiceResult>,
     ) -> ServiceResult {
-        let entry = self.audit(origin, request);
+        let entry = self.begin(origin, request);
         let answered = work.await;
         entry.answered(&answered);
         answered
     }
 
     /// Writes a line if `error` means that a user's token is invalid.
-    pub(crate) fn audit_token(&self, origin: &RequestOrigin, error: &Error) {
+    pub(crate) fn invalid_token(&self, origin: &RequestOrigin, error: &Error) {
         if *error == Error::from(AuthRejection::InvalidToken) {
-            let (action, limit) = (("login", "token".into()), &self.audit_limits.tokens);
+            let action = ("login", "token".into());
+            let limit = &self.limits.tokens;
             self.entry(origin, Level::INFO, action, limit).end(&Err::<(), _>(error.clone()));
         }
     }
@@ -198,7 +241,7 @@ impl Service {
         limit: &'a LogLimit,
     ) -> AuditEntry<'a> {
         AuditEntry(Some(Box::new(AuditLine {
-            service: self,
+            log: self,
             level,
             action,
             caller: self.caller_label(origin),
@@ -207,7 +250,8 @@ impl Service {
             limit,
             authorized: false,
             // If the caller gives up, the outcome stays unknown.
-            result: (false, "unknown".into()),
+            result: "unknown".into(),
+            is_rejected: false,
         })))
     }
 
@@ -314,7 +358,8 @@ impl Service {
             Request::HistoryLimits(Some(Retention { age, revisions, bytes })) => {
                 let limit =
                     |limit: Option<u64>| limit.map_or_else(|| "off".into(), |limit| limit.to_string());
-                let (seconds, revisions) = (limit(age.map(|age| age.as_secs())), limit(*revisions));
+                let seconds = limit(age.map(|age| age.as_secs()));
+                let revisions = limit(*revisions);
                 let bytes = match *bytes {
                     HistoryBytes::Auto => "auto".into(),
                     HistoryBytes::AtMost(bytes) => limit(Some(bytes)),

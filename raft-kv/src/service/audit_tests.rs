@@ -145,7 +145,7 @@ async fn every_administrative_request_has_one_line_without_secrets() {
     for caller in [Caller::Anonymous, Caller::Administrator] {
         let client = node.local().acting_as(caller.clone()).client().with_timeout(Duration::from_secs(5));
         for request in sample_requests(OTHER, &given) {
-            node.service().audit_limits.reset();
+            node.service().audit.limits.reset();
             let answered = client.call(request.clone()).await;
             secrets.extend(secret_in(&answered));
             let Some(line) = log.check(&request, &answered) else { continue };
@@ -209,7 +209,7 @@ async fn requests_from_the_network_have_one_line_with_their_sender() {
 }
 
 async fn first_response(node: &Node, connection: &MemberConnection, request: &Request) -> ServiceResult {
-    node.service().audit_limits.reset();
+    node.service().audit.limits.reset();
     let mut stream = connection.open_stream(request.to_bytes()).await.unwrap();
     stream.finish();
     let frame = tokio::time::timeout(Duration::from_secs(30), stream.next()).await;

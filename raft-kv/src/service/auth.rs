@@ -4,6 +4,7 @@
 //! Reads are authorized on the view that serves them. Writes are authorized on the current state,
 //! so that a rejected write needs no log entry, and again when they are applied.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::policy::{AuthorizeOn, RequestPolicy};
@@ -15,19 +16,21 @@ use raft_kv_store::auth::{
 use raft_kv_store::{Command, StateResult, StateView};
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{
-    AuthChange, AuthQuery, Caller, DeleteRequest, Header, IssuedFor, KeyRange, PasswordHash, Role,
-    SealedSecret,
+    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
 };
 use zeroize::Zeroizing;
 
+use super::audit::AuditLog;
 use super::auth_token::{Claims, Token, sign};
-use super::context::{RequestOrigin, Service};
+use super::current_certificate::require_current_certificate;
+use super::login_limiter::LoginLimiter;
+use super::origin::RequestOrigin;
 use super::reserved_keys;
-use super::token_uses::TokenInUse;
+use super::token_uses::{TokenInUse, TokenUses};
 use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
 use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES};
 use crate::member::clock::now_millis;
-use crate::member::read_limiter::read_state;
+use crate::member::context::MemberContext;
 
 /// The bcrypt cost of new hashes; each step doubles the time of a check.
 const BCRYPT_COST: u32 = 10;
@@ -83,23 +86,18 @@ pub(crate) fn read_authorized<R>(
     read()
 }
 
-impl Service {
-    /// Reads for a caller, on a view that includes every write acknowledged before. `read` must check the
-    /// caller's permissions. The header has the revision of that view.
-    pub(super) async fn read_latest<R: Send + 'static>(
-        &self,
-        origin: &RequestOrigin,
-        timeout: Duration,
-        read: impl Fn(&dyn StateView, &Caller) -> StateResult<R> + Send + Sync + 'static,
-    ) -> Result<(Header, R), Error> {
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        let read = move |view: &dyn StateView| {
-            let revision = raft_kv_store::read::current_revision(view)?;
-            Ok(read(view, &caller)?.map(|value| (revision, value)))
-        };
-        let (revision, value) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.header(revision), value))
+/// Identifies callers, and checks their permissions.
+pub(crate) struct AccessControl {
+    member: Arc<MemberContext>,
+    audit: Arc<AuditLog>,
+    logins: LoginLimiter,
+    token_uses: TokenUses,
+}
+
+impl AccessControl {
+    /// A token expires when it was not used for `token_ttl`.
+    pub(super) fn new(member: Arc<MemberContext>, audit: Arc<AuditLog>, token_ttl: Duration) -> Self {
+        Self { member, audit, logins: LoginLimiter::new(), token_uses: TokenUses::new(token_ttl) }
     }
 
     /// Resolves a token to its user. Waits until this member knows the users and roles that the
@@ -118,7 +116,7 @@ impl Service {
             Ok(known) => Ok(RequestOrigin { caller: known.unwrap_or(Caller::Anonymous), ..origin.clone() }),
             Err(error) => Err(error),
         };
-        resolved.inspect_err(|error| self.audit_token(origin, error))
+        resolved.inspect_err(|error| self.audit.invalid_token(origin, error))
     }
 
     /// Rejects a request that its certificate does not allow, or that its caller has no permission for, unless
@@ -132,7 +130,7 @@ impl Service {
         let RequestPolicy { permission, authorize_on, current_certificate, .. } = call.policy();
         let caller = &origin.caller;
         if current_certificate {
-            Box::pin(self.require_current_certificate(origin, timeout)).await?;
+            Box::pin(require_current_certificate(&self.member, origin, timeout)).await?;
         }
         // A client of the etcd API may have no certificate.
         if let Request::Command { command, .. } = call
@@ -234,7 +232,7 @@ impl Service {
         let origin = self.resolve_origin(origin, timeout).await?;
         let checked = self.may_manage(&origin, timeout).await;
         if checked.is_err() {
-            self.audit(&origin, request).end(&checked);
+            self.audit.begin(&origin, request).end(&checked);
         }
         checked
     }
@@ -303,7 +301,7 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         self.seal_secrets(&mut change)?;
-        let (header, _) = self.apply(origin, Command::Auth(change), timeout).await?;
+        let (header, _) = origin.apply(&self.member, Command::Auth(change), timeout).await?;
         Ok((header, Response::Done))
     }
 
@@ -368,7 +366,7 @@ impl Service {
         if let Some(token) = token.filter(|token| !token.is_empty()) {
             let user = self.bearer(without_scheme(token));
             if let Err(error) = &user {
-                self.audit_token(&RequestOrigin::new(Caller::Anonymous, certificate), error);
+                self.audit.invalid_token(&RequestOrigin::new(Caller::Anonymous, certificate), error);
             }
             if let Some(caller) = user? {
                 return Ok(caller);

@@ -16,7 +16,8 @@ use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
 
 use super::connection::{origin, send_response};
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use crate::backup::state_copy::{StateCopy, all_keys};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::read_limiter::read_large;
@@ -34,15 +35,16 @@ pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
 impl Service {
     /// Starts a backup. The caller must be an administrator.
     pub(crate) async fn backup(&self, origin: &RequestOrigin, keys: bool) -> Result<StartedBackup, Error> {
-        let origin = self.resolve_origin(origin, DEFAULT_REQUEST_TIMEOUT).await?;
+        let origin = self.access.resolve_origin(origin, DEFAULT_REQUEST_TIMEOUT).await?;
         let request = Request::Backup { keys };
-        let mut audit = self.audit(&origin, &request);
+        let mut audit = self.audit.begin(&origin, &request);
         let started = async {
-            self.admit(&origin, &request, DEFAULT_REQUEST_TIMEOUT).await?;
+            self.access.admit(&origin, &request, DEFAULT_REQUEST_TIMEOUT).await?;
             audit.authorized();
             self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
             let copy = self.state_copies.copy(&self.member, origin.node, keys).await?;
-            let (info, (blocks, sent)) = (copy.info.clone(), mpsc::channel(AHEAD));
+            let info = copy.info.clone();
+            let (blocks, sent) = mpsc::channel(AHEAD);
             tokio::task::spawn_blocking(move || send(&copy, &blocks));
             Ok((info, sent))
         };
@@ -60,7 +62,8 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         self.member.barrier(timeout).await?;
-        let (journal, before) = (self.member.runtime.journal().clone(), self.member.keyring.handed());
+        let journal = self.member.runtime.journal().clone();
+        let before = self.member.keyring.handed();
         let read = move |view: &dyn StateView| {
             Ok(Ok((Page::read(&journal, view, &request, RECORDS_PAGE)?, raft_kv_store::read::sealing(view)?)))
         };

@@ -9,7 +9,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
 
-use super::context::{RequestOrigin, Service};
+use super::context::{Service, needs_connection};
+use super::origin::RequestOrigin;
 use crate::ca::issue::roots_of;
 use crate::member::clock::now_seconds;
 
@@ -22,7 +23,10 @@ impl Service {
         call: CaRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        self.member.barrier(timeout).await?;
+        // The requesting member may be unable to reach a quorum until it gets that response.
+        if !matches!(call, CaRequest::FindMember(_)) {
+            self.member.barrier(timeout).await?;
+        }
         let ca = self.ca_for(origin);
         let reply = match call {
             CaRequest::Status => CaResponse::Status(self.ca_status()?),
@@ -51,11 +55,10 @@ impl Service {
             CaRequest::Token(id) => ca.with_text(id)?,
             CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
             CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
-            CaRequest::FindMember(_) | CaRequest::Renew { .. } | CaRequest::Watch => {
-                unreachable!("served elsewhere")
-            }
+            CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
+            CaRequest::Renew { .. } | CaRequest::Watch => return Err(needs_connection()),
         };
-        self.ca_response(reply)
+        self.ca.response(reply)
     }
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes.
@@ -78,7 +81,8 @@ impl Service {
     fn ca_status(&self) -> Result<CaStatus, Error> {
         let now = now_seconds();
         let (trusted, nodes, verdict) = self.member.read(|view| {
-            let (trusted, nodes) = (raft_kv_store::read::trusted(view)?, raft_kv_store::read::nodes(view)?);
+            let trusted = raft_kv_store::read::trusted(view)?;
+            let nodes = raft_kv_store::read::nodes(view)?;
             Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
         })?;
         let pending = match verdict {

@@ -8,7 +8,8 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Caller, Role};
 
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use super::worker_access::filter_response;
 
 /// How long the last response of a request may take to arrive.
@@ -28,7 +29,7 @@ pub(crate) fn sender(service: &Service, stream: &RequestStream) -> RequestOrigin
 /// The caller of a request, according to the certificate of the connection.
 pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller, Error> {
     match stream.identity.map(|identity| identity.role) {
-        Some(Role::Manager | Role::Client) => service.caller(None, stream.certificate.as_ref()),
+        Some(Role::Manager | Role::Client) => service.access.caller(None, stream.certificate.as_ref()),
         // The policy of a request says whether it gets here.
         Some(Role::Witness) => Ok(Caller::Internal),
         Some(Role::Worker) => Err(Rejection::NotAllowed { role: Role::Worker.to_string() }.into()),

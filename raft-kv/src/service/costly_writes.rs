@@ -4,25 +4,38 @@
 //! Every member applies all commands one after another. So the cost of such a write is checked
 //! before it gets into the log, and all those of one member together are limited.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_kv_net::FairQueue;
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, NodeId};
 
-use super::context::Service;
 use crate::limits::MAX_TXN_READ_KEYS;
+use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageRecorder;
 
-impl Service {
+/// Limits the costly writes in progress.
+pub(crate) struct CostlyWrites {
+    member: Arc<MemberContext>,
+    /// One turn for each key that they read or delete.
+    turns: FairQueue<Option<NodeId>>,
+}
+
+impl CostlyWrites {
+    pub(super) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize) }
+    }
+
     /// Checks the cost of a command, then waits until it is applied. The limits of `node` apply.
     ///
     /// # Errors
     /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other costly
     /// writes, and [`NotDone::Deadline`] if the check took too long.
-    pub(crate) async fn apply_costly(
+    pub(crate) async fn apply(
         &self,
         node: Option<NodeId>,
         origin: Origin,
@@ -31,7 +44,8 @@ impl Service {
     ) -> Result<(Header, CommandResponse), Error> {
         // Invalid arguments are reported first, as when the command is applied.
         raft_kv_store::validate(&command)?;
-        let (since, has_key) = (Instant::now(), origin.idempotency_key.is_some());
+        let since = Instant::now();
+        let has_key = origin.idempotency_key.is_some();
         let left = || timeout.saturating_sub(since.elapsed());
         let mut keys = self.cost(node, &origin, &command, left()).await;
         if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
@@ -49,7 +63,7 @@ impl Service {
         };
         // A delete that has more keys than there are turns waits until it is the only one.
         let turns = keys.clamp(1, MAX_TXN_READ_KEYS) as usize;
-        let turn = tokio::time::timeout(left(), self.costly_writes.turn(node, turns));
+        let turn = tokio::time::timeout(left(), self.turns.turn(node, turns));
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         if command.must_apply_alone() {
             // More keys may have changed while it waited for its turn.
@@ -60,7 +74,8 @@ impl Service {
             }
             checked?.ok_or_else(too_many_skipped)?;
         }
-        let (member, left) = (self.member.clone(), left());
+        let member = self.member.clone();
+        let left = left();
         if left.is_zero() {
             // Every member would need as long as this check did.
             return Err(Error::NotDone(NotDone::Deadline));
@@ -81,7 +96,8 @@ impl Service {
         command: &Command,
         timeout: Duration,
     ) -> Result<Option<u64>, Error> {
-        let (origin, command) = (origin.clone(), command.clone());
+        let origin = origin.clone();
+        let command = command.clone();
         let read = move |view: &dyn StateView| match origin.idempotency_key {
             // It gets the stored response.
             Some(key) if raft_kv_store::read::is_repeated(view, key)? => Ok(Ok(Some(1))),
@@ -126,7 +142,8 @@ mod tests {
         let origin =
             Origin { idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }), ..Origin::default() };
         let command = Command::Txn(txn(MAX_TXN_OPS));
-        let refused = node.service().apply_costly(None, origin, command, Duration::from_secs(20)).await;
+        let refused =
+            node.service().costly_writes.apply(None, origin, command, Duration::from_secs(20)).await;
         assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
         client.txn(txn(1)).await.unwrap();
         node.shutdown().await.unwrap();
@@ -138,7 +155,8 @@ mod tests {
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         node.client().put("k", "v").await.unwrap();
         let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
-        let result = node.service().apply_costly(None, Origin::default(), delete, Duration::ZERO).await;
+        let result =
+            node.service().costly_writes.apply(None, Origin::default(), delete, Duration::ZERO).await;
         assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
         assert!(node.client().get("k").await.unwrap().is_some());
         node.shutdown().await.unwrap();

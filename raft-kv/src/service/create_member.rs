@@ -133,11 +133,14 @@ impl NewMember {
                 "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
-        let (cluster, id, keyring) = (ClusterId(random()), NodeId(random()), Keyring::generate());
+        let cluster = ClusterId(random());
+        let id = NodeId(random());
+        let keyring = Keyring::generate();
         let authority = initial_authority(config, cluster, &keyring)?;
         let client_url = self.client_endpoint.url();
         let member = MemberRecord { id, name: config.name.clone(), addr: self.addr.clone(), client_url };
-        let (external, roots) = (self.signer.as_ref(), [authority.root.clone()]);
+        let external = self.signer.as_ref();
+        let roots = [authority.root.clone()];
         let leaf_signer = LeafSigner { keyring: &keyring, external, validity: config.tuning.leaf_validity };
         let (credentials, node) =
             leaf_signer.first_member(&authority, &roots, (cluster, &[]), &member).await?;

@@ -8,37 +8,36 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
-use super::context::{RequestOrigin, Service};
+use super::origin::RequestOrigin;
+use crate::member::context::MemberContext;
 
 /// The time after which a node must use its newest certificate.
 const SWITCH_PERIOD: Duration = Duration::from_secs(10);
 
-impl Service {
-    /// Rejects a request that was made with another certificate than the current one of its node.
-    ///
-    /// # Errors
-    /// [`Rejection::CertificateRejected`]; [`NotDone::Busy`] if the current one was issued only
-    /// seconds ago.
-    pub(crate) async fn require_current_certificate(
-        &self,
-        origin: &RequestOrigin,
-        timeout: Duration,
-    ) -> Result<(), Error> {
-        let (Some(node), Some(key)) = (origin.node, origin.key) else { return Ok(()) };
-        self.member.barrier(timeout).await?;
-        let Some(record) = self.member.read(|view| raft_kv_store::read::node(view, node))? else {
-            let why = "the cluster has no record of the client's certificate".into();
-            return Err(Rejection::CertificateRejected { why }.into());
-        };
-        if record.uses_key(&key) || crate::mutation!(SkipRequesterKeyCheck) {
-            return Ok(());
-        }
-        if SystemTime::now().duration_since(record.issued).unwrap_or_default() < SWITCH_PERIOD {
-            return Err(Error::NotDone(NotDone::Busy));
-        }
-        let why = "this request needs the newest certificate of the node, and this one is older or was not \
-                   issued by the cluster; use the newest one"
-            .into();
-        Err(Rejection::CertificateRejected { why }.into())
+/// Rejects a request that was made with another certificate than the current one of its node.
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`]; [`NotDone::Busy`] if the current one was issued only
+/// seconds ago.
+pub(super) async fn require_current_certificate(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let (Some(node), Some(key)) = (origin.node, origin.key) else { return Ok(()) };
+    member.barrier(timeout).await?;
+    let Some(record) = member.read(|view| raft_kv_store::read::node(view, node))? else {
+        let why = "the cluster has no record of the client's certificate".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    };
+    if record.uses_key(&key) || crate::mutation!(SkipRequesterKeyCheck) {
+        return Ok(());
     }
+    if SystemTime::now().duration_since(record.issued).unwrap_or_default() < SWITCH_PERIOD {
+        return Err(Error::NotDone(NotDone::Busy));
+    }
+    let why = "this request needs the newest certificate of the node, and this one is older or was not \
+               issued by the cluster; use the newest one"
+        .into();
+    Err(Rejection::CertificateRejected { why }.into())
 }

@@ -1,27 +1,26 @@
 //! Requests to the member in this process. Writes go through the Raft loop. Linearizable reads wait
 //! for a confirmed index and are then served from the member's own state.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use raft_kv_formats::info::{ClusterVersions, Follower, Info};
-use raft_kv_formats::messages::policy::{RequestPolicy, ServedBy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
-use raft_kv_net::{BudgetShare, FairBudget, pki};
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_net::{BudgetShare, FairBudget};
+use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyFamily,
-    KeyRange, LeaseId, LeaseStatus, Member, MemberAction, MemberKind, NodeId, PointChange, RangeRequest,
-    RangeResponse, Revision, Role, TransferCounts, TreeRequest, TrustChange, Txn, TxnOp,
+    Annotation, Caller, ConfChange, Header, KeyCollector, KeyFamily, KeyRange, MemberAction, MemberKind,
+    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, TrustChange, Txn, TxnOp,
 };
 
 use super::auth::read_authorized;
-use super::context::{RequestOrigin, Service};
+use super::context::{Service, needs_connection};
+use super::form_cluster::wait_for_voters;
+use super::origin::RequestOrigin;
+use super::{history, info, leases, maintenance, quota, retention, rollback_points, secret_objects, tenants};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
 use crate::member::clock::now_millis;
@@ -55,19 +54,19 @@ impl Service {
         let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
         let budget = if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
         let _share = take_share(budget, origin, content)?;
-        let mut origin = self.resolve_origin(origin, timeout).await?;
+        let mut origin = self.access.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
         let origin = &origin;
-        let mut audit = self.audit(origin, &call);
-        let mut admitted = self.admit(origin, &call, timeout).await;
+        let mut audit = self.audit.begin(origin, &call);
+        let mut admitted = self.access.admit(origin, &call, timeout).await;
         if admitted.is_ok() && !self.member.accepts_changes() && call.policy().needs_voters {
-            admitted = Box::pin(self.wait_for_voters(timeout)).await;
+            admitted = Box::pin(wait_for_voters(&self.member, timeout)).await;
         }
         if admitted.is_ok() && self.member.runtime.is_witness() != Some(false) && call.policy().needs_keys {
             // A member that has just joined learns its kind with its state.
             admitted = Box::pin(self.member.ready_to_read(true, timeout)).await;
         }
-        let answered = match admitted.and_then(|()| check_dispatched(origin, &call)) {
+        let answered = match admitted.and_then(|()| check_role(origin, &call)) {
             Ok(()) => {
                 if call.policy().permission != AccessRequest::Open {
                     audit.authorized();
@@ -91,13 +90,13 @@ impl Service {
         // A serializable read does not wait for others.
         let _share = if request.serializable { None } else { Some(take_share(&self.requests, origin, 0)?) };
         if let Caller::Bearer { .. } = origin.caller {
-            let origin = Box::pin(self.resolve_origin(origin, timeout)).await?;
+            let origin = Box::pin(self.access.resolve_origin(origin, timeout)).await?;
             return Box::pin(self.range(&origin, request, timeout)).await;
         }
         self.range(origin, request, timeout).await
     }
 
-    /// Handles a request that was authorized and that is [served here](ServedBy::Dispatch).
+    /// Handles a request that was authorized.
     ///
     /// A future is as large as its largest branch, and it is moved. All branches except the
     /// frequent requests are boxed.
@@ -114,11 +113,11 @@ impl Service {
             Request::Compact { revision, physical } => {
                 Box::pin(self.compact(origin, revision, physical, timeout)).await
             }
-            Request::LeaseKeepAlive(id) => Box::pin(self.lease_keep_alive(id, timeout)).await,
+            Request::LeaseKeepAlive(id) => Box::pin(leases::keep_alive(&self.member, id, timeout)).await,
             Request::LeaseTimeToLive { id, keys } => {
-                Box::pin(self.lease_time_to_live(origin, id, keys, timeout)).await
+                Box::pin(leases::time_to_live(&self.member, origin, id, keys, timeout)).await
             }
-            Request::Leases => Box::pin(self.leases(origin, timeout)).await,
+            Request::Leases => Box::pin(leases::list(&self.member, origin, timeout)).await,
             Request::Members => {
                 self.member.barrier(timeout).await?;
                 self.members()
@@ -142,11 +141,13 @@ impl Service {
                 let (header, members) = Box::pin(self.member.remove_member(id, force, timeout)).await?;
                 Ok((header, Response::Members(members)))
             }
-            Request::Info => Box::pin(self.info()).await,
+            Request::Info => {
+                let scrub = *self.scrub_status.lock();
+                Box::pin(info::info(&self.member, scrub)).await
+            }
             Request::ArchivedRecords { page, keys } => {
                 Box::pin(self.archived_records(origin, page, keys, timeout)).await
             }
-            Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
                 let stored = KeyFamily::Alert.keys();
                 self.member
@@ -174,50 +175,75 @@ impl Service {
                 self.member.runtime.request(NodeRequest::Transfer { to }, timeout).await?;
                 Ok((self.member.now()?, Response::Done))
             }
-            Request::Auth(change) => Box::pin(self.auth_change(origin, change, timeout)).await,
-            Request::AuthQuery(query) => Box::pin(self.auth_query(query, timeout)).await,
+            Request::Auth(change) => Box::pin(self.access.auth_change(origin, change, timeout)).await,
+            Request::AuthQuery(query) => Box::pin(self.access.auth_query(query, timeout)).await,
             Request::Authenticate { name, password } => {
-                Box::pin(self.authenticate(origin, name, password.0, timeout)).await
+                Box::pin(self.access.authenticate(origin, name, password.0, timeout)).await
             }
-            Request::Alarm(request) => Box::pin(self.alarm(origin, request, timeout)).await,
-            Request::HashKv(revision) => Box::pin(self.hash_kv(origin, revision, timeout)).await,
-            Request::MemberUpdate(record) => Box::pin(self.member_update(origin, record, timeout)).await,
-            Request::HistoryLimits(new) => Box::pin(self.retention(origin, new, timeout)).await,
-            Request::Quota(call) => Box::pin(self.quota(origin, call, timeout)).await,
+            Request::Alarm(request) => {
+                Box::pin(maintenance::alarm(&self.member, origin, request, timeout)).await
+            }
+            Request::HashKv(revision) => {
+                Box::pin(maintenance::hash_kv(&self.member, origin, revision, timeout)).await
+            }
+            Request::MemberUpdate(record) => {
+                Box::pin(maintenance::member_update(&self.member, origin, record, timeout)).await
+            }
+            Request::HistoryLimits(new) => {
+                Box::pin(retention::retention(&self.member, origin, new, timeout)).await
+            }
+            Request::Quota(call) => Box::pin(quota::quota(&self.member, origin, call, timeout)).await,
             Request::RaiseRevision(to) => {
                 let raise = Command::RaiseRevision { to };
-                let (header, _) = Box::pin(self.apply(origin, raise, timeout)).await?;
+                let (header, _) = Box::pin(origin.apply(&self.member, raise, timeout)).await?;
                 Ok((header, Response::Done))
             }
-            // No barrier for the next two: the requesting member may be unable to reach a quorum
+            // No barrier: the requesting member may be unable to reach a quorum
             // until it gets the response.
-            Request::MemberAddresses(addresses) => self.member_addresses(origin, addresses),
-            Request::Trust(CaRequest::FindMember(id)) => {
-                self.ca_response(CaResponse::Member(self.member.find_member(id)?))
+            Request::MemberAddresses(addresses) => {
+                maintenance::member_addresses(&self.member, origin, addresses)
             }
-            Request::Points => Box::pin(self.points(timeout)).await,
-            Request::History(request) => Box::pin(self.history(origin, request, timeout)).await,
-            Request::Diff(request) => Box::pin(self.diff(origin, request, timeout)).await,
-            Request::UndoPreview(request) => Box::pin(self.undo_preview(origin, request, timeout)).await,
+            Request::Points => Box::pin(rollback_points::points(&self.member, timeout)).await,
+            Request::History(request) => {
+                Box::pin(history::history(&self.member, origin, request, timeout)).await
+            }
+            Request::Diff(request) => Box::pin(history::diff(&self.member, origin, request, timeout)).await,
+            Request::UndoPreview(request) => {
+                Box::pin(history::undo_preview(&self.member, origin, request, timeout)).await
+            }
             Request::RollbackCheck { point, prefix } => {
-                Box::pin(self.rollback_check(origin, point, prefix, timeout)).await
+                Box::pin(history::rollback_check(&self.member, origin, point, prefix, timeout)).await
             }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
-            Request::Placements => Ok((
-                self.member.now()?,
-                Response::Placements(self.member.read(raft_kv_store::read::placements)?),
-            )),
             Request::Tenants => {
                 self.member.barrier(timeout).await?;
-                self.tenants()
+                tenants::tenants(&self.member)
             }
-            Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
+            Request::ChangeTenant(change) => {
+                Box::pin(tenants::change_tenants(&self.member, origin, change, timeout)).await
+            }
             Request::SealSecret { id, plain } => {
-                Box::pin(self.seal_secret(origin, &id, &plain.bytes, timeout)).await
+                Box::pin(secret_objects::seal_secret(
+                    &self.ca,
+                    &self.access,
+                    origin,
+                    &id,
+                    &plain.bytes,
+                    timeout,
+                ))
+                .await
             }
             Request::OpenSecret { id, sealed } => {
-                Box::pin(self.open_secret(origin, &id, sealed.bytes, timeout)).await
+                Box::pin(secret_objects::open_secret(
+                    &self.ca,
+                    &self.access,
+                    origin,
+                    &id,
+                    sealed.bytes,
+                    timeout,
+                ))
+                .await
             }
             Request::Trust(call) => Box::pin(self.trust_call(origin, call, timeout)).await,
             Request::Backup { .. }
@@ -226,7 +252,7 @@ impl Service {
             | Request::Rejoin { .. }
             | Request::Enroll(_)
             | Request::Readmit(_)
-            | Request::FindCluster { .. } => unreachable!("served by a connection"),
+            | Request::FindCluster { .. } => Err(needs_connection()),
         }
     }
 
@@ -251,7 +277,7 @@ impl Service {
         }
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
         let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
-        self.limit_rates(origin, &AccessRequest::ReadTxn(&request), Duration::ZERO)?;
+        self.rates.limit(origin, &AccessRequest::ReadTxn(&request), Duration::ZERO)?;
         self.member.ready_to_read(linearizable, timeout).await?;
         let _stage = StageInProgress::begin("read");
         let caller = origin.caller.clone();
@@ -266,8 +292,8 @@ impl Service {
 
     async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
         let range = KeyRange::prefix(request.prefix.clone());
-        self.limit_rates(origin, &AccessRequest::Range(&range), Duration::ZERO)?;
-        let page = self.read_latest(origin, timeout, move |view, caller| {
+        self.rates.limit(origin, &AccessRequest::Range(&range), Duration::ZERO)?;
+        let page = origin.read_latest(&self.member, timeout, move |view, caller| {
             let page = || raft_kv_store::read::tree(view, &request);
             read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
         });
@@ -276,7 +302,7 @@ impl Service {
 
     /// Feeds can be listed during an alarm, because they may be what keeps the disk full.
     async fn feeds(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
-        let (header, list) = self.read_latest(origin, timeout, raft_kv_store::read::feeds_of).await?;
+        let (header, list) = origin.read_latest(&self.member, timeout, raft_kv_store::read::feeds_of).await?;
         Ok((header, Response::Feeds(list)))
     }
 
@@ -289,7 +315,7 @@ impl Service {
     ) -> ServiceResult {
         match &mut command {
             Command::Point(change) if !matches!(change, PointChange::Tidy { .. }) => {
-                change.stamp(&self.author(origin)?, now_millis());
+                change.stamp(&origin.author(&self.member)?, now_millis());
                 if matches!(change, PointChange::Rollback { .. }) {
                     timeout = timeout.max(ROLLBACK_TIMEOUT);
                 }
@@ -305,9 +331,9 @@ impl Service {
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
-        let admission = self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
+        let admission = self.rates.limit(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
         if !admission.is_empty() {
-            match Box::pin(self.charge_work(&admission, origin, &command, timeout)).await {
+            match Box::pin(self.rates.charge_work(&admission, origin, &command, timeout)).await {
                 // A rejection that is not stored would be wrong for a retry.
                 Err(Error::Rejected(_)) if idempotency_key.is_some() => {
                     return Err(Error::NotDone(raft_kv_types::error::NotDone::Busy));
@@ -320,10 +346,10 @@ impl Service {
         logged.validate()?;
         // A repeated command gets the stored response, so the quota and disk space are not checked.
         if idempotency_key.is_none() {
-            timeout = self.check_space(origin.node, &logged, &command, timeout).await?;
+            timeout = quota::check_space(&self.member, origin.node, &logged, &command, timeout).await?;
         }
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
-            Box::pin(self.apply_costly(origin.node, logged, command, timeout)).await?
+            Box::pin(self.costly_writes.apply(origin.node, logged, command, timeout)).await?
         } else {
             self.member.apply(NodeRequest::Command { command, origin: logged }, timeout).await?
         };
@@ -337,7 +363,7 @@ impl Service {
         physical: bool,
         timeout: Duration,
     ) -> ServiceResult {
-        let (header, _) = self.apply(origin, Command::Compact { revision }, timeout).await?;
+        let (header, _) = origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
         // A feed may have stopped the compaction early.
         let revision = revision.min(self.member.read(raft_kv_store::read::compacted)?);
         if physical {
@@ -353,125 +379,8 @@ impl Service {
         Ok((header, Response::Compacted(revision)))
     }
 
-    async fn lease_keep_alive(&self, id: LeaseId, timeout: Duration) -> ServiceResult {
-        // Read the header before the renewal. Otherwise the client could see a successful renewal
-        // at a revision in which the lease had already ended.
-        let header = self.member.now()?;
-        let status = self.lease_status(NodeRequest::Lease { id, renew: true }, timeout).await?;
-        Ok((header, Response::Lease(status)))
-    }
-
-    async fn lease_time_to_live(
-        &self,
-        origin: &RequestOrigin,
-        id: LeaseId,
-        with_keys: bool,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let mut status = self.lease_status(NodeRequest::Lease { id, renew: false }, timeout).await?;
-        if with_keys {
-            let keys = self.read_latest(origin, timeout, move |view, caller| {
-                let keys = || raft_kv_store::read::lease_keys(view, id).map(Ok);
-                read_authorized(view, caller, &AccessRequest::LeaseKeys(id), false, keys)
-            });
-            status.keys = keys.await?.1;
-        }
-        Ok((self.member.now()?, Response::Lease(status)))
-    }
-
-    async fn lease_status(&self, request: NodeRequest, timeout: Duration) -> Result<LeaseStatus, Error> {
-        match self.member.runtime.request(request, timeout).await? {
-            NodeResponse::Lease(status) => Ok(status),
-            other => unreachable!("unexpected result of a lease request: {other:?}"),
-        }
-    }
-
-    /// Lists all leases in the order in which they expire. Only the leader knows of renewals. Other
-    /// members order the leases by their time to live.
-    async fn leases(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
-        let leases = self.read_latest(origin, timeout, |view, caller| {
-            read_authorized(view, caller, &AccessRequest::Leases, false, || {
-                raft_kv_store::read::leases(view).map(Ok)
-            })
-        });
-        let (header, mut leases) = leases.await?;
-        let places: HashMap<LeaseId, usize> =
-            self.member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
-        leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
-        Ok((header, Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect())))
-    }
-
     fn members(&self) -> ServiceResult {
         Ok((self.member.now()?, Response::Members(self.member.read(raft_kv_store::read::members)?)))
-    }
-
-    fn cluster_versions(&self) -> ServiceResult {
-        let cluster = self.member.read(raft_kv_store::read::cluster_version)?;
-        Ok((
-            self.member.now()?,
-            Response::ClusterVersions(ClusterVersions {
-                cluster,
-                member: raft_kv_store::cluster_version::supported(),
-            }),
-        ))
-    }
-
-    async fn info(&self) -> ServiceResult {
-        let (status, _) = self.member.runtime.status().await?;
-        let (revision, compacted, members, root) = self.member.read(|view| {
-            let root = raft_kv_store::read::trusted(view)?.active_root().digest;
-            let read = raft_kv_store::read::current_revision(view)?;
-            Ok((read, raft_kv_store::read::compacted(view)?, raft_kv_store::read::members(view)?, root))
-        })?;
-        let (usage, alarms, epoch) = self.member.read(|view| {
-            Ok((
-                raft_kv_store::read::usage(view)?,
-                raft_kv_store::read::alarms(view)?,
-                raft_kv_store::read::epoch(view)?,
-            ))
-        })?;
-        let disk_low = alarms.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
-        let learner = |member: &Member| member.record.id == self.member.me && !member.role.votes();
-        let leaf = self.member.trust.credentials().chain.first().cloned().unwrap_or_default();
-        let (from, ends) = pki::certificate_validity(&leaf)?;
-        let stats = self.member.runtime.log_stats();
-        let disk = self.member.disk.last().unwrap_or_default();
-        let info = Info {
-            cluster: self.member.cluster,
-            member: self.member.me,
-            name: self.member.name.clone(),
-            addr: self.member.record()?.addr,
-            leader: status.leader,
-            term: status.term,
-            learner: members.iter().any(learner),
-            committed: status.commit,
-            applied: status.applied,
-            revision,
-            compacted: compacted.max(0),
-            state_bytes: self.member.runtime.state().disk_bytes(),
-            version: env!("CARGO_PKG_VERSION").into(),
-            root_digest: root.to_string(),
-            certificate_expires: ends,
-            watchers: self.member.runtime.watches().len() as u64,
-            log_syncs: stats.fsyncs,
-            proposals: stats.writes,
-            certificate_expires_soon: pki::is_renewal_due(from, ends, SystemTime::now()),
-            usage,
-            disk_free: disk.free,
-            log_bytes: disk.log_bytes,
-            disk_low: disk_low.map(|(member, _)| member).collect(),
-            snapshots: self.snapshots(),
-            scrub: *self.scrub_status.lock(),
-            log_first: status.first_index,
-            epoch,
-            followers: followers(&status),
-            background_failures: self.member.tasks.failures(),
-        };
-        Ok((self.member.header(revision), Response::Info(Box::new(info))))
-    }
-
-    pub(crate) fn snapshots(&self) -> TransferCounts {
-        TransferCounts { made: self.member.runtime.checkpoints_made(), ..self.member.transfers.counts() }
     }
 }
 
@@ -486,25 +395,10 @@ fn take_share(
     share.ok_or(Error::NotDone(NotDone::Busy))
 }
 
-/// Rejects a request that is only for members, or that is not [served here](ServedBy::Dispatch).
-fn check_dispatched(origin: &RequestOrigin, call: &Request) -> Result<(), Error> {
-    let RequestPolicy { role, served_by, .. } = call.policy();
-    if role == Role::Manager && origin.caller != Caller::Internal {
+/// Rejects a request that is only for members.
+fn check_role(origin: &RequestOrigin, call: &Request) -> Result<(), Error> {
+    if call.policy().role == Role::Manager && origin.caller != Caller::Internal {
         return Err(Rejection::NotAllowed { role: Role::Client.to_string() }.into());
     }
-    if served_by != ServedBy::Dispatch {
-        let why = "it can't be sent by itself; use the method of the client or node for it";
-        return Err(Rejection::invalid("request", why).into());
-    }
     Ok(())
-}
-
-/// The progress of the other members, if this member leads.
-fn followers(status: &raft_kv_consensus::raft::RaftStatus) -> Vec<Follower> {
-    let follower = |(member, progress): (&NodeId, &raft_kv_consensus::raft::FollowerProgress)| Follower {
-        member: *member,
-        lag: status.commit.saturating_sub(progress.matched),
-        active: progress.recent_active,
-    };
-    status.progress.iter().filter(|(member, _)| **member != status.id).map(follower).collect()
 }

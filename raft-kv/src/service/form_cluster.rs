@@ -51,7 +51,6 @@ use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use tokio::task::JoinSet;
 
-use super::context::Service;
 use super::create_member::NewMember;
 use super::forming_listener::{Formation, FormingListener};
 use super::node::Node;
@@ -59,6 +58,7 @@ use super::wait_log::WaitLog;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::belongs_to_cluster;
 use crate::member::addresses::own_endpoint;
+use crate::member::context::MemberContext;
 use crate::member::start_error::StartError;
 use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 
@@ -92,7 +92,8 @@ pub(super) async fn join_cluster(
     token: &JoinToken,
     endpoints: &[String],
 ) -> Result<(NodeKey, Joined), StartError> {
-    let (endpoints, mut log) = (new.other_endpoints(endpoints), WaitLog::new());
+    let endpoints = new.other_endpoints(endpoints);
+    let mut log = WaitLog::new();
     loop {
         match new.ask_to_join(&token.secret, MemberConnection::join(&endpoints, token)).await {
             Err(error) => {
@@ -321,6 +322,8 @@ fn is_started_too_early(
     }
     Ok(match token {
         Some(token) => !belongs_to_cluster(token, view, keyring)?,
+        // A restored member is the one that the others should join.
+        None if raft_kv_store::read::epoch(view)? > 1 => false,
         None => raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
     })
 }
@@ -349,20 +352,18 @@ pub(super) async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
     }
 }
 
-impl Service {
-    /// Waits until the cluster accepts changes.
-    pub(super) async fn wait_for_voters(&self, timeout: Duration) -> Result<(), Error> {
-        let formed = async {
-            while !self.member.accepts_changes() {
-                tokio::time::sleep(PAUSE / 10).await;
-            }
-        };
-        tokio::time::timeout(timeout, formed).await.map_err(|_| {
-            let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
-                       them with empty data directories";
-            Error::NotDone(NotDone::Unreachable(why.into()))
-        })
-    }
+/// Waits until the cluster accepts changes.
+pub(super) async fn wait_for_voters(member: &MemberContext, timeout: Duration) -> Result<(), Error> {
+    let formed = async {
+        while !member.accepts_changes() {
+            tokio::time::sleep(PAUSE / 10).await;
+        }
+    };
+    tokio::time::timeout(timeout, formed).await.map_err(|_| {
+        let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
+                   them with empty data directories";
+        Error::NotDone(NotDone::Unreachable(why.into()))
+    })
 }
 
 #[cfg(test)]

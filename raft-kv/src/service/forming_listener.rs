@@ -147,7 +147,8 @@ async fn serve(endpoint: Endpoint, members: Arc<FormingMembers>) {
 }
 
 async fn serve_connection(members: Arc<FormingMembers>, connection: JoinConn) {
-    let (from, session) = (connection.remote_addr().ip(), connection.session_id());
+    let from = connection.remote_addr().ip();
+    let session = connection.session_id();
     while let Some(mut stream) = connection.next_stream().await {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => members.answer(from, &session, frame, Instant::now()).await,

@@ -9,79 +9,80 @@ use raft_kv_store::{Command, Origin, StateResult, StateView, read};
 use raft_kv_types::{DiffRequest, HistoryRequest, PointChange, UndoRequest};
 
 use super::auth::read_authorized;
-use super::context::{RequestOrigin, Service};
 use super::costly_writes::too_many_skipped;
+use super::origin::RequestOrigin;
 use crate::limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
+use crate::member::context::MemberContext;
 
-impl Service {
-    pub(super) async fn history(
-        &self,
-        origin: &RequestOrigin,
-        request: HistoryRequest,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let page = self.read_latest(origin, timeout, move |view, caller| {
-            let page = || read::changes(view, &request);
-            read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
-        });
-        page.await.map(|(header, page)| (header, Response::History(page)))
-    }
+pub(super) async fn history(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: HistoryRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let page = origin.read_latest(member, timeout, move |view, caller| {
+        let page = || read::changes(view, &request);
+        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+    });
+    page.await.map(|(header, page)| (header, Response::History(page)))
+}
 
-    pub(super) async fn diff(
-        &self,
-        origin: &RequestOrigin,
-        request: DiffRequest,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let page = self.read_latest(origin, timeout, move |view, caller| {
-            let page = || read::diff(view, &request);
-            read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
-        });
-        page.await.map(|(header, page)| (header, Response::Diff(page)))
-    }
+pub(super) async fn diff(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: DiffRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let page = origin.read_latest(member, timeout, move |view, caller| {
+        let page = || read::diff(view, &request);
+        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+    });
+    page.await.map(|(header, page)| (header, Response::Diff(page)))
+}
 
-    pub(super) async fn undo_preview(
-        &self,
-        origin: &RequestOrigin,
-        request: UndoRequest,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let (undo, logged) = (Command::Undo(request.clone()), origin.for_log(self.member.me));
-        let preview = self.read_latest(origin, timeout, move |view, caller| {
-            read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
-                let preview = match read::undo_preview(view, &request)? {
-                    Ok(preview) => preview,
-                    rejected => return Ok(rejected),
-                };
-                // The preview lists the conflicts, and the caller decides about them.
-                let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
-                Ok(dry_run(view, &logged, &forced)?.map(|()| preview))
-            })
-        });
-        preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
-    }
+pub(super) async fn undo_preview(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: UndoRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let undo = Command::Undo(request.clone());
+    let logged = origin.for_log(member.me);
+    let preview = origin.read_latest(member, timeout, move |view, caller| {
+        read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
+            let preview = match read::undo_preview(view, &request)? {
+                Ok(preview) => preview,
+                rejected => return Ok(rejected),
+            };
+            // The preview lists the conflicts, and the caller decides about them.
+            let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
+            Ok(dry_run(view, &logged, &forced)?.map(|()| preview))
+        })
+    });
+    preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
+}
 
-    pub(super) async fn rollback_check(
-        &self,
-        origin: &RequestOrigin,
-        point: String,
-        prefix: Option<Bytes>,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let (author, now) = (self.author(origin)?, now_millis());
-        let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now });
-        // Invalid arguments are reported first, as when the command is applied.
-        raft_kv_store::validate(&rollback)?;
-        // Only the check may take long, not the wait for a leader.
-        self.member.barrier(timeout).await?;
-        let logged = origin.for_log(self.member.me);
-        let checked = self.read_latest(origin, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
-            let check = || dry_run(view, &logged, &rollback);
-            read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
-        });
-        checked.await.map(|(header, ())| (header, Response::Done))
-    }
+pub(super) async fn rollback_check(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    point: String,
+    prefix: Option<Bytes>,
+    timeout: Duration,
+) -> ServiceResult {
+    let author = origin.author(member)?;
+    let now = now_millis();
+    let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now });
+    // Invalid arguments are reported first, as when the command is applied.
+    raft_kv_store::validate(&rollback)?;
+    // Only the check may take long, not the wait for a leader.
+    member.barrier(timeout).await?;
+    let logged = origin.for_log(member.me);
+    let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
+        let check = || dry_run(view, &logged, &rollback);
+        read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
+    });
+    checked.await.map(|(header, ())| (header, Response::Done))
 }
 
 /// Returns the rejection that an authorized command would get, before it is proposed or when it is applied.

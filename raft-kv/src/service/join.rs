@@ -17,6 +17,7 @@ use raft_kv_types::{
 };
 
 use super::context::Service;
+use super::peers::place_of_peer;
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::ca::tokens::AcceptedToken;
 use crate::member::addresses::hosts_of;
@@ -59,7 +60,7 @@ pub(crate) async fn join_as_peer(
     session: &TlsSessionId,
     request: JoinRequest,
 ) -> ServiceResult {
-    let place = service.place_of_peer(from, &request).await?;
+    let place = place_of_peer(&service.ca, service.peers.as_ref(), from, &request).await?;
     service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
     admit_new(service, request, Admission::Peer(place)).await
 }
@@ -91,19 +92,22 @@ async fn admit_new(service: &Arc<Service>, request: JoinRequest, admission: Admi
 }
 
 /// While it exists, connections of a member stay open even if its old ID is removed.
-pub(crate) struct RejoinGuard(Arc<MemberContext>, NodeId);
+pub(crate) struct RejoinGuard {
+    member: Arc<MemberContext>,
+    node: NodeId,
+}
 
 impl RejoinGuard {
     fn new(member: &Arc<MemberContext>, node: NodeId) -> Self {
         *member.rejoining.lock().entry(node).or_default() += 1;
-        Self(member.clone(), node)
+        Self { member: member.clone(), node }
     }
 }
 
 impl Drop for RejoinGuard {
     fn drop(&mut self) {
-        let mut rejoining = self.0.rejoining.lock();
-        if let Some(count) = rejoining.get_mut(&self.1) {
+        let mut rejoining = self.member.rejoining.lock();
+        if let Some(count) = rejoining.get_mut(&self.node) {
             *count -= 1;
         }
         rejoining.retain(|_, count| *count > 0);

@@ -83,7 +83,8 @@ impl LoginLimiter {
         if let Some(retry_after) = self.wrong.wait(&attempt, Instant::now()) {
             return Err(Error::NotDone(NotDone::TooManyWrongPasswords { retry_after }));
         }
-        let (wrong, known_wrong) = (self.wrong.clone(), self.known_wrong.clone());
+        let wrong = self.wrong.clone();
+        let known_wrong = self.known_wrong.clone();
         // The check goes on if the client disconnects, and so does its turn.
         let check = move || {
             let _turn = turn;

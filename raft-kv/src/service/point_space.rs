@@ -36,7 +36,8 @@ impl PointSpaceTask {
     pub(super) async fn round(&mut self) -> RoundResult {
         let leads = self.member.leads_with_keys();
         let space = if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
-        let (limit, near) = (space.limit, space.limit / 5 * 4);
+        let limit = space.limit;
+        let near = space.limit / 5 * 4;
         if space.at_most <= near {
             *self = Self::new(self.member.clone());
             *self.member.points_near_limit.lock() = None;

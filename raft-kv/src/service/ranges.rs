@@ -17,7 +17,8 @@ use raft_kv_types::{
 };
 
 use super::auth::read_authorized;
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use super::rate_limits::BURST;
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
@@ -123,18 +124,19 @@ impl LocalRange {
         rest: &RangeRequest,
         keys: usize,
     ) -> Result<(Vec<KeyValue>, bool), Error> {
-        self.service.still_may_read(&self.origin.caller, &self.range)?;
+        self.service.access.still_may_read(&self.origin.caller, &self.range)?;
         let request = rest.clone();
         let read =
             move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
-        let (runtime, node) = (&self.service.member.runtime, self.origin.node);
+        let runtime = &self.service.member.runtime;
+        let node = self.origin.node;
         let (_, kvs, more) = read_state(runtime, node, DEFAULT_REQUEST_TIMEOUT, read).await?;
         Ok((kvs, more))
     }
 
     /// Counts keys, if the caller may still read the range.
     pub(crate) async fn count(&self, request: RangeRequest) -> Result<i64, Error> {
-        self.service.still_may_read(&self.origin.caller, &self.range)?;
+        self.service.access.still_may_read(&self.origin.caller, &self.range)?;
         let origin = RequestOrigin { caller: Caller::Internal, ..self.origin.clone() };
         let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, DEFAULT_REQUEST_TIMEOUT);
         Ok(counted.await?.1.count)
@@ -162,7 +164,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         request.validate()?;
-        self.limit_rates(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
+        self.rates.limit(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let (revision, response) = self.counted(origin, request, timeout).await?;
         Ok((self.member.header(revision), response))
@@ -187,7 +189,8 @@ impl Service {
         let (revision, response) = match self.member.runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
             Some(found) => found?,
             None => {
-                let (asked, caller) = (request.clone(), origin.caller.clone());
+                let asked = request.clone();
+                let caller = origin.caller.clone();
                 let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
                 Box::pin(read_state(&self.member.runtime, origin.node, timeout, read)).await?
             }
@@ -209,7 +212,7 @@ impl Service {
     ) -> Result<(Header, RangeMeasure), Error> {
         check_streamed(&request)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
-        let caller = self.resolve_origin(origin, timeout).await?.caller;
+        let caller = self.access.resolve_origin(origin, timeout).await?.caller;
         let read = move |view: &dyn StateView| {
             let measure = || raft_kv_store::read::measure(view, &request, weigh);
             read_authorized(
@@ -233,7 +236,7 @@ impl Service {
     ) -> Result<(LocalRange, RangeCursor), Error> {
         check_streamed(&request)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
-        let caller = self.resolve_origin(origin, timeout).await?.caller;
+        let caller = self.access.resolve_origin(origin, timeout).await?.caller;
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
             read_authorized(view, &caller, &what, !request.serializable, || {
@@ -243,7 +246,7 @@ impl Service {
         let header = self.member.header(self.member.read(check)??);
         let origin = RequestOrigin { caller, ..origin.clone() };
         // A stream may follow a range that was too large for one response, and that has used up the rate.
-        self.limit_rates(&origin, &what, BURST)?;
+        self.rates.limit(&origin, &what, BURST)?;
         let source = LocalRange { service: self.clone(), origin, range: request.range.clone() };
         Ok((source, RangeCursor::new(request, header)))
     }

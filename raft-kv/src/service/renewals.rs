@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::context::Service;
 use super::worker_access::filter_response;
+use crate::ca::issue::Ca;
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CA_WATCHES_PER_CONNECTION};
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
@@ -35,35 +36,33 @@ fn rejected(why: &str) -> ServiceResult {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
 }
 
-impl Service {
-    /// Issues a new certificate for the node that `stream` belongs to.
-    pub(crate) async fn renew(
-        &self,
-        stream: &RequestStream,
-        connection_limits: &ConnectionLimits,
-        request: &[u8],
-    ) -> ServiceResult {
-        let Ok(_permit) = connection_limits.renewals.try_acquire() else {
-            return Err(Error::NotDone(NotDone::Busy));
-        };
-        let (Some(identity), Some(shown)) = (stream.identity, stream.key()) else {
-            return Err(Rejection::NotAllowed { role: "missing".into() }.into());
-        };
-        pki::request_public_key(request)?;
-        self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-        let (member, record) = self.member.node_records(identity.node)?;
-        if member.is_some() && identity.role != Role::Witness {
-            return rejected("a member renews its own certificate while it is running");
-        }
-        let Some(record) = record else {
-            return rejected("the cluster does not know this node; enroll it again with `raft-kv enroll`");
-        };
-        match self.ca.renewed(&record, shown, request).await {
-            Ok(issued) => self.ca_response(issued.into()),
-            Err(error) => {
-                self.ca.note_failure(&record, &error).await;
-                Err(error)
-            }
+/// Issues a new certificate for the node that `stream` belongs to.
+pub(super) async fn renew(
+    ca: &Ca,
+    stream: &RequestStream,
+    connection_limits: &ConnectionLimits,
+    request: &[u8],
+) -> ServiceResult {
+    let Ok(_permit) = connection_limits.renewals.try_acquire() else {
+        return Err(Error::NotDone(NotDone::Busy));
+    };
+    let (Some(identity), Some(shown)) = (stream.identity, stream.key()) else {
+        return Err(Rejection::NotAllowed { role: "missing".into() }.into());
+    };
+    pki::request_public_key(request)?;
+    ca.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+    let (member, record) = ca.member.node_records(identity.node)?;
+    if member.is_some() && identity.role != Role::Witness {
+        return rejected("a member renews its own certificate while it is running");
+    }
+    let Some(record) = record else {
+        return rejected("the cluster does not know this node; enroll it again with `raft-kv enroll`");
+    };
+    match ca.renewed(&record, shown, request).await {
+        Ok(issued) => ca.response(issued.into()),
+        Err(error) => {
+            ca.note_failure(&record, &error).await;
+            Err(error)
         }
     }
 }
@@ -107,7 +106,8 @@ pub(crate) async fn follow(
         service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await
     };
     let mut begun = begun.await;
-    let (mut last, stopped) = (None, stream.stopped());
+    let mut last = None;
+    let stopped = stream.stopped();
     let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
     loop {

@@ -46,7 +46,8 @@ fn covers_partially(range: &KeyRange) -> bool {
         return is_reserved(&range.key);
     }
     let whole = KeyRange::prefix(ORCHESTRATION_PREFIX);
-    let (start, end) = (whole.key, whole.end);
+    let start = whole.key;
+    let end = whole.end;
     let upper = range.upper();
     let is_empty = upper.as_ref().is_some_and(|upper| *upper <= range.key);
     let meets = range.key < end && upper.as_ref().is_none_or(|upper| *upper > start) && !is_empty;

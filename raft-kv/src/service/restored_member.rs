@@ -63,10 +63,11 @@ pub(super) async fn find_rival(
             let why = |advice: &str| {
                 format!(
                     "this member was restored from a backup, but {addr} belongs to another cluster. Restore on one \
-                     member only: {advice}. If {addr} is a member of the old cluster, stop it and empty its directory"
+                     member only: {advice}. If {addr} is a member of the old cluster or of an empty one, stop it, empty \
+                     its directory, and give it the complete list of members"
                 )
             };
-            let join = "empty the data directory of this member, and it joins";
+            let join = "check that the other cluster has your data, and move the data directory of this member away; it then joins";
             match is_other {
                 true if position < earlier => {
                     return StartError::data_dir(node.data_dir(), why(join));

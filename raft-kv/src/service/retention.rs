@@ -12,7 +12,7 @@ use raft_kv_store::{Command, RetentionChange};
 use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, Retention, Term};
 
-use super::context::{RequestOrigin, Service};
+use super::origin::RequestOrigin;
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_AUTO_HISTORY_BYTES};
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
@@ -51,7 +51,8 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     if member.runtime.is_witness() == Some(true) {
         return Ok(());
     }
-    let (name, before) = (member.record()?.name, member.read(RetentionRecord::load)?);
+    let name = member.record()?.name;
+    let before = member.read(RetentionRecord::load)?;
     if before.options.get(&name) != Some(&retention) {
         let change = RetentionChange::Options { member: name, retention };
         member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await?;
@@ -112,20 +113,18 @@ async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Ins
     applied.map(drop)
 }
 
-impl Service {
-    /// Sets the limits on the history if there are `new` ones. Returns them with its size.
-    pub(crate) async fn retention(
-        &self,
-        origin: &RequestOrigin,
-        new: Option<Retention>,
-        timeout: Duration,
-    ) -> ServiceResult {
-        match new {
-            None => self.member.barrier(timeout).await?,
-            Some(new) => {
-                self.apply(origin, Command::Retention(RetentionChange::Set(new)), timeout).await?;
-            }
+/// Sets the limits on the history if there are `new` ones. Returns them with its size.
+pub(super) async fn retention(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    new: Option<Retention>,
+    timeout: Duration,
+) -> ServiceResult {
+    match new {
+        None => member.barrier(timeout).await?,
+        Some(new) => {
+            origin.apply(member, Command::Retention(RetentionChange::Set(new)), timeout).await?;
         }
-        Ok((self.member.now()?, Response::HistoryUsage(self.member.read(history_usage)?)))
     }
+    Ok((member.now()?, Response::HistoryUsage(member.read(history_usage)?)))
 }

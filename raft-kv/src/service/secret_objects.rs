@@ -13,8 +13,10 @@ use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{DataKey, DataKeyId, SealedSecret, SealingState, SecretBytes, TrustChange};
 use zeroize::Zeroizing;
 
-use super::context::{RequestOrigin, Service};
+use super::auth::AccessControl;
+use super::origin::RequestOrigin;
 use crate::ca::data_keys::OBJECT_KEY;
+use crate::ca::issue::Ca;
 
 /// The number of the first key in the header of a ciphertext. Those of data keys are lower.
 const FIRST_KEY: DataKeyId = 1 << 48;
@@ -23,70 +25,69 @@ fn context(id: &str) -> String {
     format!("secret object {id}")
 }
 
-impl Service {
-    pub(super) async fn seal_secret(
-        &self,
-        origin: &RequestOrigin,
-        id: &str,
-        plain: &[u8],
-        timeout: Duration,
-    ) -> ServiceResult {
-        // A purge may have retired the key.
-        self.member.barrier(timeout).await?;
-        self.may_orchestrate(origin, timeout).await?;
-        let mut state = self.member.read(sealing)?;
-        if state.object_key().is_none() && state.active > state.stolen {
-            let key = self.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
-            let added =
-                self.ca.propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
-            // Nothing that the caller has asked for is changed either way.
-            added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
-            state = self.member.read(sealing)?;
-        }
-        let key = state.object_key().map(|number| self.object_key(&state, number)).transpose()?.flatten();
-        let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(&context(id), plain);
-        Ok((self.member.now()?, Response::Secret(Some(SecretBytes { bytes: sealed.0 }))))
+pub(super) async fn seal_secret(
+    ca: &Ca,
+    access: &AccessControl,
+    origin: &RequestOrigin,
+    id: &str,
+    plain: &[u8],
+    timeout: Duration,
+) -> ServiceResult {
+    // A purge may have retired the key.
+    ca.member.barrier(timeout).await?;
+    access.may_orchestrate(origin, timeout).await?;
+    let mut state = ca.member.read(sealing)?;
+    if state.object_key().is_none() && state.active > state.stolen {
+        let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
+        let added = ca.propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
+        // Nothing that the caller has asked for is changed either way.
+        added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        state = ca.member.read(sealing)?;
     }
+    let key = state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
+    let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(&context(id), plain);
+    Ok((ca.member.now()?, Response::Secret(Some(SecretBytes { bytes: sealed.0 }))))
+}
 
-    pub(super) async fn open_secret(
-        &self,
-        origin: &RequestOrigin,
-        id: &str,
-        sealed: Bytes,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let plain = match self.may_orchestrate(origin, timeout).await {
-            Ok(()) => self.decrypted(id, &SealedSecret(sealed), timeout).await?,
-            Err(Error::Rejected(Rejection::Auth(
-                AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
-            ))) => None,
-            Err(error) => return Err(error),
-        };
-        Ok((self.member.now()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
-    }
+pub(super) async fn open_secret(
+    ca: &Ca,
+    access: &AccessControl,
+    origin: &RequestOrigin,
+    id: &str,
+    sealed: Bytes,
+    timeout: Duration,
+) -> ServiceResult {
+    let plain = match access.may_orchestrate(origin, timeout).await {
+        Ok(()) => decrypted(ca, id, &SealedSecret(sealed), timeout).await?,
+        Err(Error::Rejected(Rejection::Auth(
+            AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
+        ))) => None,
+        Err(error) => return Err(error),
+    };
+    Ok((ca.member.now()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
+}
 
-    async fn decrypted(
-        &self,
-        id: &str,
-        sealed: &SealedSecret,
-        timeout: Duration,
-    ) -> Result<Option<Bytes>, Error> {
-        let Some(number) = sealed.key().and_then(|key| key.checked_sub(FIRST_KEY)) else { return Ok(None) };
-        if number >= self.member.read(sealing)?.object_keys.len() as u64 {
-            self.member.barrier(timeout).await?;
-        }
-        let key = self.object_key(&self.member.read(sealing)?, number)?;
-        Ok(key.and_then(|key| key.open(&context(id), sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
+async fn decrypted(
+    ca: &Ca,
+    id: &str,
+    sealed: &SealedSecret,
+    timeout: Duration,
+) -> Result<Option<Bytes>, Error> {
+    let Some(number) = sealed.key().and_then(|key| key.checked_sub(FIRST_KEY)) else { return Ok(None) };
+    if number >= ca.member.read(sealing)?.object_keys.len() as u64 {
+        ca.member.barrier(timeout).await?;
     }
+    let key = object_key(ca, &ca.member.read(sealing)?, number)?;
+    Ok(key.and_then(|key| key.open(&context(id), sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
+}
 
-    /// The key with this number; `None` if there is none, or if a restore has lost it.
-    fn object_key(&self, state: &SealingState, number: u64) -> Result<Option<DataKey>, Error> {
-        let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty()) else {
-            return Ok(None);
-        };
-        // This member may still have to fetch the data key.
-        let key = self.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
-        let key = <[u8; 32]>::try_from(Zeroizing::new(key).as_slice()).ok();
-        Ok(key.map(|key| DataKey { id: FIRST_KEY + number, key: Zeroizing::new(key) }))
-    }
+/// The key with this number; `None` if there is none, or if a restore has lost it.
+fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<DataKey>, Error> {
+    let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty()) else {
+        return Ok(None);
+    };
+    // This member may still have to fetch the data key.
+    let key = ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
+    let key = <[u8; 32]>::try_from(Zeroizing::new(key).as_slice()).ok();
+    Ok(key.map(|key| DataKey { id: FIRST_KEY + number, key: Zeroizing::new(key) }))
 }

@@ -15,9 +15,12 @@ use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::form_cluster::wait_for_voters;
 use super::join::{RequestedMember, join, join_as_peer, rejoin};
-use super::renewals::{ConnectionLimits, follow};
+use super::origin::RequestOrigin;
+use super::peers::prove_to_peer;
+use super::renewals::{ConnectionLimits, follow, renew};
 use super::{backup, worker_access};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
 use crate::member::receive_snapshot::receive_snapshot;
@@ -102,7 +105,7 @@ async fn serve_request(
     let mut rejoining = None;
     let answered = match call {
         Ok(Request::Trust(CaRequest::Status)) if worker_access::is_worker(stream.identity) => {
-            service.own_status(&stream).await
+            worker_access::own_status(&service.ca, &stream).await
         }
         Ok(Request::Watch { request, authors }) => {
             drop(served);
@@ -113,8 +116,8 @@ async fn serve_request(
             return follow(&service, stream, &connection_limits).await;
         }
         Ok(ref call @ Request::Trust(CaRequest::Renew { ref request })) => {
-            let renewed = service.renew(&stream, &connection_limits, request);
-            service.audited(&sender(&service, &stream), call, renewed).await
+            let renewed = renew(&service.ca, &stream, &connection_limits, request);
+            service.audit.record(&sender(&service, &stream), call, renewed).await
         }
         Ok(Request::Backup { keys }) => {
             drop(served);
@@ -127,11 +130,12 @@ async fn serve_request(
                 RequestedMember { name: name.clone(), addr: addr.clone(), client_url: client_url.clone() };
             let rejoined = async {
                 service
+                    .access
                     .admit(&origin(&service, &stream)?, call, service.member.runtime.request_timeout())
                     .await?;
                 rejoin(&service, &stream, request.clone(), requested, &mut rejoining).await
             };
-            service.audited(&sender(&service, &stream), call, rejoined).await
+            service.audit.record(&sender(&service, &stream), call, rejoined).await
         }
         Ok(call) => carry_out(&service, &stream, call).await,
         Err(error) => Err(error),
@@ -155,7 +159,7 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
         identity => worker_access::admit(identity, call),
     };
     if checked.is_err() {
-        service.audit(&sender(service, stream), call).end(&checked);
+        service.audit.begin(&sender(service, stream), call).end(&checked);
     }
     checked
 }
@@ -183,7 +187,8 @@ async fn serve_watch(
     request: WatchRequest,
     authors: WatchAuthors,
 ) {
-    let (mut changes, range) = (service.member.runtime.auth_changes(), request.range.clone());
+    let mut changes = service.member.runtime.auth_changes();
+    let range = request.range.clone();
     changes.mark_unchanged();
     let begun = async {
         let origin = origin(service, &stream)?;
@@ -200,7 +205,8 @@ async fn serve_watch(
     if stream.send(created.to_bytes()).await.is_err() {
         return;
     }
-    let (stopped, lagging) = (stream.stopped(), service.member.freshness.lagging());
+    let stopped = stream.stopped();
+    let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
     loop {
         let batch = tokio::select! {
@@ -208,7 +214,7 @@ async fn serve_watch(
             // Check the permissions again. The change may also have deleted the user that the
             // certificate was issued for.
             Ok(()) = changes.changed() => match caller(service, &stream)
-                .and_then(|caller| service.may_watch(&caller, &range))
+                .and_then(|caller| service.access.may_watch(&caller, &range))
             {
                 Ok(()) => continue,
                 Err(error) => Err(error),
@@ -232,8 +238,10 @@ async fn serve_watch(
 }
 
 async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
-    let (from, session) = (connection.remote_addr().ip(), connection.session_id());
-    let (caller, from_addr) = (Caller::Anonymous, Some(connection.remote_addr()));
+    let from = connection.remote_addr().ip();
+    let session = connection.session_id();
+    let caller = Caller::Anonymous;
+    let from_addr = Some(connection.remote_addr());
     let origin = RequestOrigin { caller, from: from_addr, ..RequestOrigin::default() };
     let mut joiner = Joiner::default();
     while let Some(mut stream) = connection.next_stream().await {
@@ -241,7 +249,7 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
                 Ok(call) => {
                     let served = serve_join_request(&service, from, &session, &mut joiner, call.clone());
-                    service.audited(&origin, &call, served).await
+                    service.audit.record(&origin, &call, served).await
                 }
                 Err(error) => {
                     service.ca.record_malformed_request(from);
@@ -279,18 +287,18 @@ async fn serve_join_request(
     *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
         // Only members of the list count as voters of a new cluster.
-        service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
+        wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
-        Request::Enroll(request) => service.ca_response(service.ca.enroll(from, session, request).await?),
-        Request::Readmit(request) => service.ca_response(service.ca.readmit(from, request).await?),
+        Request::Enroll(request) => service.ca.response(service.ca.enroll(from, session, request).await?),
+        Request::Readmit(request) => service.ca.response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {
             let has_token = !PeerProver::is_from_peer(session, &proof);
             let response = match has_token {
                 true => service.ca.prove_token(from, session, &proof).await?,
-                false => service.prove_to_peer(from, *session, proof).await?,
+                false => prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof).await?,
             };
             *is_peer = !has_token;
             *is_listed = new_member.is_some();

@@ -13,7 +13,8 @@ use raft_kv_types::Header;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
 
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use crate::backup::state_copy::StateCopy;
 
 /// Number of blocks of [`BLOCK`] bytes that are read ahead.
@@ -83,8 +84,8 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, Snapshot), Error> {
         let request = Request::Backup { keys: false };
-        self.may_send(origin, &request, timeout).await?;
-        let mut audit = self.audit(&self.resolve_origin(origin, timeout).await?, &request);
+        self.access.may_send(origin, &request, timeout).await?;
+        let mut audit = self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();
         let started = async {
             let header = self.member.now()?;

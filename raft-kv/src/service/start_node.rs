@@ -15,19 +15,20 @@ use raft_kv_store::StateStore;
 use raft_kv_types::{MemberLabels, NodeStanding};
 use tokio::sync::mpsc;
 
-use super::context::{AuditLimits, Service};
+use super::audit::AuditLog;
+use super::auth::AccessControl;
+use super::context::Service;
+use super::costly_writes::CostlyWrites;
 use super::create_member::{NewMember, open_parts, store_joined_member};
 use super::form_cluster::{
     check_own_cluster, find_own_endpoint, form_cluster, join_cluster, voters_of_new_cluster,
     wait_until_formed,
 };
-use super::login_limiter::LoginLimiter;
 use super::node::Node;
 use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
 use super::restored_member::{await_list, find_rival};
 use super::retention::RetentionTask;
-use super::token_uses::TokenUses;
 use super::{quota, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
@@ -292,7 +293,8 @@ impl Node {
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
-        let (others, token) = (endpoints.clone(), readmission.as_ref().map(|it| it.token.clone()));
+        let others = endpoints.clone();
+        let token = readmission.as_ref().map(|it| it.token.clone());
         let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels, peers };
         let node = Self::run(startup, node_config, keystore).await?;
         tokio::select! {
@@ -376,7 +378,8 @@ impl Node {
         let served = FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
         let served = Arc::new(served);
 
-        let (mut tasks, path) = (BackgroundTasks::new(member.tasks.clone()), dir.path().to_path_buf());
+        let mut tasks = BackgroundTasks::new(member.tasks.clone());
+        let path = dir.path().to_path_buf();
         let frames = forward_frames(Arc::downgrade(&member), incoming);
         tasks.serve_on(endpoint.peer_runtime(), "member-messages", frames);
         tasks.serve(
@@ -459,17 +462,17 @@ fn new_service(
         external_signer,
         origin: raft_kv_store::Origin::default(),
     });
+    let audit = Arc::new(AuditLog::new(member.clone()));
     Ok(Service {
         member: member.clone(),
         ca,
         peers,
         requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
         renewals: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
-        rates: TenantRates::default(),
-        logins: LoginLimiter::new(),
-        token_uses: TokenUses::new(tuning.auth_token_ttl),
-        audit_limits: AuditLimits::new(),
-        costly_writes: FairQueue::new(limits::MAX_TXN_READ_KEYS as usize, limits::MAX_TXN_READ_KEYS as usize),
+        rates: TenantRates::new(member.clone()),
+        access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
+        audit,
+        costly_writes: CostlyWrites::new(member.clone()),
         state_copies: StateCopies::new(dir.join("copies"))?,
         scrub_status: Arc::default(),
         renewing: Mutex::default(),

@@ -11,7 +11,8 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::time::Instant;
 
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use super::watch_set::WatchSet;
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_FEED_BATCH_EVENTS};
 use crate::member::read_limiter::read_state;
@@ -153,7 +154,7 @@ impl Service {
         if matches!(self.member.check_has_keys(), Err(Error::NotDone(NotDone::NoState))) {
             self.member.barrier(timeout).await?;
         }
-        let mut set = self.watch_set(&self.resolve_origin(origin, timeout).await?)?;
+        let mut set = self.watch_set(&self.access.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
         let authors = (wanted != WatchAuthors::Omitted).then(|| AuthorLookup {
@@ -162,7 +163,8 @@ impl Service {
             caller: origin.node,
             waiting: VecDeque::new(),
         });
-        let (idle_since, pause) = (Instant::now(), PROGRESS_CHECK.start);
+        let idle_since = Instant::now();
+        let pause = PROGRESS_CHECK.start;
         Ok(LocalWatch {
             set,
             notify,

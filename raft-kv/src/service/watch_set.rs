@@ -17,7 +17,8 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Caller, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::sync::{oneshot, watch};
 
-use super::context::{RequestOrigin, Service};
+use super::context::Service;
+use super::origin::RequestOrigin;
 use crate::limits;
 use crate::runtime::WatchNotifier;
 
@@ -133,7 +134,7 @@ impl WatchSet {
     /// # Errors
     /// [`Rejection::Auth`] if not.
     pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
-        self.service.may_watch(&self.caller, range)
+        self.service.access.may_watch(&self.caller, range)
     }
 
     /// Ends a watch. Returns whether it existed.
@@ -323,8 +324,10 @@ impl WatchSet {
         self.history.queue.wake(first);
         let (sender, reading) = oneshot::channel();
         self.history.reading = Some(reading);
-        let (runtime, node) = (&self.service.member.runtime, self.node);
-        let (watches, state) = (runtime.watches().clone(), runtime.state().clone());
+        let runtime = &self.service.member.runtime;
+        let node = self.node;
+        let watches = runtime.watches().clone();
+        let state = runtime.state().clone();
         tokio::spawn(async move {
             let _turn = watches.reads.turn(node, 1).await;
             if sender.is_closed() {

@@ -13,7 +13,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
 
 use super::ca_requests::status_without_nodes;
-use super::context::Service;
+use crate::ca::issue::Ca;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// Whether the request comes from a worker.
@@ -60,20 +60,19 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
     }
 }
 
-impl Service {
-    /// The certificate authority's record of the requesting node, and of no other.
-    pub(crate) async fn own_status(&self, stream: &RequestStream) -> ServiceResult {
-        let node = stream.identity.ok_or_else(not_allowed)?.node;
-        self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-        let (trusted, record) = self
-            .member
-            .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;
-        let moved = |target| record.as_ref().is_some_and(|record| record.issuer == target);
-        let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
-        let (nodes, pending) = (Vec::from_iter(record), Vec::from_iter(pending.then_some(node)));
-        let status = CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? };
-        self.ca_response(CaResponse::Status(status))
-    }
+/// The certificate authority's record of the requesting node, and of no other.
+pub(super) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult {
+    let node = stream.identity.ok_or_else(not_allowed)?.node;
+    ca.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+    let (trusted, record) = ca
+        .member
+        .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;
+    let moved = |target| record.as_ref().is_some_and(|record| record.issuer == target);
+    let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
+    let nodes = Vec::from_iter(record);
+    let pending = Vec::from_iter(pending.then_some(node));
+    let status = CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? };
+    ca.response(CaResponse::Status(status))
 }
 
 #[cfg(test)]

@@ -514,7 +514,7 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     let follow_advice = async |config: &Config| match Node::start(config.clone()).await {
         Ok(node) => node,
         Err(error) => {
-            assert!(error.to_string().contains("empty the data directory of this member"), "{error}");
+            assert!(error.to_string().contains("move the data directory of this member"), "{error}");
             retried(async || fs::remove_dir_all(&config.data_dir)).await;
             started(config).await
         }

@@ -7,6 +7,7 @@ mod mutations;
 mod paths;
 mod rules;
 mod source;
+mod statements;
 mod tasks;
 mod words;
 
@@ -85,6 +86,7 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
     if path.ends_with(".rs") {
         let code = source::strip(text);
         findings.extend(rules::rust(path, text, &code));
+        findings.extend(statements::packed(path, &code));
         findings.extend(tasks::unwatched(path, &code));
     }
     if path.ends_with(".rs") || path.ends_with(".md") {

@@ -43,7 +43,8 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         Some(path) => absolute(path)?,
         None => {
             eprintln!(
-                "building raft-kv and the example orchestrator (minutes the first time, seconds later)"
+                "building raft-kv and the example orchestrator: {}",
+                builds::shipped_estimate(workspace)
             );
             builds::shipped(workspace)?
         }

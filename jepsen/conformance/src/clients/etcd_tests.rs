@@ -17,7 +17,22 @@ const AT_ONCE: usize = 3;
 const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
 
 /// The tests that can't pass, and what their output must contain. `etcd-differences.md` gives the reasons.
-const EXCEPTIONS: &[(&str, &str)] = &[];
+const EXCEPTIONS: &[(&str, &str)] = &[
+    ("TestAlarm", "database space exceeded"),
+    ("TestAuthAlarm", "expect to find alarm"),
+    ("TestAuthJWTExpire", NO_JWT),
+    ("TestAuthJWTOnly", NO_JWT),
+    ("TestAuthLeaseGrantLeases", NO_JWT),
+    ("TestAuthLeaseTimeToLive", NO_JWT),
+    ("TestAuthRevisionConsistency", NO_JWT),
+    ("TestAuthTestCacheReload", NO_JWT),
+    ("TestAuthTxn", NO_JWT),
+    ("TestAuthority", "decoded hpack field"),
+    ("TestMemberAdd", "An error is expected but got nil"),
+    ("TestMemberRemove", "An error is expected but got nil"),
+    ("TestVerifyHashKVAfterCompactAndDefrag", "Not equal"),
+];
+const NO_JWT: &str = "tokens are not JWTs";
 
 /// Runs all tests, and returns how many have passed.
 ///

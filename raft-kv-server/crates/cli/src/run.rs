@@ -36,7 +36,8 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error),
     };
-    let (json, runs_member) = (cli.json, runs_member(&cli.command));
+    let json = cli.json;
+    let runs_member = runs_member(&cli.command);
     let code = match start(cli) {
         Ok(()) => 0,
         Err(failure) => report_failure(&failure, json),

@@ -280,7 +280,8 @@ fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
         .with_options(compat::api_options(&settings.compat))
         .with_tracer(trace_endpoint.map(|endpoint| Tracer::start(endpoint, trace_ratio, node)));
     // As in etcd, 0 means the default, and a short interval is no error.
-    let (interval, shortest) = (settings.watch_progress_notify_interval, WATCH_PROGRESS_INTERVALS.0);
+    let interval = settings.watch_progress_notify_interval;
+    let shortest = WATCH_PROGRESS_INTERVALS.0;
     if interval.is_zero() {
         return etcd;
     }

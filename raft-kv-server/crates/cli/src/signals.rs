@@ -16,7 +16,8 @@ pub struct Signals {
 impl Signals {
     /// Starts watching for signals.
     pub fn new() -> Result<Self, Failure> {
-        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
+        let interrupt = SignalKind::interrupt();
+        let terminate = SignalKind::terminate();
         Ok(Self { interrupt: watch_for(interrupt)?, terminate: watch_for(terminate)? })
     }
 

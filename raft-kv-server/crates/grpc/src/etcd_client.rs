@@ -192,9 +192,11 @@ pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientC
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-        let (endpoints, tls) = (endpoints.clone(), tls.clone());
+        let endpoints = endpoints.clone();
+        let tls = tls.clone();
         async move {
-            let (endpoints, tls) = (&endpoints, tls.as_ref());
+            let endpoints = &endpoints;
+            let tls = tls.as_ref();
             let connect = |index: usize| async move {
                 let endpoint = &endpoints[(first + index) % endpoints.len()];
                 match tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(tls)).await {

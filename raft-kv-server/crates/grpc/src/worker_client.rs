@@ -184,7 +184,8 @@ impl WorkerClient {
     /// Replaces the endpoints for the next connection. An empty list is ignored.
     pub fn set_endpoints(&mut self, endpoints: Vec<String>) {
         if !endpoints.is_empty() {
-            (self.endpoints, self.endpoint) = (endpoints, 0);
+            self.endpoints = endpoints;
+            self.endpoint = 0;
         }
     }
 
@@ -254,7 +255,9 @@ impl WorkerClient {
     }
 
     async fn open_session(&mut self) -> Result<SessionConnection, String> {
-        let (endpoints, first, tls) = (&self.endpoints, self.endpoint, &self.tls);
+        let endpoints = &self.endpoints;
+        let first = self.endpoint;
+        let tls = &self.tls;
         let connect_to = |index: usize| async move {
             let endpoint = (first + index) % endpoints.len();
             let connecting = connect(endpoints[endpoint].clone(), tls.clone());
@@ -432,7 +435,8 @@ pub fn config(own: &Credentials) -> Result<Arc<ClientConfig>, rustls::Error> {
 
 async fn connect(endpoint: String, tls: Arc<ClientConfig>) -> Result<Channel, tonic::transport::Error> {
     let connector = tower::service_fn(move |_: http::Uri| {
-        let (endpoint, tls) = (endpoint.clone(), tls.clone());
+        let endpoint = endpoint.clone();
+        let tls = tls.clone();
         async move {
             let stream = connect_tcp(&endpoint).await?;
             let name = ServerName::try_from(TLS_NAME).map_err(io::Error::other)?;

@@ -85,7 +85,8 @@ impl StreamTask {
         budget: ResponseBudget,
         current_caller: CurrentCaller,
     ) -> Self {
-        let (watchers, idle_watchers) = (BTreeMap::new(), BTreeMap::new());
+        let watchers = BTreeMap::new();
+        let idle_watchers = BTreeMap::new();
         Self {
             set,
             out,

@@ -37,8 +37,9 @@ impl Metrics {
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let rpcs = RpcMetrics::new(&mut registry);
-        let (handshakes_rejected, connections_closed, connections) =
-            (Family::default(), Family::default(), Gauge::default());
+        let handshakes_rejected = Family::default();
+        let connections_closed = Family::default();
+        let connections = Gauge::default();
         registry.register(
             "raft_kv_client_handshakes_rejected",
             "Number of rejected TLS handshakes by reason",

@@ -81,7 +81,8 @@ struct Method {
 impl Method {
     fn new(labels: MethodLabels, families: &Families) -> Self {
         let started = families.started.get_or_create_owned(&labels);
-        let (handled, handling) = (std::array::from_fn(|_| OnceLock::new()), OnceLock::new());
+        let handled = std::array::from_fn(|_| OnceLock::new());
+        let handling = OnceLock::new();
         let method = Self { labels, started, handled, handling, families: families.clone() };
         // Dashboards subtract the completed RPCs from the started ones, so both exist from the
         // start.

@@ -4,22 +4,11 @@ use std::time::SystemTime;
 
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    ClusterId, ClusterVersion, Index, NodeId, Revision, Term, TransferCounts, Usage, wire_struct,
+    ClusterId, ClusterVersion, Index, NodeId, Placements, Revision, Term, TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
 
-/// The cluster version and the supported version, which differ during an upgrade.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct ClusterVersions {
-    /// The cluster version, which every member's build supports.
-    pub cluster: ClusterVersion,
-    /// The highest cluster version that the responding member's build supports.
-    pub member: ClusterVersion,
-}
-wire_struct!(ClusterVersions { cluster, member });
-
-/// A member and its view of the cluster. Other builds decode this type, so new information gets a
-/// request of its own instead of a new field.
+/// A member and its view of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Info {
     /// The cluster.
@@ -84,8 +73,15 @@ pub struct Info {
     pub followers: Vec<Follower>,
     /// Its background tasks that are failing.
     pub background_failures: Vec<BackgroundFailure>,
+    /// The cluster version, which every member's build supports.
+    pub cluster_version: ClusterVersion,
+    /// The highest cluster version that its build supports.
+    pub supported_version: ClusterVersion,
+    /// The labels of the members, and the settings of read replicas and spares, as it knows them.
+    #[serde(skip)]
+    pub placements: Placements,
 }
-wire_struct!(Info + Default {
+wire_report!(Info + Default {
     cluster,
     member,
     name,
@@ -115,6 +111,9 @@ wire_struct!(Info + Default {
     epoch,
     followers,
     background_failures,
+    cluster_version,
+    supported_version,
+    placements,
 });
 
 /// A background task of a member that fails again and again, or makes no progress.
@@ -128,7 +127,7 @@ pub struct BackgroundFailure {
     #[serde(serialize_with = "serialize_seconds")]
     pub since: SystemTime,
 }
-wire_struct!(BackgroundFailure { task, why, since as seconds });
+wire_report!(BackgroundFailure { task, why, since as seconds });
 
 /// The progress of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -140,7 +139,7 @@ pub struct Follower {
     /// Whether it responded recently.
     pub active: bool,
 }
-wire_struct!(Follower { member, lag, active });
+wire_report!(Follower { member, lag, active });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -155,4 +154,4 @@ pub struct ScrubStatus {
     /// Damaged places found since the member started.
     pub problems: u64,
 }
-wire_struct!(ScrubStatus { rounds, ended as seconds_or_zero, bytes, problems });
+wire_report!(ScrubStatus { rounds, ended as seconds_or_zero, bytes, problems });

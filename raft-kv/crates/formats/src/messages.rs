@@ -28,7 +28,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::info::{ClusterVersions, Info};
+    use crate::info::Info;
 
     fn requests() -> Vec<Request> {
         sample_requests::sample_requests(NodeId(u64::MAX), "s")
@@ -71,7 +71,6 @@ mod tests {
             Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),
             Response::ArchivedRecords(ArchivedRecords::default()),
-            Response::ClusterVersions(ClusterVersions { cluster: 5, member: 6 }),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
             Response::NoCluster { same_endpoints: true },
@@ -110,7 +109,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(34..=50)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(35..=42).chain(44..=50)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }

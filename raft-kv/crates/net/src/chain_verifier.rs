@@ -82,7 +82,8 @@ impl TlsCredentials {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(credentials.key.clone()));
         let key = provider().key_provider.load_private_key(key).map_err(|e| bad(e.to_string()))?;
         let (own, hosts) = credentials.split_chain();
-        let (chain, hosts) = (certificates(own), certificates(hosts));
+        let chain = certificates(own);
+        let hosts = certificates(hosts);
         let with_host = |leaf| {
             let chain = std::iter::once(leaf).chain(chain.iter().skip(1).cloned()).collect();
             Arc::new(CertifiedKey::new(chain, key.clone()))

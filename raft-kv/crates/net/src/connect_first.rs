@@ -24,7 +24,8 @@ pub async fn connect_first<A, C, E>(
 where
     A: Future<Output = Result<C, E>>,
 {
-    let (mut attempts, mut errors) = (Vec::new(), Vec::new());
+    let mut attempts = Vec::new();
+    let mut errors = Vec::new();
     let mut begun = 0;
     loop {
         if begun < count {

@@ -213,7 +213,8 @@ fn new_set(dir: &Path) -> Result<String, StorageFailure> {
 
 /// Durably replaces `name` in `dir`, whatever it was, with a link to `to`.
 fn relink(dir: &Path, name: &str, to: &Path) -> Result<(), StorageFailure> {
-    let (path, fresh) = (dir.join(name), dir.join(format!("{SET_PREFIX}{name}.link")));
+    let path = dir.join(name);
+    let fresh = dir.join(format!("{SET_PREFIX}{name}.link"));
     let _ = fs::remove_file(&fresh);
     symlink(to, &fresh).map_err(failed(&fresh, "creating it"))?;
     fs::rename(&fresh, &path).map_err(failed(&path, "renaming it into place"))?;

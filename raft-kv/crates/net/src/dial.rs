@@ -193,7 +193,8 @@ impl Endpoint {
         }
         let mut found = resolve(addr).await?;
         found.retain(|found| self.local_addr().is_ipv6() || found.is_ipv4());
-        let (found, trust) = (&found, &trust);
+        let found = &found;
+        let trust = &trust;
         let connect = |at: usize| async move {
             let verifier = DialVerifier::new(ExpectedServer::member_of(trust, node));
             // Without a certificate, the connection does not depend on whether the member knows
@@ -298,7 +299,8 @@ impl MemberConnection {
         if endpoints.is_empty() {
             return Err(Rejection::invalid("endpoints", "none is given; give at least one host:port").into());
         }
-        let (expect, registry) = (&expect, &Arc::default());
+        let expect = &expect;
+        let registry = &Arc::default();
         let connect = |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
         let connected = connect_first(endpoints.len(), limits::NEXT_ENDPOINT_DELAY, connect).await;
         let errors = match connected {
@@ -369,11 +371,12 @@ impl MemberConnection {
 
     fn is_silent(&self) -> bool {
         let packets = self.connection.quic.stats().udp_rx.datagrams;
-        let mut received = self.received.lock();
-        if received.0 != packets {
-            *received = (packets, Instant::now());
+        let (seen, changed) = &mut *self.received.lock();
+        if *seen != packets {
+            *seen = packets;
+            *changed = Instant::now();
         }
-        received.1.elapsed() >= limits::SILENCE_TIMEOUT
+        changed.elapsed() >= limits::SILENCE_TIMEOUT
     }
 
     /// Whether the connection has ended, so that the next call would fail.
@@ -400,7 +403,8 @@ impl MemberConnection {
     /// large or the peer closed the connection with a rejection.
     pub async fn open_stream(&self, request: Bytes) -> Result<ResponseStream, Error> {
         if request.len() > limits::MAX_REQUEST_FRAME_BYTES {
-            let (len, max) = (request.len() as u64, limits::MAX_REQUEST_FRAME_BYTES as u64);
+            let len = request.len() as u64;
+            let max = limits::MAX_REQUEST_FRAME_BYTES as u64;
             return Err(Rejection::RequestTooLarge { len, max }.into());
         }
         let not_sent = |error: &ConnectionError| match rejection_in(error) {

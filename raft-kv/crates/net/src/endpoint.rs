@@ -387,7 +387,8 @@ impl ConnectionAcceptor {
     fn start_handshake(self: Arc<Self>, incoming: quinn::Incoming, turn: BudgetShare<IpAddr>) {
         let is_for_peers = incoming.orig_dst_cid().len() == PEER_CONNECTION_ID_BYTES;
         if is_for_peers {
-            let (from, mut callers) = (incoming.remote_address(), self.peer_callers.lock());
+            let from = incoming.remote_address();
+            let mut callers = self.peer_callers.lock();
             let from = SocketAddr::new(from.ip().to_canonical(), from.port());
             if callers.len() < MAX_PEER_HANDSHAKES && !callers.contains(&from) {
                 callers.push(from);
@@ -402,7 +403,8 @@ impl ConnectionAcceptor {
         // Subscribed before the handshake, so that no change during the handshake is missed.
         let changed = self.live.changed();
         tokio::spawn(async move {
-            let (turn_time, timeout) = (limits::HANDSHAKE_TURN, limits::HANDSHAKE_TIMEOUT);
+            let turn_time = limits::HANDSHAKE_TURN;
+            let timeout = limits::HANDSHAKE_TIMEOUT;
             let handshake = run_handshake((turn, peer_handshake), turn_time, timeout, connecting).await;
             if let Some(Ok(connection)) = handshake {
                 self.admit(connection, remote, changed).await;

@@ -34,7 +34,8 @@ pub struct EtcdClientTls {
 impl fmt::Debug for EtcdClientTls {
     /// Shows what there is, never the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (clients, server) = (self.clients.is_some(), self.server.is_some());
+        let clients = self.clients.is_some();
+        let server = self.server.is_some();
         f.debug_struct("EtcdClientTls").field("clients", &clients).field("server", &server).finish()
     }
 }

@@ -46,7 +46,8 @@ impl<K: Clone + Ord> FailureLimiter<K> {
 
     /// Counts a failure. Failures beyond the limit cost nothing, so that the waiting time is bounded.
     pub fn failed(&self, client: K, now: Instant) {
-        let (own, shared) = (self.per_client.decay, self.in_all.decay);
+        let own = self.per_client.decay;
+        let shared = self.in_all.decay;
         self.all.charge((), shared.saturating_sub(self.all.wait(&(), shared, now)), now);
         let cost = own.saturating_sub(self.clients.wait(&client, own, now));
         self.clients.charge(client, cost, now);

@@ -174,7 +174,8 @@ impl LiveTrust {
             // The handshake has admitted it, so the client CA has issued it.
             Err(_) => {
                 let name = common_name_of(leaf).unwrap_or_default();
-                let (cluster, node) = (self.identity().cluster, id_of(&name, &key));
+                let cluster = self.identity().cluster;
+                let node = id_of(&name, &key);
                 let identity = Identity { cluster, node, role: Role::Client };
                 ClientCertificate::of_client_ca(identity, name.into())
             }

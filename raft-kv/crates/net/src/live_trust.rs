@@ -130,7 +130,8 @@ impl LiveTrust {
     /// [`Rejection::CertificateRejected`] if the credentials can't be used or belong to another
     /// node or cluster. The old ones then stay in use.
     pub fn swap(&self, credentials: Credentials) -> Result<(), Rejection> {
-        let (old, new) = (self.identity(), TlsCredentials::new(credentials)?);
+        let old = self.identity();
+        let new = TlsCredentials::new(credentials)?;
         if (new.identity.cluster, new.identity.node) != (old.cluster, old.node) {
             return Err(Rejection::CertificateRejected {
                 why: "it belongs to another node or cluster".into(),
@@ -293,7 +294,8 @@ impl LiveTrust {
         leaf: &[u8],
         now: SystemTime,
     ) -> Result<Option<()>, Rejection> {
-        let (record, vouched) = (self.record(node), self.vouched_key(node));
+        let record = self.record(node);
+        let vouched = self.vouched_key(node);
         let accepts = |record: &CertifiedNode| {
             record.accepts_key(key, now)
                 || certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
@@ -386,7 +388,8 @@ impl LiveTrust {
         key: &KeyDigest,
         chain: &[CertificateDer<'_>],
     ) {
-        let (node, key) = (identity.node, *key);
+        let node = identity.node;
+        let key = *key;
         if self.record(node).is_some_and(|record| record.is_confirmed_by(&key)) {
             self.note_new_key(node, key);
         }

@@ -81,7 +81,8 @@ impl Outbox {
         if !state.open {
             return frames.is_empty();
         }
-        let (mut added, mut full) = ([false; 2], [false; 2]);
+        let mut added = [false; 2];
+        let mut full = [false; 2];
         for (priority, frame) in frames {
             let at = priority as usize;
             let queue = &mut state.queues[at];
@@ -117,7 +118,8 @@ impl Outbox {
     fn take_now(&self, priority: FramePriority) -> Vec<Bytes> {
         let mut state = self.state.lock();
         let queue = &mut state.queues[priority as usize];
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < BATCH_FRAMES && bytes < BATCH_BYTES {
             let Some(frame) = queue.frames.pop_front() else { break };
             bytes += frame.len();

@@ -48,7 +48,8 @@ impl PeerAddresses {
     pub(crate) fn set_recorded(&self, addr: String) {
         let mut known = self.known.lock();
         if known.recorded != addr {
-            (known.recorded, known.reported) = (addr, None);
+            known.recorded = addr;
+            known.reported = None;
             self.found.send_replace(());
         }
     }
@@ -83,7 +84,8 @@ impl PeerAddresses {
     /// The next address to try after those in `tried`; `None` after the last one.
     pub(crate) fn next(&self, tried: &[String]) -> Option<String> {
         let known = self.known.lock();
-        let (recorded, reported) = (Some(known.recorded.clone()), known.reported.clone());
+        let recorded = Some(known.recorded.clone());
+        let reported = known.reported.clone();
         let all = [known.working.clone(), recorded, reported, known.source()];
         all.into_iter().flatten().find(|addr| !tried.contains(addr))
     }

@@ -163,7 +163,8 @@ impl PeerNet {
     fn link(&self, node: NodeId, addr: String) -> PeerLink {
         let incoming = self.inner.latest.of(node);
         let addresses = Arc::new(PeerAddresses::new(addr, incoming));
-        let (outbox, sent) = (Arc::new(Outbox::default()), Arc::new(SentCounters::default()));
+        let outbox = Arc::new(Outbox::default());
+        let sent = Arc::new(SentCounters::default());
         let sender = PeerSender {
             node,
             addresses: addresses.clone(),
@@ -198,7 +199,8 @@ impl PeerNet {
 
     /// What was exchanged with each peer.
     pub fn traffic(&self) -> Vec<PeerTraffic> {
-        let (links, newest) = (self.inner.links.lock(), self.inner.latest.newest.lock());
+        let links = self.inner.links.lock();
+        let newest = self.inner.latest.newest.lock();
         let of = |(node, link): (&NodeId, &PeerLink)| {
             let received = newest.get(node).map_or(0, |latest| latest.received);
             link.sent.traffic(*node, link.outbox.is_open(), received)
@@ -243,14 +245,16 @@ impl PeerNet {
     /// Connects to a peer that has connected to this node, until [`set_peers`](Self::set_peers) is called
     /// again. The peer listens on the socket that it connects from.
     pub fn connect_back(&self, connection: &PeerConn) {
-        let (node, addr) = (connection.identity().node, connection.0.info.remote.to_string());
+        let node = connection.identity().node;
+        let addr = connection.0.info.remote.to_string();
         self.inner.links.lock().entry(node).or_insert_with(|| self.link(node, addr));
     }
 
     /// Reads the frames of a peer's connection until it ends. Older connections from the same peer
     /// are closed, and their frames are no longer delivered.
     pub fn receive(&self, connection: PeerConn) {
-        let (from, role) = (connection.identity().node, connection.identity().role);
+        let from = connection.identity().node;
+        let role = connection.identity().role;
         let connection = connection.0;
         let sequence = self.inner.latest.begin(from, &connection);
         // The peer is alive: connect to it immediately instead of waiting.
@@ -384,7 +388,8 @@ impl PeerSender {
 
     /// Connects to the peer at the first of its addresses that responds.
     async fn connect(&self) -> Result<Arc<RegisteredConnection>, Error> {
-        let (mut addr, mut tried) = (self.addresses.first(), Vec::new());
+        let mut addr = self.addresses.first();
+        let mut tried = Vec::new();
         loop {
             tried.push(addr.clone());
             let next_address = async {

@@ -32,8 +32,11 @@ impl LiveTrust {
     /// # Errors
     /// [`Rejection::CertificateRejected`] if it can't be created.
     pub fn untrusted() -> Result<Self, Rejection> {
-        let (cluster, now) = (ClusterId(rand::random()), SystemTime::now());
-        let (node, name, hosts) = (NodeId(rand::random()), String::new(), Vec::new());
+        let cluster = ClusterId(rand::random());
+        let now = SystemTime::now();
+        let node = NodeId(rand::random());
+        let name = String::new();
+        let hosts = Vec::new();
         let subject = Subject { cluster, node, role: Role::Manager, name, hosts };
         Self::new(RootKey::generate(cluster, now).issue_credentials(&subject, now, LEAF_VALIDITY)?)
     }

@@ -120,7 +120,8 @@ struct TransferCounters {
 
 impl TransferCounters {
     fn status(&self) -> TransferStatus {
-        let (transferred, seconds) = (self.transferred.load(Relaxed), self.begun.elapsed().as_secs_f64());
+        let transferred = self.transferred.load(Relaxed);
+        let seconds = self.begun.elapsed().as_secs_f64();
         TransferStatus {
             member: self.member,
             bytes: self.bytes.load(Relaxed),

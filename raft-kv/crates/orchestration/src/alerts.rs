@@ -51,7 +51,8 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         bounded("subject", subject, MAX_SUBJECT_BYTES)?;
         bounded("text", text, MAX_ALERT_TEXT_BYTES)?;
         let now = self.clock.now();
-        let (subject, text) = (subject.to_owned(), text.to_owned());
+        let subject = subject.to_owned();
+        let text = text.to_owned();
         self.change(kind, &subject.clone(), move |old| {
             let active = old.filter(|alert| alert.ended.is_none());
             Some(Alert {

@@ -61,7 +61,8 @@ impl FollowTarget {
             Self::Tasks if crate::mutation!(WatchOmitsStatus) => layout::tasks(),
             // The two prefixes are adjacent.
             Self::Tasks => {
-                let (statuses, tasks) = (layout::statuses(), layout::tasks());
+                let statuses = layout::statuses();
+                let tasks = layout::tasks();
                 KeyRange { key: statuses.key, end: tasks.end }
             }
         }
@@ -125,7 +126,9 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             if let Some((revision, more, ids)) = self.changed.clone() {
                 let complete_to = if more { self.complete_to } else { revision };
                 let followed = self.read(revision, complete_to, more, ids).await?;
-                (self.changed, self.complete_to, self.revision_incomplete) = (None, complete_to, more);
+                self.changed = None;
+                self.complete_to = complete_to;
+                self.revision_incomplete = more;
                 return Ok(followed);
             }
             self.wait_for_changes().await?;
@@ -169,7 +172,8 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         let watch = match &mut self.watch {
             Some(watch) => watch,
             none => {
-                let (range, start_revision) = (self.subject.range(), self.complete_to + 1);
+                let range = self.subject.range();
+                let start_revision = self.complete_to + 1;
                 none.insert(store.watch(WatchRequest { range, start_revision, ..Default::default() }).await?)
             }
         };

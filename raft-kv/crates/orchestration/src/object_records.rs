@@ -39,7 +39,8 @@ fn indexes(object: &Object) -> impl Iterator<Item = Bytes> {
 async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
     let key = layout::object_name(&object.key.kind, &object.name);
     if txn.get(&key).await?.is_some() {
-        let (kind, name) = (object.key.kind.clone(), object.name.clone());
+        let kind = object.key.kind.clone();
+        let name = object.name.clone();
         return Err(Rejection::NameTaken { kind, name }.into());
     }
     txn.require_unchanged(&key).await?;
@@ -119,7 +120,9 @@ pub async fn create<S: KeyValueStore>(
     txn.require_unchanged(&key).await?;
     reserve_name(txn, &object).await?;
     check_refs(txn, &object).await?;
-    (object.created, object.updated, object.version) = (now, now, CHANGED);
+    object.created = now;
+    object.updated = now;
+    object.version = CHANGED;
     write(txn, &object, Bytes::new()).await?;
     match object.status.is_empty() {
         true => txn.remove(layout::object_status(&object.key)),
@@ -136,7 +139,9 @@ pub async fn update<S: KeyValueStore>(
     let before = needed(txn, &object.key).await?;
     rules::version(|| what(&object.key), object.version, before.version)?;
     txn.require_unchanged(&layout::object(&object.key)).await?;
-    (object.created, object.updated, object.version) = (before.created, now, CHANGED);
+    object.created = before.created;
+    object.updated = now;
+    object.version = CHANGED;
     object.status = before.status.clone();
     if object.name != before.name {
         reserve_name(txn, &object).await?;

@@ -1,10 +1,10 @@
 //! Objects, as orchestrators store and list them.
 
 use bytes::Bytes;
-use raft_kv_types::Revision;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
+use raft_kv_types::{KeyRange, RangeRequest, Revision};
 
 use crate::commit_state::OnUnknown;
 use crate::object_records::opened;
@@ -58,6 +58,18 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Errors of the store.
     pub async fn object(&self, key: &ObjectKey) -> Result<Option<Object>, Error> {
         Transaction::new(self).object(key).await
+    }
+
+    /// Returns the object as it was at `revision`, without its status.
+    ///
+    /// # Errors
+    /// [`Rejection::Compacted`], and errors of the store.
+    pub async fn object_at(&self, key: &ObjectKey, revision: Revision) -> Result<Option<Object>, Error> {
+        let request =
+            RangeRequest { range: KeyRange::key(layout::object(key)), revision, ..RangeRequest::default() };
+        let (_, found) = self.store.range(request).await?;
+        let Some(kv) = found.kvs.first() else { return Ok(None) };
+        opened(&self.store, object_of(kv, None)?).await.map(Some)
     }
 
     /// Returns the object with this name.

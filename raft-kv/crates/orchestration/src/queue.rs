@@ -173,7 +173,9 @@ impl<S: KeyValueStore> Queue<S> {
     async fn list(&mut self) -> Result<(), Error> {
         let whole = KeyRange::prefix(self.prefix.clone());
         let end = whole.upper().unwrap_or_else(|| Bytes::from_static(&[0]));
-        let (mut from, mut at, mut keys) = (whole.key, 0, Vec::new());
+        let mut from = whole.key;
+        let mut at = 0;
+        let mut keys = Vec::new();
         loop {
             let request =
                 RangeRequest::new(KeyRange::span(from, end.clone())).limit(PAGE).at_revision(at).keys_only();

@@ -138,7 +138,8 @@ pub fn desired(id: &str, before: TaskState, after: TaskState) -> Result<(), Reje
 /// Checks whether a manager may set this status: only up to `Assigned`, or `Orphaned`.
 pub fn manager_status(task: &Task, given: &TaskStatus) -> Result<(), Rejection> {
     status(given)?;
-    let (before, after) = (task.status.state, given.state);
+    let before = task.status.state;
+    let after = given.state;
     if after == TaskState::Orphaned {
         return match task.node {
             _ if before.is_final() => Err(task_rule(&task.id, "it has already ended")),

@@ -73,7 +73,9 @@ pub async fn create<S: KeyValueStore>(
         return Err(Rejection::Exists { what: format!("task {}", task.id) }.into());
     }
     txn.require_unchanged(&key).await?;
-    (task.created, task.updated, task.version) = (now, now, CHANGED);
+    task.created = now;
+    task.updated = now;
+    task.version = CHANGED;
     if let Some(keep) = history {
         trim(txn, &task.service, task.slot, keep).await?;
     }

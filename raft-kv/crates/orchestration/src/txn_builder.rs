@@ -33,8 +33,10 @@ pub struct TxnBuilder<'a, S> {
 
 impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     pub fn new(store: &'a S) -> Self {
-        let (read, writes) = (BTreeMap::new(), BTreeMap::new());
-        let (unchanged_keys, unchanged_ranges) = (BTreeMap::new(), BTreeMap::new());
+        let read = BTreeMap::new();
+        let writes = BTreeMap::new();
+        let unchanged_keys = BTreeMap::new();
+        let unchanged_ranges = BTreeMap::new();
         Self { store, serializable: false, revision: 0, read, writes, unchanged_keys, unchanged_ranges }
     }
 

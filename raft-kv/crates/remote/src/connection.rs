@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_formats::info::Info;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ConnectionPurpose, Credentials};
 use raft_kv_net::{MemberConnection, ResponseStream, log_panic};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{Header, Member, MemberRole, Placements, witness_in};
+use raft_kv_types::{Header, Member, MemberRole, witness_in};
 use rand::seq::SliceRandom;
 use tokio::sync::{RwLock, watch};
 use tokio::task::AbortHandle;
@@ -114,7 +115,8 @@ impl RemoteConnection {
         if let Some(dialer) = self.open_connection() {
             return Ok(dialer);
         }
-        let (endpoints, credentials) = (self.endpoints.lock().clone(), self.credentials());
+        let endpoints = self.endpoints.lock().clone();
+        let credentials = self.credentials();
         let dialer = MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
         self.reorder_endpoints(dialer.endpoint(), false);
         let dialer = Arc::new(dialer);
@@ -172,8 +174,9 @@ impl RemoteConnection {
     /// Requests in progress and open watches stay on the old connection.
     async fn move_to_zone(&self, members: &[Member]) -> Result<(), Error> {
         let Some(zone) = self.zone.lock().clone() else { return Ok(()) };
-        let listed = self.call(Request::Placements, DEFAULT_REQUEST_TIMEOUT).await;
-        let (header, placements) = content_of::<Placements>(listed)?;
+        let listed = self.call(Request::Info, DEFAULT_REQUEST_TIMEOUT).await;
+        let (header, info) = content_of::<Box<Info>>(listed)?;
+        let placements = info.placements;
         let is_near = |id| placements.get(id).is_some_and(|placement| placement.zone() == Some(&zone));
         let near =
             members.iter().filter(|member| is_near(&member.record.id) && member.role != MemberRole::Witness);
@@ -424,7 +427,8 @@ impl RemoteConnection {
 pub fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
     tokio::spawn(log_panic("member-addresses", async move {
-        let (mut known, mut failures) = (Vec::new(), 0_u64);
+        let mut known = Vec::new();
+        let mut failures = 0_u64;
         loop {
             tokio::time::sleep(MEMBERS_INTERVAL).await;
             let Some(remote) = remote.upgrade() else { return };
@@ -436,7 +440,8 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
                     }
                     // After an error, the next round tries again.
                     let _ = remote.move_to_zone(&members).await;
-                    (known, failures) = (members, 0);
+                    known = members;
+                    failures = 0;
                 }
                 // Workers do not learn about members.
                 Err(Error::Rejected(Rejection::NotAllowed { .. })) => return,

@@ -44,7 +44,8 @@ pub async fn enroll_unlocked(
     endpoints: &[String],
     name: &str,
 ) -> Result<Credentials, Error> {
-    let (token, key) = (token.parse::<MemberToken>()?, NodeKey::generate());
+    let token = token.parse::<MemberToken>()?;
+    let key = NodeKey::generate();
     let request = |session: &_| {
         call::Enroll(EnrollRequest {
             secret: token.secret().to_text().into(),

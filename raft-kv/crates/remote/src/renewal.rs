@@ -61,7 +61,8 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
     let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
-    let (pause, due) = (FIRST_PAUSE, renewal_time(&credentials)?);
+    let pause = FIRST_PAUSE;
+    let due = renewal_time(&credentials)?;
     let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
     let task = tokio::spawn(log_panic("certificate-renewal", async move { while renewer.round().await {} }));
     remote.set_renewer(task.abort_handle(), renewals);
@@ -117,7 +118,8 @@ fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
 
 /// Requests a new certificate from the cluster and writes it to the files.
 async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Result<Credentials, Error> {
-    let (folder, asking) = (dir.to_path_buf(), old.clone());
+    let folder = dir.to_path_buf();
+    let asking = old.clone();
     let key = on_disk(move || next_key(&folder, &asking)).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
     let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
@@ -131,7 +133,8 @@ async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Re
         let why = "the cluster returned a certificate without its root";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }
-    let (folder, old) = (dir.to_path_buf(), old.clone());
+    let folder = dir.to_path_buf();
+    let old = old.clone();
     on_disk(move || {
         let credentials = update_credentials(&folder, &old, credentials)?;
         forget_key(&folder, key.der())?;
@@ -217,7 +220,8 @@ impl ClientRenewer {
         let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         drop(remote);
         self.status.send_if_modified(|status| status.failed.take().is_some());
-        let (mut message, mut stream) = (opened.first, opened.stream);
+        let mut message = opened.first;
+        let mut stream = opened.stream;
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
             let is_replaced = self.handle_message(&remote, &message).await?;
@@ -263,7 +267,8 @@ impl ClientRenewer {
         if moved && SystemTime::now() < self.due {
             if credentials.roots != roots && !roots.is_empty() {
                 let new = Credentials { roots, ..credentials.clone() };
-                let (folder, old) = (self.dir.clone(), credentials.clone());
+                let folder = self.dir.clone();
+                let old = credentials.clone();
                 let new = on_disk(move || update_credentials(&folder, &old, new)).await?;
                 let another = new.chain != credentials.chain;
                 self.exchange(remote, new, another.into()).await?;
@@ -285,7 +290,8 @@ impl ClientRenewer {
 
     /// Switches to the certificate in the files if it is a different one. Returns whether it did.
     async fn load_replaced_files(&mut self, remote: &Arc<RemoteConnection>) -> Result<bool, Error> {
-        let (here, there) = (remote.credentials(), read_credentials_in(&self.dir));
+        let here = remote.credentials();
+        let there = read_credentials_in(&self.dir);
         let Ok(there) = there else { return Ok(false) };
         let same_node = matches!((here.identity(), there.identity()), (Ok(a), Ok(b)) if a.node == b.node);
         if here.chain == there.chain || !same_node {

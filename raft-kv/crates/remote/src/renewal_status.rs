@@ -36,7 +36,8 @@ impl RenewalStatus {
     /// The status of `credentials` after this number of renewals.
     pub(crate) fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
-        let (expires, root) = (certificate_validity(leaf)?.1, direct_root_of(credentials)?);
+        let expires = certificate_validity(leaf)?.1;
+        let root = direct_root_of(credentials)?;
         Ok(Self { renewed, expires, root, roots: credentials.roots.len(), failed: None })
     }
 }

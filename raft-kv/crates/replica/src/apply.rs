@@ -251,7 +251,8 @@ impl<S: StateStore> Applier<S> {
         let trust = applied.trust_changed;
         let erase_to = if applied.forget_log { self.store.view(raft_kv_store::read::erase_to)? } else { 0 };
         let machine = self.machine.as_ref().expect("it has just applied");
-        let (me, boot) = (self.me, self.boot);
+        let me = self.me;
+        let boot = self.boot;
         let ours = |outcome: &ProposalResult| outcome.request.member == me && outcome.request.boot == boot;
         let report = ApplyReport {
             applied: machine.applied(),

@@ -71,7 +71,8 @@ impl<L: LogView> Replica<L> {
 
     /// Handles the leader's confirmation that it closed old requests.
     pub(crate) fn handle_closed(&mut self, close: CloseRange, index: Index) {
-        if close.0 == self.leadership.term && close.1 == self.boot {
+        let (term, boot, _) = close;
+        if term == self.leadership.term && boot == self.boot {
             self.forward_retry.confirmed = Some((close, index));
             self.retry_closed();
         }

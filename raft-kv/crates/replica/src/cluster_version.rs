@@ -40,7 +40,8 @@ impl SupportedVersions {
         members: impl Iterator<Item = (NodeId, MemberRun)>,
     ) -> Option<(ClusterVersion, Vec<(NodeId, MemberRun)>)> {
         self.reports.retain(|_, (_, _, at)| now.saturating_sub(*at) < REPORT_LIFETIME);
-        let (mut to, mut counted) = (self.own, vec![me]);
+        let mut to = self.own;
+        let mut counted = vec![me];
         for (id, newest) in members.filter(|(id, _)| *id != me.0) {
             match self.reports.get(&id).filter(|(run, ..)| run.number >= newest.number) {
                 Some((run, version, _)) => {

@@ -49,7 +49,8 @@ impl Feeders {
             let new = ReplicaProgress { matched, advanced: now, direct_until: Duration::ZERO };
             let known = self.progress.entry(*id).or_insert(new);
             if matched != known.matched || matched >= status.commit {
-                (known.matched, known.advanced) = (matched, now);
+                known.matched = matched;
+                known.advanced = now;
             } else if now.saturating_sub(known.advanced) >= STALL {
                 known.direct_until = now + DIRECT_AFTER_STALL;
             }

@@ -100,7 +100,8 @@ impl FlushSchedule {
 
     /// Ends the running flush, and returns it.
     pub(crate) fn finish(&mut self, now: Duration) -> Option<Flush> {
-        (self.unflushed_bytes, self.last_flush) = (0, now);
+        self.unflushed_bytes = 0;
+        self.last_flush = now;
         self.running.take()
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_kv_types::{Index, wire_struct};
+use raft_kv_types::{Index, wire_report};
 
 use crate::limits::TICK;
 
@@ -23,7 +23,7 @@ pub struct Health {
     /// Whether its disk is nearly full.
     pub is_disk_low: bool,
 }
-wire_struct!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low });
+wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low });
 
 /// Measures the health of this member.
 #[derive(Debug, Default)]

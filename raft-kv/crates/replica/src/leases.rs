@@ -176,7 +176,8 @@ impl LeaseTimers {
         let due =
             self.deadlines.as_ref().and_then(|deadlines| deadlines.due.get(&id).copied()).unwrap_or(now);
         let left = due.saturating_sub(now).as_secs_f64().ceil() as u64;
-        let (remaining, granted) = (Some(Duration::from_secs(left)), time_of(ttl));
+        let remaining = Some(Duration::from_secs(left));
+        let granted = time_of(ttl);
         LeaseLookup::Status(LeaseStatus { id, remaining, granted, keys: Vec::new() })
     }
 

@@ -22,7 +22,8 @@ impl<L: LogView> Replica<L> {
     /// On each tick: requests a flush of the state if it is time for one.
     pub(crate) fn flush_if_due(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
         if let Some(flush) = self.flushes.start_if_due(now, self.must_erase()) {
-            (out.flush, out.rewrite) = (true, flush == Flush::Rewrite);
+            out.flush = true;
+            out.rewrite = flush == Flush::Rewrite;
         }
     }
 

@@ -31,7 +31,8 @@ impl OutgoingSnapshots {
     }
 
     pub(crate) fn checkpoint_made(&mut self, index: Index) {
-        (self.is_making_checkpoint, self.checkpoint) = (false, Some(index));
+        self.is_making_checkpoint = false;
+        self.checkpoint = Some(index);
     }
 
     pub(crate) fn start_transfer(&mut self, to: NodeId) {

@@ -24,7 +24,8 @@ impl<L: LogView> Replica<L> {
         frames: Vec<(NodeId, PeerFrame)>,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let (mut messages, mut orders) = (Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut orders = Vec::new();
         for (from, frame) in frames {
             if from == self.me {
                 static OWN_ID: LogLimit = LogLimit::new();

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
-use raft_kv_store::{Command, CommandResponse, EntryData, Proposal, check_one_witness};
+use raft_kv_store::{Command, EntryData, Proposal, check_one_witness};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
-use raft_kv_types::{ConfChange, ConfProposal, NodeId, PutResponse, RequestId, Txn, TxnOp};
+use raft_kv_types::{ConfChange, ConfProposal, NodeId, RequestId, Txn, TxnOp};
 
 use crate::pending_requests::Attempt;
 use crate::replica::{Replica, ReplicaOutput};
-use crate::request::NodeResponse;
 use crate::wire::PeerFrame;
 use crate::{limits, membership, mutation};
 
@@ -59,7 +58,9 @@ impl<L: LogView> Replica<L> {
             let next = if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
             match next {
                 Some((Attempt::Proposal(proposal), size)) => {
-                    self.maybe_answer_early(&proposal, out);
+                    if mutation!(RespondBeforeQuorum) {
+                        self.answer_before_quorum(&proposal, out);
+                    }
                     if let Command::LeaseRevoke { id } = proposal.command {
                         revoked.push(id);
                     }
@@ -239,18 +240,6 @@ impl<L: LogView> Replica<L> {
             }
         }
     }
-
-    /// The mutation that answers a put as soon as it is proposed.
-    fn maybe_answer_early(&mut self, proposal: &Proposal, out: &mut ReplicaOutput<L::Write>) {
-        if mutation!(RespondBeforeQuorum)
-            && matches!(proposal.command, Command::Put(_))
-            && let Some(ticket) = self.pending.finish(&proposal.request)
-        {
-            let answer = CommandResponse::Put(PutResponse::default());
-            let (revision, term) = (self.revision + 1, self.leadership.term);
-            out.answers.push((ticket, Ok(NodeResponse::Applied { revision, term, answer })));
-        }
-    }
 }
 
 /// Batches proposals into entries.
@@ -299,7 +288,8 @@ impl EntryBatcher {
     }
 
     fn close(&mut self) {
-        (self.used, self.operations) = (0, 0);
+        self.used = 0;
+        self.operations = 0;
         self.entries
             .push(EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes());
     }

@@ -110,7 +110,8 @@ impl<L: LogView> Replica<L> {
                 self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
             }
             self.forward_retry.leader_changed();
-            (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
+            self.feeders = Feeders::default();
+            self.witness_gate = WitnessGate::default();
             self.health_reports.clear();
             self.flow_control = FlowControl::default();
             self.lease_calls.leader_changed();
@@ -316,7 +317,8 @@ impl<L: LogView> Replica<L> {
         let Some(ticket) = self.pending.finish(&outcome.request) else {
             return;
         };
-        let (revision, term) = (outcome.revision, self.applied.term);
+        let revision = outcome.revision;
+        let term = self.applied.term;
         let result = match outcome.result {
             Ok(CommandResponse::TooLarge) => Err(Error::Unknown(Unknown::ResponseTooLarge)),
             Ok(answer) => Ok(NodeResponse::Applied { revision, term, answer }),
@@ -342,10 +344,7 @@ impl<L: LogView> Replica<L> {
             && let Some(context) = self.reads.start(leader, now)
         {
             if mutation!(SkipReadConfirmation) {
-                let index = self.applied.index;
-                for (from, context) in self.reads.confirm(self.me, context, index) {
-                    out.frames.push((from, PeerFrame::ReadConfirmed { context, index: Some(index) }));
-                }
+                self.confirm_without_quorum(context, out);
                 return Ok(());
             }
             self.step(now, RaftInput::Read { context }, out)?;

@@ -71,7 +71,7 @@ impl<L: LogView> Replica<L> {
 
     /// Sends this member's last promise to all members, because the leader alone may forget it.
     fn share_promise(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
-        if now.saturating_sub(self.directory_check.shared_promise.1) < PROMISE_INTERVAL {
+        if now.saturating_sub(self.directory_check.shared_at) < PROMISE_INTERVAL {
             return;
         }
         if self.leads() {
@@ -79,8 +79,9 @@ impl<L: LogView> Replica<L> {
             self.directory_check.note_own_promise(Some((status.term, status.persisted)));
         }
         let (term, index) = self.directory_check.own_promise;
-        if self.directory_check.shared_promise.0 != self.directory_check.own_promise {
-            self.directory_check.shared_promise = (self.directory_check.own_promise, now);
+        if self.directory_check.shared_promise != self.directory_check.own_promise {
+            self.directory_check.shared_promise = self.directory_check.own_promise;
+            self.directory_check.shared_at = now;
             let others = self.members.iter().map(|member| member.record.id).filter(|id| *id != self.me);
             out.frames.extend(others.map(|id| (id, PeerFrame::LastPromise { term, index })));
         }
@@ -115,7 +116,8 @@ impl<L: LogView> Replica<L> {
     ) {
         let stale = self.directory_check.find_staleness(from, run, end);
         let leads = self.leadership.ready && self.has_applied_own_term();
-        let (conf, applied) = (self.applied.conf.clone(), self.applied.index);
+        let conf = self.applied.conf.clone();
+        let applied = self.applied.index;
         out.frames.push((from, PeerFrame::RunReply { run, stale, leads, conf, applied }));
         if stale.is_some() {
             return;

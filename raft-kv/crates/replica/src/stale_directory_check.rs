@@ -45,7 +45,8 @@ pub(crate) struct StaleDirectoryCheck {
     pub(crate) promises: BTreeMap<NodeId, (Term, Index)>,
     /// This member's last promise, and the one last sent to the other members, with the time.
     pub(crate) own_promise: (Term, Index),
-    pub(crate) shared_promise: ((Term, Index), Duration),
+    pub(crate) shared_promise: (Term, Index),
+    pub(crate) shared_at: Duration,
     /// Runs to propose, and when each was last proposed.
     pub(crate) due: BTreeMap<NodeId, MemberRun>,
     pub(crate) proposed: BTreeMap<NodeId, (MemberRun, Duration)>,
@@ -70,7 +71,8 @@ impl StaleDirectoryCheck {
             recorded: BTreeMap::new(),
             promises: BTreeMap::new(),
             own_promise: (0, 0),
-            shared_promise: ((0, 0), Duration::ZERO),
+            shared_promise: (0, 0),
+            shared_at: Duration::ZERO,
             due: BTreeMap::new(),
             proposed: BTreeMap::new(),
         }

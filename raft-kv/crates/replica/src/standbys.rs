@@ -40,7 +40,8 @@ impl<L: LogView> Replica<L> {
             return self.propose_own_change(now, ConfChange::LeaveJoint, out);
         }
         let state = |member: &Member| {
-            let (id, placement) = (member.record.id, self.placements.get(&member.record.id));
+            let id = member.record.id;
+            let placement = self.placements.get(&member.record.id);
             MemberState {
                 id,
                 votes: member.role.votes(),
@@ -79,8 +80,11 @@ impl<L: LogView> Replica<L> {
                 let member = self.members.iter().find(|member| member.record.id == id);
                 format!("member {} ({id})", member.map_or("", |member| &member.record.name))
             };
-            let (action, object) = ("member-replace", format!("{} by {}", label(voter), label(spare)));
-            let (caller, from, result) = ("this member", "local", "proposed");
+            let action = "member-replace";
+            let object = format!("{} by {}", label(voter), label(spare));
+            let caller = "this member";
+            let from = "local";
+            let result = "proposed";
             tracing::info!(target: "audit", action, caller, from, object, result, reason);
         }
         Ok(())

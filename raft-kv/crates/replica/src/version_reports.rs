@@ -27,7 +27,8 @@ impl<L: LogView> Replica<L> {
         match self.leadership.leader {
             Some(leader) if leader == self.me => supported_versions.due = self.leadership.ready,
             Some(leader) => {
-                let (run, version) = (self.directory_check.run(), supported_versions.own);
+                let run = self.directory_check.run();
+                let version = supported_versions.own;
                 out.frames.push((leader, PeerFrame::SupportedVersion { run, version }));
             }
             None => return,

@@ -101,9 +101,12 @@ impl StateDb {
         }
         let stored = SharedSnapshot::new(Arc::new(Database::new(db, folder, generation)));
         let current = Mutex::new(Arc::new(StateVersion::new(stored)));
-        let (flushing, failure, failed, lock) =
-            (Mutex::new(()), OnceLock::new(), Notify::new(), OnceLock::new());
-        let (durations, is_behind) = (StateDurations::default(), AtomicBool::new(false));
+        let flushing = Mutex::new(());
+        let failure = OnceLock::new();
+        let failed = Notify::new();
+        let lock = OnceLock::new();
+        let durations = StateDurations::default();
+        let is_behind = AtomicBool::new(false);
         let shared = StateShared {
             dir: dir.into(),
             setup,
@@ -221,7 +224,8 @@ impl StateDb {
     /// Executes one of these steps. It needs no more space than a compaction that RocksDB would begin.
     pub fn reclaim(&self, step: &ReclaimStep) -> Result<(), StorageFailure> {
         let database = self.shared.database();
-        let (db, mut options) = (database.db(), CompactOptions::default());
+        let db = database.db();
+        let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         db.compact_range_cf_opt(family(db, step.table), Some(&step.first), Some(&step.last), &options);
         self.shared.check(&database)
@@ -361,7 +365,8 @@ impl StateShared {
 
     /// Notes whether compactions are behind. Returns how long writes then wait for each MiB.
     fn update_delay(&self) -> Duration {
-        let (database, property) = (self.database(), properties::num_files_at_level(0));
+        let database = self.database();
+        let property = properties::num_files_at_level(0);
         let delay = |table| {
             let files = database.db().property_int_value_cf(family(database.db(), table), &property);
             write_delay(table, files.ok().flatten().unwrap_or(0))

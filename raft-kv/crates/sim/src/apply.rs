@@ -203,7 +203,8 @@ impl Cluster {
 
     pub(crate) fn flush(&mut self, host: HostId) {
         let process = self.hosts[host].process_mut();
-        let (incarnation, meta) = (process.incarnation, process.applier.applied());
+        let incarnation = process.incarnation;
+        let meta = process.applier.applied();
         if self.hosts[host].visible_state().flush().is_err() {
             // Its state is damaged. The process ends soon.
             return;

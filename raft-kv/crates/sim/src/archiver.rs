@@ -67,8 +67,8 @@ impl Archiver {
 
     /// Returns the state that the archive restores, if it has new changes.
     fn archive(&mut self, member: &Host) -> Result<Option<MemoryStore>, StorageFailure> {
-        let (original, journal) =
-            (member.store(), member.process.as_ref().expect("it runs").applier.journal());
+        let original = member.store();
+        let journal = member.process.as_ref().expect("it runs").applier.journal();
         let now = original.view(Position::of)?;
         if let Some((store, replay)) = &mut self.replayed {
             let since = replay.position();

@@ -46,7 +46,8 @@ impl SimCertificate {
 
     pub(crate) fn record(&self, role: Role, name: &str, now: i64) -> CertifiedNode {
         let serial = Bytes::copy_from_slice(&self.serial.to_be_bytes());
-        let (issued, expires) = (from_seconds(now), Some(from_seconds(now + NINETY_DAYS)));
+        let issued = from_seconds(now);
+        let expires = Some(from_seconds(now + NINETY_DAYS));
         CertifiedNode { serial, issued, expires, ..CertifiedNode::new(self.node, role, name, self.root) }
     }
 }

@@ -474,7 +474,9 @@ impl Cluster {
 
     /// Sends a request to a member. Returns `None` if its process does not run.
     pub fn ask(&mut self, host: HostId, what: NodeRequest, timeout: Duration) -> Option<Ticket> {
-        let (now, speed, step) = (self.now(), self.hosts[host].speed, self.hosts[host].step);
+        let now = self.now();
+        let speed = self.hosts[host].speed;
+        let step = self.hosts[host].step;
         let process = self.hosts[host].process.as_mut()?;
         let ticket = self.next_ticket;
         self.next_ticket += 1;
@@ -648,8 +650,10 @@ impl Cluster {
 
 /// A join token, which the simulation does not use.
 fn token(role: Role) -> TokenRecord {
-    let (secret, label) = (SealedSecret::default(), String::new());
-    let (issued_for, created) = (IssuedFor::Anyone, SystemTime::UNIX_EPOCH);
+    let secret = SealedSecret::default();
+    let label = String::new();
+    let issued_for = IssuedFor::Anyone;
+    let created = SystemTime::UNIX_EPOCH;
     TokenRecord { role, issued_for, secret, label, created, expires: None, uses: None }
 }
 

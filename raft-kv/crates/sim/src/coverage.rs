@@ -103,7 +103,8 @@ impl SeedRun {
         };
         for (rollbacks, undone, is_wanted) in PROTECTED_CHANGES {
             for rolled in &points.rolled {
-                let (mut across, range) = (rolled.done.to + 1..=rolled.done.revision, rolled.range());
+                let mut across = rolled.done.to + 1..=rolled.done.revision;
+                let range = rolled.range();
                 counts.add(rollbacks, u64::from(across.any(|revision| has(&range, revision, is_wanted))));
             }
             let undos = undos.executed().filter(|undo| has(&undo.range, undo.revision, is_wanted));
@@ -114,9 +115,12 @@ impl SeedRun {
 
     /// Counters that show what was done, and the effects of faults.
     pub(crate) fn event_counts(&self) -> Vec<(&'static str, u64)> {
-        let (cluster, network) = (self.cluster.counts(), self.cluster.network.counts());
-        let (trust, space) = (self.invariants.trust.counts, self.invariants.space.counts);
-        let (versions, permissions) = (&self.invariants.cluster_versions, &self.invariants.permissions);
+        let cluster = self.cluster.counts();
+        let network = self.cluster.network.counts();
+        let trust = self.invariants.trust.counts;
+        let space = self.invariants.space.counts;
+        let versions = &self.invariants.cluster_versions;
+        let permissions = &self.invariants.permissions;
         let disk = |of: fn(&raft_kv_consensus::files::sim_disk::DiskCounts) -> u64| {
             self.cluster.hosts().iter().map(|host| of(&host.disk().counts())).sum::<u64>()
         };

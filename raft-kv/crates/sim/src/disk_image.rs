@@ -46,7 +46,8 @@ impl Cluster {
     /// Cuts the power of a lying disk, while other members remember what its member has
     /// acknowledged.
     pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
-        let (id, incarnations) = (self.hosts()[host].id, self.other_incarnations(host));
+        let id = self.hosts()[host].id;
+        let incarnations = self.other_incarnations(host);
         let seen = self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
         let promised = seen.map(|replica| replica.promise_of(id)).max().unwrap_or_default();
         self.crash(host, true);

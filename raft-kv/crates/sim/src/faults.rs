@@ -328,7 +328,8 @@ impl Nemesis {
             None => (host, leader),
         };
         let repair_after = span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
-        let (mut next, mut lasts) = (None, Duration::ZERO);
+        let mut next = None;
+        let mut lasts = Duration::ZERO;
         match fault {
             Fault::Kill => cluster.crash(host, false),
             Fault::KillLeader => cluster.crash(leader, self.random.random_bool(0.5)),

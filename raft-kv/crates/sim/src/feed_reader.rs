@@ -34,7 +34,8 @@ pub(crate) struct FeedReader {
 
 impl FeedReader {
     pub(crate) fn new(seed: u64) -> Self {
-        let (random, counts) = (stream(seed, "feed"), Counts::default());
+        let random = stream(seed, "feed");
+        let counts = Counts::default();
         Self { random, watch: None, received: None, acknowledged: 0, away_until: Duration::ZERO, counts }
     }
 

@@ -270,7 +270,8 @@ impl InvariantChecks {
     /// Checks which members accept each other's certificates now, and which workers count as ready.
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let now = cluster.now();
-        let (mut places, mut members): (Vec<HostId>, Vec<MemberTrust>) = (Vec::new(), Vec::new());
+        let mut places: Vec<HostId> = Vec::new();
+        let mut members: Vec<MemberTrust> = Vec::new();
         for (host, member) in cluster.hosts().iter().enumerate() {
             // A removed member is rejected, even if it does not know of its removal yet. That is
             // correct.
@@ -308,7 +309,8 @@ impl InvariantChecks {
 
     fn check_waiting_rotation(&mut self, cluster: &Cluster) -> CheckResult {
         let Some(leader) = cluster.leader() else { return Ok(()) };
-        let (store, now) = (cluster.hosts()[leader].store(), cluster.wall(leader));
+        let store = cluster.hosts()[leader].store();
+        let now = cluster.wall(leader);
         match store.view(|view| read::rotation_action(view, now)).map_err(storage_failure)? {
             raft_kv_store::RotationAction::Wait { pending, blocked } => {
                 let known = |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
@@ -401,7 +403,8 @@ impl InvariantChecks {
 
     /// Reads the history of all keys from one member. The hashes show that the others have the same.
     fn check_history(&self, cluster: &Cluster) -> CheckResult {
-        let (mut request, mut listed) = (HistoryRequest::new(KeyRange::all()).limit(7), Vec::new());
+        let mut request = HistoryRequest::new(KeyRange::all()).limit(7);
+        let mut listed = Vec::new();
         loop {
             let page = read_state(cluster, 0, |view| read::changes(view, &request))?;
             let page = page.map_err(|why| Violation::new("history of keys", why.to_string()))?;

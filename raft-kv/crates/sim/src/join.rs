@@ -104,7 +104,8 @@ impl Cluster {
     fn complete_join(&mut self, host: HostId, credentials: SimCredentials) {
         let id = credentials.certificate.node;
         let random = stream(self.seed, &format!("disk {host} {id}"));
-        let (cluster, options) = (self.id, self.options.log);
+        let cluster = self.id;
+        let options = self.options.log;
         self.hosts[host].join(cluster, id, random, options);
         self.hosts[host].credentials = Some(credentials);
         self.host_by_id.insert(id, host);

@@ -53,7 +53,8 @@ impl KeyInvariants {
 
     /// Checks what remains long after all clients, workers and schedulers have died.
     pub(crate) fn at_end(&self) -> CheckResult {
-        let (keys, workers) = (&self.leased_keys.live, &self.workers.ready);
+        let keys = &self.leased_keys.live;
+        let workers = &self.workers.ready;
         match (keys.is_empty(), workers.is_empty()) {
             (false, _) => violation("leases expire", format!("nobody has renewed the leases of {keys:?}")),
             (_, false) => {

@@ -14,7 +14,8 @@ use crate::network::NetworkOptions;
 
 impl Nemesis {
     pub(crate) fn isolate(&mut self, cluster: &mut Cluster, host: HostId) {
-        let (all, one) = (Self::ids(cluster), cluster.hosts()[host].id());
+        let all = Self::ids(cluster);
+        let one = cluster.hosts()[host].id();
         cluster.network().split(&[one], &all);
     }
 
@@ -68,7 +69,8 @@ impl Nemesis {
 
     /// Clogs the links of a member one after the other, and frees them in another order.
     fn swizzle(&mut self, cluster: &mut Cluster, host: HostId) {
-        let (now, one) = (cluster.now(), cluster.hosts()[host].id());
+        let now = cluster.now();
+        let one = cluster.hosts()[host].id();
         let mut begins = now;
         for other in Self::ids(cluster).into_iter().filter(|other| *other != one) {
             begins += Duration::from_millis(self.random.random_range(1..600));

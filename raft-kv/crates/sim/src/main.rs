@@ -271,7 +271,8 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
 
 fn sweep(arguments: &Arguments, options: RunOptions, start: u64, seeds: u64, keep_going: bool) -> Total {
     let total = Mutex::new(Total::default());
-    let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let next = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     let began = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..arguments.threads {

@@ -37,7 +37,8 @@ pub(crate) struct Managers {
 impl Managers {
     /// Programs start with the processes of their members, so none of these may run yet.
     pub(crate) fn new(cluster: &Cluster) -> Self {
-        let (is_over, hosts) = (Arc::new(AtomicBool::new(false)), cluster.hosts_with_keys());
+        let is_over = Arc::new(AtomicBool::new(false));
+        let hosts = cluster.hosts_with_keys();
         let shared = is_over.clone();
         let programs = Programs::new(cluster, move |env: ProgramEnv| {
             let orchestrator = Orchestrator::new(env.store(), env.clock());
@@ -132,7 +133,8 @@ impl Manager {
         node: NodeId,
     ) -> Result<(), Error> {
         let mut session = dispatcher.open(node, None).await?;
-        let (handle, mut tasks) = (session.handle(), Vec::<AssignedTask>::new());
+        let handle = session.handle();
+        let mut tasks = Vec::<AssignedTask>::new();
         while self.chance(25) > 0 && self.wait(0).await {
             handle.heartbeat().await?;
             tokio::select! {
@@ -186,7 +188,8 @@ impl Manager {
 
     /// Changes the service now and then, and gives one of its slots a new task if it has none.
     async fn schedule(&self, fenced: &Orchestrator<MemberStore, ProgramClock>) -> Result<(), Error> {
-        let (key, spec) = (ObjectKey::new("service", SERVICE), format!("image {}", self.chance(1000)));
+        let key = ObjectKey::new("service", SERVICE);
+        let spec = format!("image {}", self.chance(1000));
         if self.chance(3) == 0 {
             match fenced.object(&key).await? {
                 None => fenced.create(Object::new(key, SERVICE, spec.clone())).await?,

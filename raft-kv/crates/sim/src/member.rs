@@ -344,7 +344,8 @@ impl Host {
         self.disk = SimDisk::new(random);
         self.log_space = u64::MAX;
         self.store = MemoryStore::new();
-        (self.bitrot, self.detected_damage) = (Bitrot::default(), None);
+        self.bitrot = Bitrot::default();
+        self.detected_damage = None;
         self.create_member(cluster, id, SnapshotMeta::default(), HardState::default(), options);
     }
 
@@ -393,7 +394,8 @@ impl Host {
     pub(crate) fn replace_host(&mut self, gone: StoppedHost) {
         let StoppedHost { id, member, disk, store, credentials } = gone;
         let name = std::mem::take(&mut self.name);
-        let (incarnation, installed) = (self.incarnation + 1, self.installed);
+        let incarnation = self.incarnation + 1;
+        let installed = self.installed;
         let new = Self::new(String::new(), stream(0, ""));
         *self = Self { name, id, member, disk, store, credentials, incarnation, installed, ..new };
     }

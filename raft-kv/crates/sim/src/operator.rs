@@ -124,7 +124,8 @@ impl Operator {
 
     /// Sometimes revokes a client whose certificate outlasts the run, or admits one if there is none.
     fn revoke_client(&mut self, cluster: &mut Cluster, host: HostId) {
-        let (nodes, now) = (cluster.read(host, read::nodes).unwrap_or_default(), cluster.wall(host));
+        let nodes = cluster.read(host, read::nodes).unwrap_or_default();
+        let now = cluster.wall(host);
         let lasts = |node: &&CertifiedNode| to_seconds_or_max(node.expires) > now + NINETY_DAYS / 2;
         match nodes.iter().filter(lasts).find(|node| node.role == Role::Client) {
             Some(_) if self.random.random_bool(0.75) => {}
@@ -167,7 +168,8 @@ impl Operator {
             let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout) else {
                 continue;
             };
-            let (excluded_host, id) = (cluster.hosts()[host].id(), cluster.hosts()[contact].id());
+            let excluded_host = cluster.hosts()[host].id();
+            let id = cluster.hosts()[contact].id();
             if !cluster.network.is_parted(excluded_host, id) {
                 cluster.readmit(host, contact);
             }

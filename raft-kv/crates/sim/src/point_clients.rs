@@ -131,7 +131,8 @@ impl PointClients {
             25..35 => change(PointChange::Remove { name: self.name()? }),
             35..42 => OperationInput::Points,
             42..56 => {
-                let (point, prefix) = (self.name()?, self.prefix());
+                let point = self.name()?;
+                let prefix = self.prefix();
                 let limit = if self.random.random_bool(0.6) { self.random.random_range(1..4) } else { 0 };
                 let count_only = self.random.random_bool(0.3);
                 OperationInput::Diff(

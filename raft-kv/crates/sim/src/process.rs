@@ -241,7 +241,8 @@ impl Cluster {
 
     pub(crate) fn turn(&mut self, host: HostId) {
         let now = self.now();
-        let (speed, step) = (self.hosts[host].speed, self.hosts[host].step);
+        let speed = self.hosts[host].speed;
+        let step = self.hosts[host].step;
         let wall_clock = self.wall_time(host);
         let Some(process) = &mut self.hosts[host].process else { return };
         process.replica.set_wall_clock(wall_clock);

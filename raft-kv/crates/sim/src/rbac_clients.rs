@@ -63,7 +63,8 @@ impl RbacClients {
 
     fn range(&mut self) -> KeyRange {
         let mut key = || format!("k{}", self.random.random_range(0..KEYS));
-        let (one, other) = (key(), key());
+        let one = key();
+        let other = key();
         match self.random.random_range(0..12) {
             0 => KeyRange::all(),
             1 => KeyRange::prefix("k"),
@@ -116,7 +117,8 @@ impl RbacClients {
     fn grant(&mut self) -> AuthChange {
         let kinds = [PermissionKind::Read, PermissionKind::Write, PermissionKind::ReadWrite];
         let kind = kinds[self.random.random_range(0..3)];
-        let (role, range) = (self.role(), self.range());
+        let role = self.role();
+        let range = self.range();
         self.granted.push((role.clone(), range.clone()));
         AuthChange::RoleGrant { role, permission: Permission { kind, range } }
     }

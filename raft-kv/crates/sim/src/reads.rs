@@ -36,8 +36,10 @@ impl Workload {
 
     pub(crate) fn read_points(&mut self, cluster: &Cluster, host: HostId) -> OperationOutcome {
         let found = cluster.read(host, |view| {
-            let (points, schedules) = (read::points(view)?, read::schedules(view)?);
-            let (applied, revision) = (read::applied(view)?, read::current_revision(view)?);
+            let points = read::points(view)?;
+            let schedules = read::schedules(view)?;
+            let applied = read::applied(view)?;
+            let revision = read::current_revision(view)?;
             Ok((revision, applied.index, PointList { points, schedules }))
         });
         let Ok((revision, index, list)) = found else { return OperationOutcome::NotDone };
@@ -53,7 +55,8 @@ impl Workload {
     ) -> Result<OperationOutcome, Violation> {
         let Moment::Point(name) = &request.from else { unreachable!("clients compare with points") };
         let found = cluster.read(host, |view| {
-            let (page, named) = (read::diff(view, request)?, read::point(view, name)?);
+            let page = read::diff(view, request)?;
+            let named = read::point(view, name)?;
             Ok((page, named, read::applied(view)?))
         });
         Ok(match found.ok() {
@@ -106,7 +109,8 @@ impl Workload {
         read: &Result<(Revision, RangeResponse), Rejection>,
     ) -> CheckResult {
         let state = cluster.read(host, |view| {
-            let (partial, compacted) = (read::is_partially_applied(view)?, read::compacted(view)?);
+            let partial = read::is_partially_applied(view)?;
+            let compacted = read::compacted(view)?;
             let below = request.revision > 0 && request.revision < compacted;
             let named = below && read::points(view)?.iter().any(|point| point.revision == request.revision);
             Ok((partial, compacted, named))
@@ -146,7 +150,8 @@ impl Workload {
         let OperationOutcome::Read(revision, response) = &self.history[position].outcome else {
             return Ok(());
         };
-        let (revision, kvs) = (*revision, &response.kvs);
+        let revision = *revision;
+        let kvs = &response.kvs;
         let found = cluster.read(host, |view| {
             let leases = read::leases(view)?;
             let keys: Result<Vec<_>, StorageFailure> =

@@ -27,7 +27,8 @@ impl Workload {
         match self.random.random_range(0..4) {
             0 => KeyRange::prefix(Bytes::from_static(b"k")),
             1 => {
-                let (a, b) = (self.key(), self.key());
+                let a = self.key();
+                let b = self.key();
                 if a < b { KeyRange::span(a, b) } else { KeyRange::all() }
             }
             _ => KeyRange::key(self.key()),
@@ -125,7 +126,8 @@ impl Workload {
     /// A compare-and-set transaction. Some have a nested transaction that compares a key written by
     /// the outer one.
     pub(crate) fn txn(&mut self) -> Txn {
-        let (key, other) = (self.key(), self.key());
+        let key = self.key();
+        let other = self.key();
         let put = self.put(key.clone(), 0);
         let range = |key: &Bytes| TxnOp::get(key.clone());
         let mut success = vec![TxnOp::Put(put.clone()), range(&key)];

@@ -148,9 +148,11 @@ impl RestoreRecovery {
         backup: &StateBackup,
     ) -> CheckResult {
         let store = &backup.store;
-        let (before, rejected) = (read_store(store, read::current_revision)?, rejected(store, ended)?);
+        let before = read_store(store, read::current_revision)?;
+        let rejected = rejected(store, ended)?;
         same_keys(store, 0, changes, before)?;
-        let (original, members) = (store.snapshot(), read_store(store, read::members)?);
+        let original = store.snapshot();
+        let members = read_store(store, read::members)?;
         let record = self.record("r0");
         let fresh = self.random.random_bool(0.3).then(|| authority(FRESH, None));
         let trusted = read_store(store, read::trusted)?;
@@ -228,7 +230,8 @@ impl RestoreRecovery {
         if read_store(&one.store, read::compacted)? <= sure {
             same_keys(&one.store, sure, changes, sure)?;
         }
-        let (rejected, members) = (rejected(&one.store, ended)?, read_store(&one.store, read::members)?);
+        let rejected = rejected(&one.store, ended)?;
+        let members = read_store(&one.store, read::members)?;
         let trusted = read_store(&one.store, read::trusted)?;
         let record = self.record("s0");
         let certificate = SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
@@ -278,7 +281,8 @@ fn credentials(
     certificate: SimCertificate,
     now: i64,
 ) -> Result<SimCredentials, Violation> {
-    let (trusted, nodes) = (read_store(store, read::trusted)?, read_store(store, read::nodes)?);
+    let trusted = read_store(store, read::trusted)?;
+    let nodes = read_store(store, read::nodes)?;
     Ok(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &nodes, now) })
 }
 
@@ -391,7 +395,8 @@ impl Successor {
             return violation(CHECK, detail);
         }
         let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options.clone() };
-        let (old, mut keys) = (ended.ids().collect(), KeyInvariants::default());
+        let old = ended.ids().collect();
+        let mut keys = KeyInvariants::default();
         let inherited =
             restores::keys(&first.store).into_iter().map(|kv| Event { kind: EventKind::Put, kv, prev: None });
         keys.changed(&inherited.collect::<Vec<_>>())?;

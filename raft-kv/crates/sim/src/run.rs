@@ -301,7 +301,8 @@ impl SeedRun {
         self.run_until(ends, |_| false)?;
         self.heal()?;
         self.finish()?;
-        let (newest, revoked) = (self.cluster.hosts()[0].store(), &self.invariants.revocations.revoked);
+        let newest = self.cluster.hosts()[0].store();
+        let revoked = &self.invariants.revocations.revoked;
         if let Some(store) = self.archiver.restore(newest, revoked)? {
             self.restore_recovery.backup = Some(StateBackup { store, at: self.cluster.now() });
         }
@@ -431,7 +432,8 @@ impl SeedRun {
             return Err(Violation::new("damage is found", detail));
         }
         self.invariants.at_end(&self.cluster)?;
-        let (head, slowest) = (self.invariants.changes.head(), self.slowest_watcher());
+        let head = self.invariants.changes.head();
+        let slowest = self.slowest_watcher();
         if slowest < head {
             return blocked(&format!("a watcher is at revision {slowest}, the store at {head}"));
         }
@@ -646,7 +648,8 @@ impl SeedRun {
     /// Whether almost nothing happened, because faults left no leader in office. Such a run proves
     /// nothing, so a batch of seeds may have only a few of them.
     fn is_idle(&self) -> bool {
-        let (ok, requests) = (self.ok(), self.workload.history.len() as u64);
+        let ok = self.ok();
+        let requests = self.workload.history.len() as u64;
         let watched: i64 = self.workload.watcher_revisions().iter().sum();
         ok < 10 || ok * 10 < requests || self.invariants.changes.head() < 5 || watched < 5
     }
@@ -659,7 +662,8 @@ impl SeedRun {
         for (fault, count) in self.effective_fault_counts() {
             counts.insert(format!("mattered: {fault:?}"), count);
         }
-        let (clients, recovery) = (&self.workload.point_clients, &self.restore_recovery);
+        let clients = &self.workload.point_clients;
+        let recovery = &self.restore_recovery;
         let meetings = self.meetings();
         let parts = [
             &self.stops,

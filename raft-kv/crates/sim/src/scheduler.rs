@@ -70,7 +70,9 @@ pub struct Scheduler<E> {
 
 impl<E> Default for Scheduler<E> {
     fn default() -> Self {
-        let (queue, slots, free) = (BinaryHeap::new(), Vec::new(), Vec::new());
+        let queue = BinaryHeap::new();
+        let slots = Vec::new();
+        let free = Vec::new();
         Self { now: Duration::ZERO, sequence: 0, taken: 0, queue, slots, free }
     }
 }

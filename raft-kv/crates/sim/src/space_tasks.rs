@@ -57,7 +57,9 @@ impl SpaceTasks {
     pub(crate) fn look(&mut self, cluster: &mut Cluster, host: HostId) -> Duration {
         self.clear_alarms_of_silent(cluster, host);
         let member = &cluster.hosts()[host];
-        let (id, free, reserve) = (member.id(), member.free(), cluster.disk_reserve());
+        let id = member.id();
+        let free = member.free();
+        let reserve = cluster.disk_reserve();
         let Some(raised) = low_space_alarms(cluster, host) else { return DISK_CHECK_INTERVAL };
         let raised = raised.contains(&id);
         let enough = if raised { reserve + reserve / 4 } else { reserve };
@@ -76,7 +78,8 @@ impl SpaceTasks {
 
     fn clear_alarms_of_silent(&mut self, cluster: &mut Cluster, host: HostId) {
         let member = &cluster.hosts()[host];
-        let (me, now) = (member.id(), cluster.now());
+        let me = member.id();
+        let now = cluster.now();
         let status = member.replica().map(|replica| replica.status());
         let Some(status) = status.filter(|status| status.leader == Some(me)) else {
             return self.silent.retain(|(at, _), _| *at != host);

@@ -24,7 +24,8 @@ pub(crate) const INTERVAL: Duration = Duration::from_millis(700);
 /// The special members of a seed with 3 or 5 voters. A witness is one of these voters, and comes last. About 40 % of
 /// all runs have one.
 pub(crate) fn choose(seed: u64, voters: usize) -> Vec<MemberKind> {
-    let (replica, spare) = (MemberKind::Replica, MemberKind::Spare { replace_after: MIN_REPLACE_AFTER });
+    let replica = MemberKind::Replica;
+    let spare = MemberKind::Spare { replace_after: MIN_REPLACE_AFTER };
     match stream(seed, "standbys").random_range(0..18) {
         0..5 if voters > 3 => Vec::new(),
         0 => vec![spare],

@@ -194,7 +194,8 @@ impl Cluster {
     }
 
     fn check_certificate_after(&mut self, host: HostId, delay: Duration) {
-        let (incarnation, at) = (self.hosts[host].incarnation, self.now() + delay);
+        let incarnation = self.hosts[host].incarnation;
+        let at = self.now() + delay;
         let due = self.ca.certificate_checks.get(&host).filter(|(of, _)| *of == incarnation);
         if due.is_none_or(|(_, due)| at < *due) {
             self.ca.certificate_checks.insert(host, (incarnation, at));
@@ -422,16 +423,15 @@ impl Cluster {
     /// Issues a certificate and trusted roots to an excluded member, through another running
     /// member.
     pub fn readmit(&mut self, excluded_host: HostId, contact: HostId) {
-        let (id, name) = (self.hosts[excluded_host].id, self.hosts[excluded_host].name.clone());
+        let id = self.hosts[excluded_host].id;
+        let name = self.hosts[excluded_host].name.clone();
         let asked = self.has_proposed(
             contact,
             |proposal| matches!(proposal, TrustProposal::Readmission(host, _) if *host == excluded_host),
         );
         let Some(trusted) = self.trusted(contact).filter(|_| !asked) else { return };
-        let (certificate, now) = (
-            SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64()),
-            self.wall(contact),
-        );
+        let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
+        let now = self.wall(contact);
         let node = certificate.record(Role::Manager, &name, now);
         self.propose(
             contact,
@@ -483,7 +483,8 @@ impl Cluster {
     /// Issues a certificate to a client that never appears again.
     pub fn lose_client(&mut self, host: HostId, lifetime: i64) {
         let Some(trusted) = self.trusted(host) else { return };
-        let (id, now) = (NodeId(self.streams.trust.next_u64() | 1), self.wall(host));
+        let id = NodeId(self.streams.trust.next_u64() | 1);
+        let now = self.wall(host);
         let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let node = CertifiedNode {
             expires: Some(from_seconds(now + lifetime)),
@@ -503,8 +504,8 @@ impl Cluster {
     pub(crate) fn trust_changed(&mut self, host: HostId) {
         if self.options.text {
             let trusted = self.trusted(host);
-            let (trust_revision, rotation) =
-                (trusted.as_ref().map(|it| it.trust_revision), trusted.and_then(|it| it.rotation));
+            let trust_revision = trusted.as_ref().map(|it| it.trust_revision);
+            let rotation = trusted.and_then(|it| it.rotation);
             let nodes = self.hosts[host].store.view(read::nodes).unwrap_or_default();
             let known = |it: &CertifiedNode| (it.id, it.issuer.0[7], it.verified.map(|by| by.0[7]));
             let nodes: Vec<_> = nodes.iter().map(known).collect();

@@ -274,7 +274,8 @@ impl Workload {
 
     fn send(&mut self, cluster: &mut Cluster, host: HostId, mut what: NodeRequest, pending: PendingRequest) {
         let timeout = Duration::from_millis(self.random.random_range(1500..7000));
-        let (client, position) = (pending.client, pending.position);
+        let client = pending.client;
+        let position = pending.position;
         if let NodeRequest::Command { origin, .. } = &mut what {
             origin.idempotency_key = pending.once;
             origin.caller = pending.name.as_ref().map(|name| caller(cluster, host, name)).unwrap_or_default();
@@ -314,7 +315,8 @@ impl Workload {
         result: Result<NodeResponse, Error>,
     ) -> CheckResult {
         let Some(pending) = self.pending.remove(&ticket) else { return Ok(()) };
-        let (client, position) = (pending.client, pending.position);
+        let client = pending.client;
+        let position = pending.position;
         let now = cluster.now();
         let outcome = match result {
             Ok(NodeResponse::MayRead) => {

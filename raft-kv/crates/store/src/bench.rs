@@ -45,8 +45,10 @@ pub fn authority(number: u8) -> CertificateAuthority {
 
 /// A join token for `role` that never expires.
 pub fn token(role: Role) -> TokenRecord {
-    let (label, secret) = (String::new(), SealedSecret(bytes("s")));
-    let (issued_for, created) = (IssuedFor::Anyone, from_seconds(1));
+    let label = String::new();
+    let secret = SealedSecret(bytes("s"));
+    let issued_for = IssuedFor::Anyone;
+    let created = from_seconds(1);
     TokenRecord { role, issued_for, secret, label, created, expires: None, uses: None }
 }
 

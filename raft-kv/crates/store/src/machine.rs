@@ -12,14 +12,14 @@ use raft_kv_types::{
     TrustState, Usage, crash,
 };
 
-use crate::apply::batch::{AppliedState, ApplyBatch};
+use crate::apply::batch::{AppliedState, ApplyBatch, ApplyOptions};
 use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
 use crate::archive::journal::Journal;
 use crate::archive::records::{Position, RecordChanges};
 use crate::history::compact::CompactionProgress;
 use crate::history::{compact, retention};
 use crate::lease::LeaseChange;
-use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, ROLLBACK_STEP_KEYS, VALUE_READ_BYTES};
+use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, VALUE_READ_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{lease_key, member_key, meta};
@@ -34,10 +34,7 @@ pub struct StateMachine<S: StateStore> {
     pub(crate) store: S,
     pub(crate) state: AppliedState,
     pub(crate) cluster: ClusterId,
-    /// The number of keys that one step of a rollback processes.
-    step_keys: usize,
-    /// The member and the run whose requests get the results of their ranges.
-    clients: Option<(NodeId, u64)>,
+    options: ApplyOptions,
     /// Whether there may be old versions to remove. If not, [`collect`](Self::collect) does not
     /// search for them.
     garbage: bool,
@@ -98,8 +95,7 @@ impl<S: StateStore> StateMachine<S> {
             store,
             state,
             cluster,
-            step_keys: ROLLBACK_STEP_KEYS,
-            clients: None,
+            options: ApplyOptions::default(),
             garbage: true,
             journal: None,
         }))
@@ -109,7 +105,7 @@ impl<S: StateStore> StateMachine<S> {
     /// use the same number.
     #[must_use]
     pub fn with_steps(mut self, keys: usize) -> Self {
-        self.step_keys = keys;
+        self.options.step_keys = keys;
         self
     }
 
@@ -118,7 +114,7 @@ impl<S: StateStore> StateMachine<S> {
     /// replayed.
     #[must_use]
     pub fn with_clients(mut self, member: NodeId, boot: u64) -> Self {
-        self.clients = Some((member, boot));
+        self.options.clients = Some((member, boot));
         self
     }
 
@@ -281,8 +277,7 @@ impl<S: StateStore> StateMachine<S> {
 
     pub(crate) fn new_batch<'a>(&self, view: &'a dyn StateView) -> ApplyBatch<'a> {
         let mut batch = ApplyBatch::new(view, &self.state);
-        batch.step_keys = self.step_keys;
-        batch.clients = self.clients;
+        batch.options = self.options;
         batch
     }
 
@@ -294,13 +289,16 @@ impl<S: StateStore> StateMachine<S> {
         entries: &mut dyn Iterator<Item = CommittedEntry>,
     ) -> Result<(PreparedBatch, Option<MultiBatchEntry>), StorageFailure> {
         let mut batch = self.new_batch(view);
-        let (mut multi_batch, mut records) = (None, Vec::new());
-        let (mut index, mut term) = (self.state.applied.index, self.state.applied.term);
+        let mut multi_batch = None;
+        let mut records = Vec::new();
+        let mut index = self.state.applied.index;
+        let mut term = self.state.applied.term;
         for entry in entries {
             assert_eq!(entry.index, index + 1, "entries directly follow the applied index");
             assert!(entry.term >= term, "terms never decrease along the log");
-            let (place, leases) = ((entry.index, entry.term), batch.output.leases.len());
-            let history_before = batch.used.history;
+            let place = (entry.index, entry.term);
+            let leases = batch.output.leases.len();
+            let history_before = batch.state.used.history;
             multi_batch = apply_entry(&mut batch, entry)?;
             if multi_batch.is_some() {
                 break;
@@ -347,10 +345,11 @@ fn record_changes(
     if places.is_empty() {
         return Ok(None);
     }
-    let with_value = |place: (Table, Bytes)| batch.view().get(place.0, &place.1).map(|value| (place, value));
+    let with_value =
+        |(table, key): (Table, Bytes)| batch.view().get(table, &key).map(|value| ((table, key), value));
     Ok(Some(RecordChanges {
-        position: Position { revision: batch.revision, index },
-        time: batch.authors.time().unwrap_or_default(),
+        position: Position { revision: batch.state.revision, index },
+        time: batch.entry.authors.time().unwrap_or_default(),
         is_complete: false,
         writes: places.into_iter().map(with_value).collect::<Result<_, _>>()?,
     }))
@@ -406,27 +405,16 @@ pub(crate) struct PreparedBatch {
 impl PreparedBatch {
     pub(crate) fn of(mut batch: ApplyBatch, index: Index, term: Term) -> Self {
         batch.write_log();
-        let applied = SnapshotMeta { index, term, conf: std::mem::take(&mut batch.conf) };
-        batch.overlay.put(Table::Meta, meta::APPLIED, &applied);
-        batch.overlay.put(Table::Meta, meta::REVISION, &batch.revision);
-        batch.overlay.put(Table::Meta, meta::USED, &batch.used);
+        batch.state.applied.index = index;
+        batch.state.applied.term = term;
+        batch.overlay.put(Table::Meta, meta::APPLIED, &batch.state.applied);
+        batch.overlay.put(Table::Meta, meta::REVISION, &batch.state.revision);
+        batch.overlay.put(Table::Meta, meta::USED, &batch.state.used);
         if batch.output.forget_log {
             batch.overlay.put(Table::Meta, meta::ERASE_TO, &index);
         }
-        let state = AppliedState {
-            applied,
-            revision: batch.revision,
-            compacted: batch.compacted,
-            pins: batch.pins.clone(),
-            used: batch.used,
-            quota: batch.quota,
-            retention: batch.retention,
-            disk_share: batch.disk_share,
-            tenants: batch.tenants.clone(),
-            cluster_version: batch.cluster_version,
-        };
         Self {
-            state,
+            state: batch.state.clone(),
             revoked: batch.revoked,
             records: Vec::new(),
             output: std::mem::take(&mut batch.output),

@@ -156,7 +156,8 @@ fn read_at(
 /// what each has physically removed. It reads the whole store.
 pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHash> {
     split_rejection((|| {
-        let (current, compacted) = (current_revision(view)?, compacted(view)?);
+        let current = current_revision(view)?;
+        let compacted = compacted(view)?;
         if revision > 0 && revision < compacted {
             // A rollback point's revision can be read, but members differ in the other old versions
             // that they still have.

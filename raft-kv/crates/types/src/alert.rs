@@ -101,7 +101,8 @@ wire_struct!(Alert { kind, subject, text, first as millis, last as millis, count
 impl Alert {
     /// An active alert that was raised once, at the time `at`.
     pub fn new(kind: AlertKind, subject: impl Into<String>, text: impl Into<String>, at: SystemTime) -> Self {
-        let (subject, text) = (subject.into(), text.into());
+        let subject = subject.into();
+        let text = text.into();
         Self { kind, subject, text, first: at, last: at, count: 1, ended: None }
     }
 }

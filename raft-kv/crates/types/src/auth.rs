@@ -1,6 +1,6 @@
 //! Users, roles and permissions as in etcd v3, and the caller of a request.
 
-use crate::{KeyRange, NodeId, PasswordHash, SealedSecret, wire_enum, wire_struct};
+use crate::{KeyRange, NodeId, PasswordHash, SealedSecret, wire_enum, wire_report, wire_struct};
 
 /// The caller of a request, as seen by the permissions of the store.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -223,4 +223,4 @@ pub struct StateHash {
     /// The oldest readable revision, or -1 before the first compaction.
     pub compacted: i64,
 }
-wire_struct!(StateHash { hash, revision, compacted });
+wire_report!(StateHash { hash, revision, compacted });

@@ -95,6 +95,16 @@ impl Reader {
         Ok(front)
     }
 
+    /// Takes what [`with_length`] has written.
+    pub fn part(&mut self) -> Result<Self, Malformed> {
+        Ok(Self { rest: Bytes::decode(self)?, depth: self.depth })
+    }
+
+    /// Decodes a value, or returns the default at the end of the input.
+    pub fn unless_ended<T: Wire + Default>(&mut self) -> Result<T, Malformed> {
+        if self.rest.is_empty() { Ok(T::default()) } else { T::decode(self) }
+    }
+
     /// Runs `inner` one level deeper, or returns an error if that exceeds [`MAX_DEPTH`].
     #[inline]
     pub fn nested<T>(
@@ -109,6 +119,15 @@ impl Reader {
         self.depth -= 1;
         value
     }
+}
+
+/// Appends what `encode` writes, as a byte string.
+pub fn with_length(out: &mut BytesMut, encode: impl FnOnce(&mut BytesMut)) {
+    out.put_u32_le(0);
+    let start = out.len();
+    encode(out);
+    let len = u32::try_from(out.len() - start).expect("messages are bounded far below 4 GiB");
+    out[start - size_of::<u32>()..start].copy_from_slice(&len.to_le_bytes());
 }
 
 macro_rules! wire_int {
@@ -299,6 +318,43 @@ macro_rules! wire_struct {
     };
 }
 
+/// Like [`wire_struct`], for a report that other builds read. It begins with its length, so it can grow: an
+/// older build skips the fields that it does not know. Fields that are added after a release go behind
+/// a `;`. They have their default if an older build has sent the report.
+///
+/// Not for requests, commands or stored records: a member must never ignore a part of those.
+#[macro_export]
+macro_rules! wire_report {
+    ($name:ident + Default { $($field:ident $(as $form:ident)?),* $(,)? $(; $($added:ident),* $(,)?)? }) => {
+        $crate::wire_report!($name { $($field $(as $form)?),* $(; $($added),*)? });
+        impl Default for $name {
+            fn default() -> Self {
+                Self {
+                    $($field: $crate::wire_struct!(@default $($form)?),)*
+                    $($($added: Default::default(),)*)?
+                }
+            }
+        }
+    };
+    ($name:ty { $($field:ident $(as $form:ident)?),* $(,)? $(; $($added:ident),* $(,)?)? }) => {
+        impl $crate::codec::Wire for $name {
+            fn encode(&self, out: &mut bytes::BytesMut) {
+                $crate::codec::with_length(out, |out| {
+                    $($crate::wire_struct!(@encode &self.$field, out $(, $form)?);)*
+                    $($($crate::codec::Wire::encode(&self.$added, out);)*)?
+                });
+            }
+            fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {
+                let input = &mut input.part()?;
+                Ok(Self {
+                    $($field: $crate::wire_struct!(@decode input $(, $form)?)?,)*
+                    $($($added: input.unless_ended()?,)*)?
+                })
+            }
+        }
+    };
+}
+
 /// Implements [`Wire`] for an enum: a tag byte followed by the fields of the variant.
 ///
 /// A released tag must keep its meaning forever. A variant may be preceded by `#[cfg]`. `as` names the
@@ -328,4 +384,36 @@ macro_rules! wire_enum {
             }
         }
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(PartialEq, Debug)]
+    struct Old {
+        term: u64,
+    }
+    wire_report!(Old { term });
+
+    #[derive(PartialEq, Debug)]
+    struct New {
+        term: u64,
+        zone: String,
+    }
+    wire_report!(New + Default { term; zone });
+
+    #[test]
+    fn an_older_build_skips_added_fields_and_reads_what_follows() {
+        let new = (vec![New { term: 1, zone: "east".into() }, New::default()], true);
+        assert_eq!(Wire::from_bytes(new.to_bytes()), Ok((vec![Old { term: 1 }, Old { term: 0 }], true)));
+        assert_eq!(Wire::from_bytes(new.to_bytes()), Ok(new));
+    }
+
+    #[test]
+    fn only_added_fields_may_be_missing() {
+        let old = (Old { term: 1 }, true).to_bytes();
+        assert_eq!(Wire::from_bytes(old), Ok((New { term: 1, zone: String::new() }, true)));
+        assert!(New::from_bytes(Bytes::new().to_bytes()).is_err());
+    }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::limits::DEFAULT_FEED_MAX_LAG;
-use crate::{Revision, setters, wire_enum, wire_struct};
+use crate::{Revision, setters, wire_enum, wire_report, wire_struct};
 
 /// A subscription to the changes of the keys with a prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,7 +29,8 @@ setters!(Feed { prefix: impl Into<Bytes>, user: impl Into<String>, position: Rev
 impl Feed {
     /// A feed of all future changes of all keys.
     pub fn new(name: impl Into<String>) -> Self {
-        let (prefix, user) = (Bytes::new(), String::new());
+        let prefix = Bytes::new();
+        let user = String::new();
         Self { name: name.into(), id: 0, prefix, user, position: 0, max_lag: DEFAULT_FEED_MAX_LAG }
     }
 
@@ -76,7 +77,7 @@ pub struct FeedList {
     /// The oldest readable revision; -1 before the first compaction.
     pub compacted: Revision,
 }
-wire_struct!(FeedList { feeds, compacted });
+wire_report!(FeedList { feeds, compacted });
 
 /// A command that changes feeds. It makes no revision.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::{
-    KeptCounts, KeptKey, KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_struct,
+    KeptCounts, KeptKey, KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_report,
+    wire_struct,
 };
 
 /// How the author of a change was identified.
@@ -110,7 +111,7 @@ pub struct KeyChange {
     /// earlier changes are missing then.
     pub compacted: bool,
 }
-wire_struct!(KeyChange { key, revision, by, old, new, compacted });
+wire_report!(KeyChange { key, revision, by, old, new, compacted });
 
 /// Requests a page of the changes of some keys, the newest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -155,7 +156,7 @@ pub struct HistoryPage {
     /// Where the next page continues; `None` on the last page.
     pub next: Option<Bytes>,
 }
-wire_struct!(HistoryPage { changes, compacted, next });
+wire_report!(HistoryPage { changes, compacted, next });
 
 /// A state of the keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -229,7 +230,7 @@ pub struct DiffPage {
     /// Where the next page continues; `None` on the last page.
     pub next: Option<Bytes>,
 }
-wire_struct!(DiffPage { from, to, changes, kept, counts, next });
+wire_report!(DiffPage { from, to, changes, kept, counts, next });
 
 /// How many keys differ between two states, by kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -310,4 +311,4 @@ pub struct UndoPreview {
     /// These later changes, from the values of the revision to the current ones.
     pub conflicts: Vec<KeyChange>,
 }
-wire_struct!(UndoPreview { revision, by, keys, changes, kept_keys, kept, conflicting_keys, conflicts });
+wire_report!(UndoPreview { revision, by, keys, changes, kept_keys, kept, conflicting_keys, conflicts });

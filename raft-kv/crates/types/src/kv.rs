@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{KeyAccess, LeaseId, Revision, wire_enum, wire_struct};
+use crate::{KeyAccess, LeaseId, Revision, wire_enum, wire_report, wire_struct};
 
 /// A key and its value at one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -45,7 +45,8 @@ pub struct KeyValueRef<'a> {
 impl<'a> From<&'a KeyValue> for KeyValueRef<'a> {
     fn from(kv: &'a KeyValue) -> Self {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-        let (create_revision, mod_revision) = (*create_revision, *mod_revision);
+        let create_revision = *create_revision;
+        let mod_revision = *mod_revision;
         Self { key, create_revision, mod_revision, version: *version, value, lease: *lease }
     }
 }
@@ -67,7 +68,8 @@ pub trait KeyCollector: Default + Send + 'static {
 impl KeyCollector for Vec<KeyValue> {
     fn add(&mut self, kv: KeyValueRef<'_>) {
         let KeyValueRef { key, create_revision, mod_revision, version, value, lease } = kv;
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
         self.push(KeyValue { key, create_revision, mod_revision, version, value, lease });
     }
 
@@ -480,7 +482,7 @@ pub struct LeaseStatus {
     /// The keys attached to the lease, if requested.
     pub keys: Vec<Bytes>,
 }
-wire_struct!(LeaseStatus { id, remaining as seconds_or_none, granted as whole_seconds, keys });
+wire_report!(LeaseStatus { id, remaining as seconds_or_none, granted as whole_seconds, keys });
 
 /// Watches a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

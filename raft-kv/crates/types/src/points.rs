@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{KeptCounts, KeyRange, Revision, wire_enum, wire_struct};
+use crate::{KeptCounts, KeyRange, Revision, wire_enum, wire_report, wire_struct};
 
 /// The prefix of rollback points that are created by rollbacks. Clients cannot use it.
 pub const UNDO_PREFIX: &str = "before-rollback-";
@@ -83,7 +83,8 @@ impl PointChange {
     pub fn stamp(&mut self, who: &str, millis: i64) {
         match self {
             Self::Create { author, now, .. } | Self::Rollback { author, now, .. } => {
-                (*author, *now) = (who.to_owned(), millis);
+                *author = who.to_owned();
+                *now = millis;
             }
             Self::Tidy { now } => *now = millis,
             Self::Remove { .. } | Self::SetSchedule(_) | Self::RemoveSchedule { .. } => {}
@@ -210,4 +211,4 @@ pub struct PointList {
     /// The schedules, ordered by name.
     pub schedules: Vec<ScheduleStatus>,
 }
-wire_struct!(PointList { points, schedules });
+wire_report!(PointList { points, schedules });

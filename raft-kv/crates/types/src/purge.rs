@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use crate::{NodeId, Role, setters, wire_struct};
+use crate::{NodeId, Role, setters, wire_report, wire_struct};
 
 /// What a purge removes besides all tokens, all logins, and all administrators that are not kept. The node that
 /// sends it is always kept.
@@ -48,7 +48,7 @@ pub struct ReportedNode {
     /// Why it is removed or listed, for people.
     pub reason: String,
 }
-wire_struct!(ReportedNode { id, name, role, reason });
+wire_report!(ReportedNode { id, name, role, reason });
 
 /// What a purge does, or has done.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -76,7 +76,7 @@ pub struct PurgeReport {
     /// Whether autolock is on. The purge does not replace the unlock key, because an operator must store it.
     pub autolock: bool,
 }
-wire_struct!(PurgeReport {
+wire_report!(PurgeReport {
     removed,
     kept,
     other_nodes,

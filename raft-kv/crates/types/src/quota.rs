@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::{wire_enum, wire_struct};
+use crate::{wire_enum, wire_report};
 
 /// The size of the live keys and the quota. Only the current version of each key counts. All
 /// members have the same values at the same revision.
@@ -17,7 +17,7 @@ pub struct Usage {
     /// The quota for `bytes`; `None` for no quota.
     pub quota: Option<u64>,
 }
-wire_struct!(Usage { bytes, keys, quota });
+wire_report!(Usage { bytes, keys, quota });
 
 /// Returns or sets the quota.
 #[derive(Clone, PartialEq, Eq, Debug)]

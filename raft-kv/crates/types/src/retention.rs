@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::Rejection;
 use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
-use crate::{setters, wire_enum, wire_struct};
+use crate::{setters, wire_enum, wire_report, wire_struct};
 
 /// The limits on the history, a setting of the cluster. A revision is compacted when it exceeds any of
 /// them, unless a feed still needs it.
@@ -90,4 +90,4 @@ pub struct HistoryUsage {
     /// not part of `bytes`.
     pub holding_points: u64,
 }
-wire_struct!(HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points });
+wire_report!(HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points });

@@ -8,7 +8,7 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 use crate::codec::{Malformed, Reader, Wire, malformed};
-use crate::{NodeId, RootDigest, SealedSecret, SecretString, wire_enum, wire_struct};
+use crate::{NodeId, RootDigest, SealedSecret, SecretString, wire_enum, wire_report, wire_struct};
 
 /// The number of a data key. The first one is 1, and each new one is higher.
 pub type DataKeyId = u64;
@@ -231,4 +231,4 @@ pub struct AutolockStatus {
     /// The unlock key as users enter it, if it was requested.
     pub key: Option<SecretString>,
 }
-wire_struct!(AutolockStatus { locked, version, active, settled, pending, key });
+wire_report!(AutolockStatus { locked, version, active, settled, pending, key });

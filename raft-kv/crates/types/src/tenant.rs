@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{readable, setters, wire_enum, wire_struct};
+use crate::{readable, setters, wire_enum, wire_report, wire_struct};
 
 /// What limits apply to. A request must be within the limits of all its tenants.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -94,7 +94,7 @@ pub struct TenantStatus {
     /// What it uses.
     pub usage: TenantUsage,
 }
-wire_struct!(TenantStatus { id, tenant, limits, usage });
+wire_report!(TenantStatus { id, tenant, limits, usage });
 
 /// How a request uses a key, and thereby which rate of a tenant it counts for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

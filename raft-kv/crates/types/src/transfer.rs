@@ -1,6 +1,6 @@
 //! The progress of snapshot transfers between members.
 
-use crate::{NodeId, wire_struct};
+use crate::{NodeId, wire_report};
 
 /// The progress of one snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -14,7 +14,7 @@ pub struct TransferStatus {
     /// Average transfer rate since the start, in bytes per second.
     pub rate: u64,
 }
-wire_struct!(TransferStatus { member, bytes, done, rate });
+wire_report!(TransferStatus { member, bytes, done, rate });
 
 impl TransferStatus {
     /// The progress in whole percent.
@@ -39,4 +39,4 @@ pub struct TransferCounts {
     /// Transfers in progress to this member.
     pub receiving: Vec<TransferStatus>,
 }
-wire_struct!(TransferCounts { made, sent, received, reused, sending, receiving });
+wire_report!(TransferCounts { made, sent, received, reused, sending, receiving });

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{setters, wire_struct};
+use crate::{setters, wire_report, wire_struct};
 
 /// Requests a page of the keys and folders below a prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -33,7 +33,7 @@ pub struct TreeEntry {
     /// keys, so that the rest was not counted.
     pub has_more: bool,
 }
-wire_struct!(TreeEntry { path, is_folder, keys, bytes, has_more });
+wire_report!(TreeEntry { path, is_folder, keys, bytes, has_more });
 
 /// One page of keys and folders.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -43,4 +43,4 @@ pub struct TreePage {
     /// Where the next page continues; `None` on the last page.
     pub next: Option<Bytes>,
 }
-wire_struct!(TreePage { entries, next });
+wire_report!(TreePage { entries, next });

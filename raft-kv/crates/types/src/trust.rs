@@ -13,7 +13,7 @@ use crate::codec::{Malformed, Reader, Wire};
 use crate::limits::{MAX_CLOCK_DIFFERENCE, REPLACED_CERTIFICATE_GRACE};
 use crate::{
     AutolockStatus, DataKeyId, MemberRecord, NodeId, Purge, PurgeReport, ResealedSecret, Role, SealingKeys,
-    wire_enum, wire_struct,
+    wire_enum, wire_report, wire_struct,
 };
 
 macro_rules! digest {
@@ -825,7 +825,7 @@ pub struct CaStatus {
     /// The time at the leader when it answered.
     pub now: SystemTime,
 }
-wire_struct!(CaStatus + Default {
+wire_report!(CaStatus + Default {
     trust_revision,
     roots,
     digests,

@@ -154,7 +154,8 @@ pub enum FailureAction {
 
 impl Default for Deploy {
     fn default() -> Self {
-        let (restart_policy, update_config) = (RestartPolicy::default(), UpdateConfig::default());
+        let restart_policy = RestartPolicy::default();
+        let update_config = UpdateConfig::default();
         Self {
             mode: Mode::Replicated,
             replicas: 1,
@@ -173,8 +174,10 @@ impl Default for RestartPolicy {
 
 impl Default for UpdateConfig {
     fn default() -> Self {
-        let (order, failure_action) = (Order::StopFirst, FailureAction::Pause);
-        let (delay, monitor) = (Duration::ZERO, Duration::from_secs(5));
+        let order = Order::StopFirst;
+        let failure_action = FailureAction::Pause;
+        let delay = Duration::ZERO;
+        let monitor = Duration::from_secs(5);
         Self { order, parallelism: 1, delay, failure_action, monitor }
     }
 }
@@ -251,7 +254,8 @@ fn is_in_names(symbol: char) -> bool {
 /// can be in a directory.
 fn default_name(path: &Path) -> String {
     let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().to_lowercase();
-    let (dir, file) = (text(path.parent().and_then(Path::file_name)), text(path.file_stem()));
+    let dir = text(path.parent().and_then(Path::file_name));
+    let file = text(path.file_stem());
     let name =
         if ["compose", "docker-compose"].contains(&file.as_str()) { dir } else { format!("{dir}-{file}") };
     let name: String = name.chars().filter(|symbol| is_in_names(*symbol)).collect();

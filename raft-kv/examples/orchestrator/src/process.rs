@@ -120,7 +120,9 @@ impl TaskProcesses {
                 let (stop, stopped) = channel();
                 self.running.insert(id.to_owned(), stop);
                 self.report(id, FinalState::new(TaskState::Running, ""));
-                let (id, file, reports) = (id.to_owned(), self.file(id), self.reports.clone());
+                let file = self.file(id);
+                let id = id.to_owned();
+                let reports = self.reports.clone();
                 thread::spawn(move || {
                     let end = watch(group, &stopped);
                     let kept = serde_json::to_vec(&end).map_err(io::Error::other);

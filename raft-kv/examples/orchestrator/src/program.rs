@@ -9,7 +9,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Waits for SIGTERM or SIGINT.
 pub fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}

@@ -157,7 +157,8 @@ impl<'a> Slot<'a> {
             let node = task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
             let there = node.is_none_or(|node| node.is_some());
             let drained = node.flatten().is_some_and(|node| node.availability == Availability::Drain);
-            let (ours, ended) = (task.spec == *run, task.status.state.is_final());
+            let ours = task.spec == *run;
+            let ended = task.status.state.is_final();
             slot.changed |= !ours;
             match () {
                 () if ended && ours => slot.ended.push(task),
@@ -233,7 +234,8 @@ fn update_service(
     now: SystemTime,
     decision: &mut Decision,
 ) {
-    let (update, restart) = (&service.deploy.update_config, &service.deploy.restart_policy);
+    let update = &service.deploy.update_config;
+    let restart = &service.deploy.restart_policy;
     if update.failure_action == FailureAction::Rollback && slots.iter().any(|slot| slot.update_failed(update))
     {
         decision.roll_back = Some(name.to_owned());

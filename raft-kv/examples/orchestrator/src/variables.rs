@@ -41,7 +41,8 @@ impl Variables {
     }
 
     fn replace(&mut self, text: &str) -> Result<String, String> {
-        let (mut out, mut rest) = (String::new(), text);
+        let mut out = String::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once('$') {
             out.push_str(before);
             rest = if let Some(after) = after.strip_prefix('$') {

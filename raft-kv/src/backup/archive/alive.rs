@@ -20,7 +20,8 @@ use crate::member::start_error::StartError;
 /// Records that the archive ends where `last` ends, and at its time.
 pub(crate) fn write(part: PartialFile, last: BackupInfo, key: Option<&BackupKey>) -> Result<(), StartError> {
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
-    let (since, since_index) = (revision, index);
+    let since = revision;
+    let since_index = index;
     let info = BackupInfo {
         cluster,
         revision,

@@ -115,7 +115,8 @@ fn position(text: &str) -> Option<Position> {
 /// Formats a time as in file names: 20261122T100000Z.
 fn format_time(seconds: i64) -> String {
     let at = OffsetDateTime::from_unix_timestamp(seconds.clamp(0, MAX_TIME)).expect("the time is in range");
-    let (date, time) = (at.date(), at.time());
+    let date = at.date();
+    let time = at.time();
     format!(
         "{:04}{:02}{:02}T{:02}{:02}{:02}Z",
         date.year(),

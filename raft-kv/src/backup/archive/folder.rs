@@ -134,7 +134,8 @@ impl ArchiveFolder {
         &self,
         change: impl FnOnce(&Location) -> Result<T, StartError> + Send + 'static,
     ) -> Result<T, StartError> {
-        let (folder, lock) = (self.folder.clone(), self.lock.clone());
+        let folder = self.folder.clone();
+        let lock = self.lock.clone();
         blocking(move || match lock.as_ref().map(|lock| lock.lock()) {
             Some(lock) if lock.is_none() => Err(refused(folder, "the archiver has stopped")),
             _held => change(&folder),
@@ -147,7 +148,8 @@ impl ArchiveFolder {
         entry: ArchiveFile,
         key: Option<&BackupKey>,
     ) -> impl Future<Output = Result<BackupSummary, StartError>> + use<> {
-        let (file, key) = (Catalog::file(&self.folder, entry), key.cloned());
+        let file = Catalog::file(&self.folder, entry);
+        let key = key.cloned();
         blocking(move || verify_backup(file, key.as_ref()))
     }
 
@@ -171,7 +173,8 @@ impl ArchiveFolder {
         &self,
         written: Position,
     ) -> impl Future<Output = Result<(), StartError>> + use<> {
-        let (folder, full) = (self.folder.clone(), self.catalog.newest_full());
+        let folder = self.folder.clone();
+        let full = self.catalog.newest_full();
         blocking(move || {
             let listed = Catalog::read(&folder)?;
             let why = match listed.broken_after(written) {
@@ -205,7 +208,8 @@ impl ArchiveFolder {
 
     /// Why the archive has lost its end, if it has.
     pub(crate) async fn lost_end(&self, key: Option<&BackupKey>) -> Result<Option<String>, StartError> {
-        let (folder, key) = (self.folder.clone(), key.cloned());
+        let folder = self.folder.clone();
+        let key = key.cloned();
         let Listing { catalog, end } = blocking(move || Listing::read(&folder, key.as_ref())).await?;
         Ok(end.err().filter(|_| !catalog.is_empty()))
     }
@@ -251,7 +255,8 @@ impl ArchiveFolder {
         key: Option<&BackupKey>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
-        let (info, owned) = (BackupInfo { follows: tail.digest.clone(), ..info }, key.cloned());
+        let info = BackupInfo { follows: tail.digest.clone(), ..info };
+        let owned = key.cloned();
         let (entry, backup) =
             self.change(move |folder| write_changes(folder, info, owned.as_ref(), blocks)).await?;
         self.catalog.add(entry);

@@ -182,7 +182,8 @@ fn verified(
     for entry in &catalog.fulls {
         ends.entry(entry.to).or_default().push(look(*entry)?.digest);
     }
-    let (mut breaks, mut last_break) = (Vec::new(), None::<Position>);
+    let mut breaks = Vec::new();
+    let mut last_break = None::<Position>;
     for entry in &catalog.changes {
         let found = look(*entry)?;
         // The files that lead to the first full backup were removed as obsolete.
@@ -275,7 +276,8 @@ pub(crate) async fn select_files(
             missing: None,
         });
     }
-    let (folder, key) = (file.clone(), key.cloned());
+    let folder = file.clone();
+    let key = key.cloned();
     let Listing { catalog, end } = blocking(move || read(&folder, key.as_ref())).await?;
     if !changes.is_empty() {
         return Err(refused(&file, "an archive includes its incremental backups; do not give others"));

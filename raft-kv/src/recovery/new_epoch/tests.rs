@@ -143,7 +143,10 @@ async fn damaged_log_is_discarded_only_on_request() {
     let RecoverStatus::Done(recovery) = recover_from_quorum_loss(&dir, &given_up).await.unwrap() else {
         panic!()
     };
-    assert_eq!((recovery.without_log, recovery.last.1, recovery.uncertain()), (true, recovery.applied, 0));
+    assert_eq!(
+        (recovery.without_log, recovery.last_index, recovery.uncertain()),
+        (true, recovery.applied, 0)
+    );
     let node = open(&dir).await;
     let (header, _) = node.client().put_with(put("new", "v")).await.unwrap();
     assert!(header.revision > recovery.new_revision);

@@ -79,7 +79,8 @@ fn unused_option(root: &Command, matches: &ArgMatches) -> Option<String> {
         let own = command.get_arguments().find(|own| own.get_id() == option.get_id());
         !own.is_some_and(Arg::is_global_set)
     })?;
-    let (name, option) = (names.join(" "), option.get_long()?.to_owned());
+    let name = names.join(" ");
+    let option = option.get_long()?.to_owned();
     let has_own = command.get_arguments().any(|own| own.get_long() == Some(option.as_str()));
     Some(if has_own {
         format!("'--{option}' must follow '{name}', which has an option of that name")

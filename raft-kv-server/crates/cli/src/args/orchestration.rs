@@ -4,9 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use raft_kv::Revision;
+use raft_kv::history::Moment;
 use raft_kv::orchestration::{AlertKind, Availability, TaskState};
 
 use super::ConnectArgs;
+use super::moment::parse_moment;
 
 #[derive(Args, Debug)]
 pub struct StateArgs {
@@ -62,6 +64,16 @@ pub enum StateCommand {
         /// its current version]
         #[arg(long, value_name = "VERSION")]
         version: Option<Revision>,
+    },
+    /// Give one object its earlier spec, labels and references again, as a new version
+    Rollback {
+        /// Kind of the object
+        kind: String,
+        /// Name or ID of the object
+        name: String,
+        /// Moment to return to, such as 1207, 10m or a rollback point [default: before its last change]
+        #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
+        to: Option<Moment>,
     },
     /// Delete an object that no other object refers to
     #[command(visible_alias = "remove")]

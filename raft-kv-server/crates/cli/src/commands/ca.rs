@@ -18,7 +18,8 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
         CaCommand::Rotate(rotate) => {
             let RotateArgs { deadline, detach, yes, .. } = **rotate;
-            let (key, cross) = (rotate.ca_key.as_deref(), rotate.cross_cert.as_deref());
+            let key = rotate.ca_key.as_deref();
+            let cross = rotate.cross_cert.as_deref();
             let new = rotate.ca_cert.as_deref().map(|cert| read_custom_root(cert, key, cross)).transpose()?;
             if let Some(purge) = theft::purge_of(&rotate.theft)? {
                 return theft::run(connect, client, rotate, (purge, new), output).await;

@@ -181,7 +181,9 @@ impl RotationProgress {
                 format!("{phase}    only root {root} is trusted{kept}{excluded}\n")
             }
             phase => {
-                let (ready, nodes, pending) = (self.ready(), self.nodes, list("pending", &self.pending));
+                let ready = self.ready();
+                let nodes = self.nodes;
+                let pending = list("pending", &self.pending);
                 let blocked = if self.blocked { "; blocked: too few members are ready" } else { "" };
                 format!("{phase:<10} root {root}: {ready} of {nodes} nodes are ready{pending}{blocked}\n")
             }
@@ -201,12 +203,14 @@ impl<'a> RotationFollower<'a> {
     }
 
     pub(super) async fn run(mut self, wait: bool, output: &mut Output) -> Result<(), Failure> {
-        let (mut aborting, started) = (false, Instant::now());
+        let mut aborting = false;
+        let started = Instant::now();
         let mut bar = Progress::new(output.json());
         loop {
             let status = self.status().await?;
             if let Some(rotation) = &status.rotation {
-                (self.target, aborting) = (Some(rotation.target), rotation.aborting);
+                self.target = Some(rotation.target);
+                aborting = rotation.aborting;
             }
             // The whole rotation may have passed between two requests.
             let new_root =
@@ -328,7 +332,8 @@ pub(super) fn status_json(status: &CaStatus) -> StatusJson<'_> {
     let RotationProgress { phase, pending, blocked, .. } = RotationProgress::of(status, None);
     let rotation = status.rotation.as_ref().map(|rotation| {
         let CaRotation { id, phase, target, stolen, aborting, .. } = *rotation;
-        let (started, deadline) = (to_seconds(rotation.started), to_seconds(rotation.deadline));
+        let started = to_seconds(rotation.started);
+        let deadline = to_seconds(rotation.deadline);
         RotationJson { id, phase: phase.as_str(), target, started, deadline, stolen, aborting, blocked }
     });
     let CaStatus { trust_revision, external, digests: ref roots, ref replaced, .. } = *status;

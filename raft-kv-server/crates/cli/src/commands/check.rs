@@ -14,7 +14,8 @@ use crate::secret::read_unlock_key;
 
 pub async fn run(args: &CheckArgs, output: &mut Output) -> Result<(), Failure> {
     let unlock = read_unlock_key(args.unlock_key_file.as_deref())?;
-    let (progress, data_dir) = (Progress::new(output.json()), args.data_dir.clone());
+    let progress = Progress::new(output.json());
+    let data_dir = args.data_dir.clone();
     let check = spawn_blocking(move || check_data_dir(&data_dir, unlock.as_ref()));
     let checked = progress.during("check", Measure::reading(&args.data_dir), check).await;
     let report = checked.expect("the check does not panic")?;
@@ -101,7 +102,8 @@ struct StateJson {
 
 fn as_json(report: &CheckReport) -> ReportJson<'_> {
     let log = report.log.map(|LogSummary { identity, boundary, end, term, whole, .. }| {
-        let (cluster, member) = (identity.cluster, identity.node);
+        let cluster = identity.cluster;
+        let member = identity.node;
         LogJson { cluster, member, boundary, last_term: end.term, last_index: end.index, term, whole }
     });
     let state = report.state.as_ref().map(|state| StateJson {
@@ -129,7 +131,8 @@ fn as_text(report: &CheckReport) -> String {
         text.push_str(&format!("unseen  {unseen}\n"));
     }
     if let Some(log) = &report.log {
-        let (end, boundary) = (log.end.index, log.boundary);
+        let end = log.end.index;
+        let boundary = log.boundary;
         text.push_str(&format!("log     entries {} to {end}, term {}\n", boundary + 1, log.term));
     }
     if let Some(state) = &report.state {

@@ -30,7 +30,7 @@ pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failur
     output.print(
         || overview.json(info_json(&info)),
         || {
-            fields([info_rows(&info, overview.role(&info)), overview.rows(&info.version)].concat())
+            fields([info_rows(&info, overview.role(&info)), overview.rows(&info)].concat())
                 + overview.members_text()
         },
     )
@@ -57,7 +57,8 @@ pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
     let list = |all: &[TransferStatus]| all.iter().map(|one| transfer_json(one, true)).collect();
     let TransferCounts { made, sent: sent_bytes, received: received_bytes, reused: reused_bytes, .. } =
         info.snapshots;
-    let (sending, receiving) = (list(&info.snapshots.sending), list(&info.snapshots.receiving));
+    let sending = list(&info.snapshots.sending);
+    let receiving = list(&info.snapshots.receiving);
     InfoJson {
         info,
         snapshots: SnapshotsJson { made, sent_bytes, received_bytes, reused_bytes, sending, receiving },
@@ -130,7 +131,7 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
     let request = async {
         let client = connect(&connection).await?;
         let (_, info) = client.info().await?;
-        Ok::<_, Failure>((info.version, client.cluster_versions().await?.cluster))
+        Ok::<_, Failure>((info.version, info.cluster_version))
     };
     let silent = |_| Err(Failure::new(Kind::NotDone, "no member has responded in time"));
     let response = tokio::time::timeout(limit, request).await.unwrap_or_else(silent);
@@ -139,7 +140,8 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
     {
         output.advise(&format!("The versions of the member and the cluster are unknown: {failure}"));
     }
-    let (client, (member, cluster)) = (env!("CARGO_PKG_VERSION"), response.ok().unzip());
+    let client = env!("CARGO_PKG_VERSION");
+    let (member, cluster) = response.ok().unzip();
     output.print(
         || Summary::Version { client, member: member.as_deref(), cluster_version: cluster },
         || {
@@ -246,6 +248,7 @@ mod tests {
             "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
              "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
+             "cluster_version":0,"supported_version":0,
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;

@@ -50,7 +50,8 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
         if value.is_some()
             && let Some(setting) = values.iter_mut().find(unset)
         {
-            (setting.value, setting.source) = (value, Source::Remembered);
+            setting.value = value;
+            setting.source = Source::Remembered;
         }
     }
 }

@@ -49,7 +49,8 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         .since(since)
         .by(args.by.clone().unwrap_or_default())
         .page(page);
-    let (mut listed, mut last) = (0, 0);
+    let mut listed = 0;
+    let mut last = 0;
     let compacted = loop {
         request.limit = args.limit.saturating_sub(listed);
         let (_, mut page) = client.history(request.clone()).await?;
@@ -102,7 +103,9 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let range = KeyRange::prefix(args.encoding.parse_prefix(args.prefix.as_ref())?);
     let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
     let client = connect(&args.connect).await?;
-    let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, DiffCounts::default());
+    let mut unsorted = Vec::new();
+    let mut bytes = 0;
+    let mut counts = DiffCounts::default();
     let mut hidden = 0;
     let (from, to) = loop {
         let (_, page) = client.diff(request.clone()).await?;
@@ -260,7 +263,8 @@ fn heading(revision: Revision, by: Option<&Attribution>) -> String {
         return format!("revision {revision}, author unknown\n");
     };
     let reason = if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
-    let (at, ago) = (timestamp(*time), relative_time(*time, SystemTime::now()));
+    let at = timestamp(*time);
+    let ago = relative_time(*time, SystemTime::now());
     format!("revision {revision}, {at} ({ago}), by {}{reason}\n", escape(author.to_string().as_bytes()))
 }
 
@@ -346,9 +350,12 @@ fn change_json(change: &KeyChange) -> ChangeJson<'_> {
     let side = |name, kv: &Option<KeyValue>| {
         kv.as_ref().map(|kv| (json::bytes(name, &kv.value), lease_json(kv.lease))).unzip()
     };
-    let ((old, old_lease), (new, new_lease)) = (side("old", &change.old), side("new", &change.new));
-    let (key, author) = (json::bytes("key", &change.key), change.by.as_ref().map(author_json));
-    let (revision, compacted) = (Some(change.revision).filter(|revision| *revision > 0), change.compacted);
+    let (old, old_lease) = side("old", &change.old);
+    let (new, new_lease) = side("new", &change.new);
+    let key = json::bytes("key", &change.key);
+    let author = change.by.as_ref().map(author_json);
+    let revision = Some(change.revision).filter(|revision| *revision > 0);
+    let compacted = change.compacted;
     let change = ChangeKind::of(change).name();
     ChangeJson { change, key, old, old_lease, new, new_lease, revision, author, compacted }
 }

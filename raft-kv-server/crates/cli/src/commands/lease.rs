@@ -102,7 +102,8 @@ fn existing(status: LeaseStatus, id: LeaseId) -> Result<LeaseStatus, Failure> {
 }
 
 fn status_text(status: &LeaseStatus) -> String {
-    let (id, remaining) = (lease_text(status.id), exact(status.remaining.unwrap_or_default()));
+    let id = lease_text(status.id);
+    let remaining = exact(status.remaining.unwrap_or_default());
     let mut text = format!("lease {id}: {remaining} of {} remaining\n", exact(status.granted));
     for key in &status.keys {
         text.push_str(&format!("  {}\n", escape(key)));

@@ -34,7 +34,8 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
         MemberCommand::Add { name, addr } => add(&args.connect, &client, name, addr, output).await,
         MemberCommand::Update { member, addr } => {
             let (_, members) = client.members().await?;
-            let (id, addr) = (find(&members, member)?, parse_endpoint(addr)?);
+            let id = find(&members, member)?;
+            let addr = parse_endpoint(addr)?;
             let known = members.into_iter().map(|member| member.record).find(|record| record.id == id);
             let record = known.ok_or(Rejection::MemberNotFound { id })?;
             let what = format!("now has the address {addr}");

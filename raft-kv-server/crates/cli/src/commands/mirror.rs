@@ -121,7 +121,8 @@ impl Mirror {
     ) -> Result<Option<FollowResult>, Failure> {
         let mut progress_ticks = ticks(PROGRESS_INTERVAL);
         let mut lease_ticks = ticks(LEASE_INTERVAL);
-        let (mut last_response, mut last_event) = (Instant::now(), Instant::now());
+        let mut last_response = Instant::now();
+        let mut last_event = Instant::now();
         loop {
             if let Some(stop_at) = self.stop_at {
                 let quiet = self.progress >= stop_at && last_event.elapsed() >= SETTLE_TIME;

@@ -26,7 +26,8 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
         NodeCommand::Rm { node } => {
             let node = nodes.find(node)?;
             client.node_remove(node.id()).await?;
-            let (id, name) = (node.id(), node.name());
+            let id = node.id();
+            let name = node.name();
             output.print(
                 || Summary::NodeRemoved { id, name, removed: true },
                 || format!("node {id} ({name}) is removed and its certificate is revoked"),
@@ -35,7 +36,9 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
         NodeCommand::Readmit { node } => {
             let node = nodes.find(node)?;
             client.node_readmit(node.id()).await?;
-            let (id, name, role) = (node.id(), node.name(), node.record.role);
+            let id = node.id();
+            let name = node.name();
+            let role = node.record.role;
             let what =
                 format!("can rejoin within one day, with its data and a join token for the role {role}");
             output.print(
@@ -63,8 +66,10 @@ pub(super) struct CertificateJson<'a> {
 
 pub(super) fn certificate_json<'a>(status: &CaStatus, node: &'a CertifiedNode) -> CertificateJson<'a> {
     let CertifiedNode { id, ref name, role, issuer, verified, ref error, .. } = *node;
-    let (issued, expires) = (to_seconds(node.issued), node.expires.map(to_seconds));
-    let (pending, excluded) = (status.pending.contains(&id), status.is_excluded(node));
+    let issued = to_seconds(node.issued);
+    let expires = node.expires.map(to_seconds);
+    let pending = status.pending.contains(&id);
+    let excluded = status.is_excluded(node);
     CertificateJson { id, name, role, issuer, verified, issued, expires, error, pending, excluded }
 }
 
@@ -217,7 +222,8 @@ impl NodeList {
     }
 
     fn node_text(&self, node: &NodeView) -> Text {
-        let (record, now) = (&node.record, self.status.now);
+        let record = &node.record;
+        let now = self.status.now;
         let seen = record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
         let mut rows = vec![
             ("id", node.id().to_string()),

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv::limits::MAX_REQUEST_BYTES;
+use raft_kv::limits::{MAX_REQUEST_BYTES, ORCHESTRATION_PREFIX};
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
     SystemClock, Task, TaskBy, Worker,
 };
 use raft_kv::unix_time::to_millis;
-use raft_kv::{Client, Error, NodeId, Revision};
+use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::state_client::StateClient;
@@ -29,6 +29,7 @@ use crate::args::{
     WorkerArgs, WorkerCommand,
 };
 use crate::bytes_arg::escape;
+use crate::commands::moment::given_revision;
 use crate::connect::{connect, grpc_channel};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -83,6 +84,23 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
                 UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
             let made = services().await?.update(request).await.map_err(service_error)?.into_inner();
             print_object(made.object, "updated", output)
+        }
+        StateCommand::Rollback { kind, name, to } => {
+            let current = find(&orchestrator, kind, name).await?;
+            let key = KeyRange::key(format!("{ORCHESTRATION_PREFIX}o/{kind}/{}", current.key.id));
+            let revision = given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
+            let Some(Object { spec, labels, refs, .. }) =
+                orchestrator.object_at(&current.key, revision).await?
+            else {
+                return Err(Failure::not_found(format!(
+                    "{kind} {name} did not exist at revision {revision}"
+                )));
+            };
+            let object = Object { spec, labels, refs, ..current };
+            let request =
+                UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+            let made = services().await?.update(request).await.map_err(service_error)?.into_inner();
+            print_object(made.object, "rolled back", output)
         }
         StateCommand::Rm { kind, name, version } => {
             let object = find(&orchestrator, kind, name).await?;
@@ -174,8 +192,10 @@ fn shown_spec(object: &Object) -> &[u8] {
 
 fn object_json(object: &Object) -> ObjectJson<'_> {
     let Object { ref key, ref name, version, ref labels, ref refs, .. } = *object;
-    let (spec, status) = (json::bytes("spec", shown_spec(object)), json::bytes("status", &object.status));
-    let (created, updated) = (to_millis(object.created), to_millis(object.updated));
+    let spec = json::bytes("spec", shown_spec(object));
+    let status = json::bytes("status", &object.status);
+    let created = to_millis(object.created);
+    let updated = to_millis(object.updated);
     ObjectJson { key, name, version, labels: labels_json(labels), refs, spec, status, created, updated }
 }
 
@@ -188,8 +208,9 @@ fn objects_text(objects: &[Object]) -> Text {
 
 fn object_text(object: &Object) -> String {
     let Object { key: ObjectKey { kind, id }, name, version, .. } = object;
-    let (labels, status, spec) =
-        (labels_text(object.labels.clone()), escape(&object.status), escape(shown_spec(object)));
+    let labels = labels_text(object.labels.clone());
+    let status = escape(&object.status);
+    let spec = escape(shown_spec(object));
     let spec = if object.key.is_secret() { "(hidden)".into() } else { spec };
     format!("{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n")
 }
@@ -424,8 +445,10 @@ struct WorkerJson<'a> {
 
 fn node_json(node: &Worker) -> WorkerJson<'_> {
     let Worker { id, ref name, since, version, .. } = *node;
-    let (state, availability) = (node.state.as_str(), node.availability.as_str());
-    let (labels, description) = (labels_json(&node.labels), json::bytes("description", &node.description));
+    let state = node.state.as_str();
+    let availability = node.availability.as_str();
+    let labels = labels_json(&node.labels);
+    let description = json::bytes("description", &node.description);
     WorkerJson { id, name, state, since: to_millis(since), availability, labels, description, version }
 }
 
@@ -500,7 +523,9 @@ struct AlertJson<'a> {
 
 fn alert_json(alert: &Alert) -> AlertJson<'_> {
     let Alert { kind, ref subject, ref text, count, .. } = *alert;
-    let (first, last, ended) = (to_millis(alert.first), to_millis(alert.last), alert.ended.map(to_millis));
+    let first = to_millis(alert.first);
+    let last = to_millis(alert.last);
+    let ended = alert.ended.map(to_millis);
     AlertJson { cause: kind.as_str(), subject, text, first, last, count, ended }
 }
 

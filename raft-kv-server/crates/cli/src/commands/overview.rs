@@ -1,4 +1,4 @@
-//! The part of `info` about the whole cluster: the members and their lag, a rotation of the root,
+//! The part of `status` about the whole cluster: the members and their lag, a rotation of the root,
 //! rollback points, and the number of objects, tasks and nodes. A worker gets only information
 //! about itself.
 //!
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv::certificates::{CaStatus, CertifiedNode};
-use raft_kv::cluster::{ClusterVersion, ClusterVersions, Member};
+use raft_kv::cluster::{ClusterVersion, Member};
 use raft_kv::history::HistoryUsage;
 use raft_kv::monitoring::{BackgroundFailure, Follower, Info};
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
@@ -40,7 +40,6 @@ pub struct Overview {
     alerts: Option<usize>,
     /// Whether the alerts can't be read, although there is a leader and the caller may read them.
     are_alerts_missing: bool,
-    versions: Option<ClusterVersions>,
     /// The name and the failing background tasks of each member that has responded.
     failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
 }
@@ -55,8 +54,6 @@ struct OverviewJson<'a, I> {
     history: Option<HistoryUsageJson>,
     points: Option<usize>,
     alerts: Option<usize>,
-    cluster_version: Option<ClusterVersion>,
-    supported_version: Option<ClusterVersion>,
     #[serde(flatten)]
     counts: Option<CountsJson<'a>>,
 }
@@ -113,14 +110,13 @@ impl Overview {
         let load_alerts = async {
             Some(has_leader.then_some(tokio::time::timeout(PART_TIMEOUT, all_alerts(client)))?.await)
         };
-        let ((members, stale, infos), trust, history, points, counts, alerts, versions) = tokio::join!(
+        let ((members, stale, infos), trust, history, points, counts, alerts) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
             optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, orchestrator.counts()),
             load_alerts,
-            optional(true, client.cluster_versions()),
         );
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
@@ -145,7 +141,6 @@ impl Overview {
             ),
             alerts: alerts
                 .and_then(|all| Some(all.ok()?.ok()?.iter().filter(|alert| alert.ended.is_none()).count())),
-            versions,
             members,
         }
     }
@@ -185,8 +180,6 @@ impl Overview {
             history: self.history.as_ref().map(history_json),
             points: self.points,
             alerts: self.alerts,
-            cluster_version: self.versions.map(|versions| versions.cluster),
-            supported_version: self.versions.map(|versions| versions.member),
             counts: self.counts.as_ref().map(|counts| CountsJson {
                 objects: &counts.objects,
                 tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),
@@ -196,9 +189,9 @@ impl Overview {
     }
 
     /// The same as text, beginning with the version of the member.
-    pub fn rows(&self, version: &str) -> Vec<(&'static str, String)> {
-        let cluster = self.versions.map(|versions| format!(", cluster version {}", version_text(versions)));
-        let mut rows = vec![("version", format!("{version}{}", cluster.unwrap_or_default()))];
+    pub fn rows(&self, info: &Info) -> Vec<(&'static str, String)> {
+        let cluster = version_text(info.cluster_version, info.supported_version);
+        let mut rows = vec![("version", format!("{}, cluster version {cluster}", info.version))];
         if let Some(trust) = &self.trust {
             let rotation = match &trust.rotation {
                 None => "none".to_owned(),
@@ -243,11 +236,11 @@ impl Overview {
     }
 }
 
-fn version_text(versions: ClusterVersions) -> String {
-    if versions.cluster < versions.member {
-        format!("{}, and {} once every member supports it", versions.cluster, versions.member)
+fn version_text(cluster: ClusterVersion, supported: ClusterVersion) -> String {
+    if cluster < supported {
+        format!("{cluster}, and {supported} once every member supports it")
     } else {
-        versions.cluster.to_string()
+        cluster.to_string()
     }
 }
 
@@ -278,7 +271,7 @@ struct WorkerInfoJson<'a> {
     excluded: bool,
 }
 
-/// `info` with the certificate of a worker, which may only read information about itself.
+/// `status` with the certificate of a worker, which may only read information about itself.
 pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let status = client.ca_status().await?;
     let Some(own) = status.nodes.first() else {
@@ -322,7 +315,7 @@ mod tests {
     #[test]
     fn pending_cluster_version_is_shown() {
         let check = |cluster, member, expect| {
-            assert_eq!(version_text(ClusterVersions { cluster, member }), expect);
+            assert_eq!(version_text(cluster, member), expect);
         };
         check(6, 6, "6");
         check(6, 7, "6, and 7 once every member supports it");

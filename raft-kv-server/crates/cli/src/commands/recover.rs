@@ -26,7 +26,8 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
         .revisions(args.margin)
         .without_log(args.without_log)
         .purge(theft::purge_of(&args.theft)?);
-    let (data_dir, margin) = (args.data_dir.as_path(), args.margin);
+    let data_dir = args.data_dir.as_path();
+    let margin = args.margin;
     let status = match args.yes {
         true => recover_from_quorum_loss(data_dir, &options).await?,
         false => survey_recovery(data_dir, &options)?,
@@ -130,14 +131,15 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
         id: recovery.old_id,
         others: recovery.others.iter().map(other).collect(),
         without_log: recovery.without_log,
-        term: recovery.last.0,
-        last_durable: recovery.last.1,
+        term: recovery.last_term,
+        last_durable: recovery.last_index,
         last_committed: recovery.committed,
         applied: recovery.applied,
         uncertain: recovery.uncertain(),
         revision: recovery.revision,
     };
-    let (id, revision) = (recovery.new_id, recovery.new_revision);
+    let id = recovery.new_id;
+    let revision = recovery.new_revision;
     let set_aside = data_dir.join(&recovery.set_aside).display().to_string();
     let new =
         (id.0 != 0).then_some(NewEpochJson { epoch: epoch + 1, id, kept_revision, revision, set_aside });
@@ -219,7 +221,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
 fn known_state(recovery: &Recovery) -> String {
     let mut text = format!(
         "  last durable entry: {} (term {})\n  last known committed: {}\n  last applied: {} (revision {})\n",
-        recovery.last.1, recovery.last.0, recovery.committed, recovery.applied, recovery.revision,
+        recovery.last_index, recovery.last_term, recovery.committed, recovery.applied, recovery.revision,
     );
     match recovery.uncertain() {
         0 if recovery.without_log => text.push_str(
@@ -272,7 +274,8 @@ mod tests {
             epoch: 1,
             others: vec![Member { record, role: MemberRole::Voter }],
             without_log: false,
-            last: (3, 20),
+            last_index: 20,
+            last_term: 3,
             committed: 18,
             applied: 15,
             revision: 9,

@@ -261,7 +261,8 @@ fn difference_json(difference: &KeyChange) -> DifferenceJson {
 
 fn difference_text(difference: &KeyChange) -> String {
     let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
-    let (old, new) = (value(&difference.new), value(&difference.old));
+    let old = value(&difference.new);
+    let new = value(&difference.old);
     let key = escape(&difference.key);
     match change(difference) {
         "created" => format!("+ {key}\t{new}\n"),
@@ -314,7 +315,8 @@ fn point_json(point: &RollbackPoint) -> PointJson<'_> {
         PointOrigin::Rollback { to, .. } => (None, Some(to)),
     };
     let RollbackPoint { ref name, revision, ref author, ref comment, .. } = *point;
-    let (created, expires) = (to_seconds(point.created), point.expires.map(to_seconds));
+    let created = to_seconds(point.created);
+    let expires = point.expires.map(to_seconds);
     PointJson {
         name,
         revision,

@@ -50,7 +50,8 @@ pub(super) async fn run(
     (purge, root): (Purge, Option<CustomRoot>),
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (since, purge) = (purge.since, purge.has_custom_root(root.is_some()));
+    let since = purge.since;
+    let purge = purge.has_custom_root(root.is_some());
     let plan = client.purge_plan(purge.clone()).await?;
     let before = client.ca_status().await?;
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
@@ -116,7 +117,8 @@ async fn replace_unlock_key(
     to: SecretOutput,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (client, key) = (connect_for_long(connect).await?, UnlockKey::generate());
+    let client = connect_for_long(connect).await?;
+    let key = UnlockKey::generate();
     let text = key.to_text();
     if !to.write(&text)? {
         output.print(

@@ -33,7 +33,8 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
         }
         TokenCommand::Create { role, issued_for, label, expires, uses, to, connection } => {
             let secret_output = SecretOutput::open(to.out.as_deref())?;
-            let (role, issued_for) = (role_of(*role), to_issued_for(issued_for));
+            let role = role_of(*role);
+            let issued_for = to_issued_for(issued_for);
             let client = connect(connection).await?;
             let (id, text) = client.token_create(role, issued_for, label, expires.0, *uses).await?;
             print_token(&client, &id, role, &text, secret_output, output).await
@@ -173,9 +174,10 @@ struct TokenJson<'a> {
 fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
     let tokens =
         tokens.iter().map(|(id, TokenRecord { role, issued_for, label, created, expires, uses, .. })| {
-            let (created, expires) = (to_seconds(*created), expires.map(to_seconds));
-            let (admin, user) =
-                (*issued_for == IssuedFor::Administrator, json::unless_empty(issued_for.user_name()));
+            let created = to_seconds(*created);
+            let expires = expires.map(to_seconds);
+            let admin = *issued_for == IssuedFor::Administrator;
+            let user = json::unless_empty(issued_for.user_name());
             let orchestrator = *issued_for == IssuedFor::Orchestrator;
             TokenJson {
                 id,
@@ -195,7 +197,8 @@ fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
 fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
     let row = |(id, record): &(String, TokenRecord)| {
         let uses = record.uses.map_or("any".to_owned(), |uses| uses.to_string());
-        let (created, expires) = (relative_time(record.created, now), relative_time(record.expires, now));
+        let created = relative_time(record.created, now);
+        let expires = relative_time(record.expires, now);
         let role = role_text(record.role, &record.issued_for);
         [id.clone(), role, created, expires, uses, record.label.clone()]
     };

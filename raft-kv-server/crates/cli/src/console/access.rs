@@ -57,7 +57,8 @@ fn forbidden(why: &'static str) -> Response {
 
 impl Access {
     pub fn new(read_only: bool) -> Self {
-        let (path, secret) = (format!("/{}", random_text()), watch::Sender::new(random_text()));
+        let path = format!("/{}", random_text());
+        let secret = watch::Sender::new(random_text());
         Self { read_only, path, session: random_text(), secret }
     }
 

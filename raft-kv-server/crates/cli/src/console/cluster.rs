@@ -56,6 +56,8 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                 ("Keys", info.usage.keys.to_string()),
                 ("Live data", format!("{}{quota}", size(info.usage.bytes))),
             ]))
+            h2 { "Alerts" }
+            (alerts_table(alerts))
             h2 { "Members" }
             (members_table(&members, &states))
             @if let Some(note) = states.witness_note(&members) { p.dim { (note) } }
@@ -67,8 +69,6 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                     "",
                 ))
             }
-            h2 { "Alerts" }
-            (alerts_table(alerts))
         }
     })
 }
@@ -79,7 +79,8 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
     let followers =
         responses().find(|info| info.leader == Some(info.member)).map_or(&[][..], |info| &info.followers);
     let row = |member: &Member| {
-        let (id, labels) = (member.record.id, states.labels_text(member));
+        let id = member.record.id;
+        let labels = states.labels_text(member);
         let reported =
             |show: fn(&Info) -> Markup| responses().find(|info| info.member == id).map_or(text("-"), show);
         let lag = followers.iter().find(|follower| follower.member == id);

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use maud::{Markup, html};
 use raft_kv::backups::KeptCounts;
 use raft_kv::history::{DiffRequest, HistoryPage, HistoryRequest, Moment, NewPoint, UndoRequest};
+use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::{KeyRange, Revision};
 
 use super::changes::{MAX_CHANGES, author, differences, summary};
@@ -95,7 +96,8 @@ fn filter_form(fields: &Fields) -> Markup {
 
 async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let scope = Scope::of(fields)?;
-    let (by, since) = (fields.text("by"), fields.text("since"));
+    let by = fields.text("by");
+    let since = fields.text("since");
     let after =
         Some(since).filter(|since| !since.is_empty()).map(parse_past).transpose().map_err(Failure::usage)?;
     let start = PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
@@ -138,7 +140,8 @@ pub async fn change(console: Shared, fields: Fields) -> Response {
 }
 
 async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
-    let (scope, revision) = (Scope::of(fields)?, fields.revision("revision")?);
+    let scope = Scope::of(fields)?;
+    let revision = fields.revision("revision")?;
     let has_ended = |page: &HistoryPage| page.changes.last().is_some_and(|last| last.revision != revision);
     let mut page =
         read(console, HistoryRequest::new(scope.range.clone()).revision(revision), has_ended).await?;
@@ -152,7 +155,9 @@ async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
         p { (author(first.by.as_ref())) }
         @if !console.read_only && !first.compacted {
             p.bar {
-                a.button href=(scope.link("undo", revision)) { "Undo this change" }
+                @if !first.key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
+                    a.button href=(scope.link("undo", revision)) { "Undo this change" }
+                }
                 a.button href=(scope.link("rollback", revision)) { "Roll back from here" }
             }
         }
@@ -167,7 +172,8 @@ pub async fn undo_preview(console: Shared, fields: Fields) -> Response {
 }
 
 async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
-    let (scope, revision) = (Scope::of(fields)?, fields.revision("revision")?);
+    let scope = Scope::of(fields)?;
+    let revision = fields.revision("revision")?;
     let (_, preview) =
         console.client.undo_preview(UndoRequest::new(revision).range(scope.range.clone())).await?;
     let has_conflicts = preview.conflicting_keys > 0;
@@ -226,14 +232,18 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
         .range(scope.range.clone())
         .for_rollback(true);
-    let (mut changes, mut keys, mut next, mut seen) = (Vec::new(), 0, None, 0);
+    let mut changes = Vec::new();
+    let mut keys = 0;
+    let mut next = None;
+    let mut seen = 0;
     let mut kept = KeptCounts::default();
     for _ in 0..MAX_REQUESTS {
         let (_, page) = console.client.diff(request.clone().page(next)).await?;
         keys += page.changes.len() as u64;
         kept = kept.plus(page.counts.kept);
         changes.extend(page.changes.into_iter().take(MAX_CHANGES - changes.len()));
-        (next, seen) = (page.next, page.from);
+        next = page.next;
+        seen = page.from;
         if next.is_none() {
             break;
         }
@@ -283,7 +293,8 @@ async fn has_changed(console: &Console, scope: &Scope<'_>, seen: Revision) -> Re
 pub async fn rollback(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
     let rolled_back = async {
-        let (scope, revision) = (Scope::of(&form)?, form.revision("revision")?);
+        let scope = Scope::of(&form)?;
+        let revision = form.revision("revision")?;
         if scope.prefix != form.text("previewed") {
             return Ok(scope.link("rollback", revision));
         }
@@ -291,7 +302,8 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
             return Ok(scope.link("rollback", revision) + "&changing=1");
         }
         let prefix = Some(form.bytes("prefix")?).filter(|prefix| !prefix.is_empty());
-        let (client, point) = (&console.client, format!("console-{:08x}", rand::random::<u32>()));
+        let client = &console.client;
+        let point = format!("console-{:08x}", rand::random::<u32>());
         let new =
             NewPoint::default().at(revision.saturating_sub(1)).expires(SystemTime::now() + POINT_LIFETIME);
         client.point_create(&point, new).await?;

@@ -13,14 +13,19 @@ use crate::output::text::{Tone, relative_time, timestamp, tone};
 use crate::terminal_text::escape_hidden;
 
 /// A part of the navigation: its page and its name.
-pub type Section = (&'static str, &'static str);
-pub const CLUSTER: Section = ("cluster", "Cluster");
-pub const KEYS: Section = ("keys", "Keys");
-pub const HISTORY: Section = ("history", "History");
-pub const POINTS: Section = ("points", "Rollback points");
-pub const TASKS: Section = ("tasks", "Tasks and state");
-pub const TRUST: Section = ("trust", "Trust");
-pub const PERFORMANCE: Section = ("performance", "Performance");
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Section {
+    path: &'static str,
+    title: &'static str,
+}
+
+pub const CLUSTER: Section = Section { path: "cluster", title: "Cluster" };
+pub const KEYS: Section = Section { path: "keys", title: "Keys" };
+pub const HISTORY: Section = Section { path: "history", title: "History" };
+pub const POINTS: Section = Section { path: "points", title: "Rollback points" };
+pub const TASKS: Section = Section { path: "tasks", title: "Tasks and state" };
+pub const TRUST: Section = Section { path: "trust", title: "Trust" };
+pub const PERFORMANCE: Section = Section { path: "performance", title: "Performance" };
 
 /// The address of a page, without empty parameters.
 pub fn link(page: &str, parameters: &[(&str, &str)]) -> String {
@@ -70,7 +75,7 @@ impl Console {
             Err(failure) => self.error_page(
                 section,
                 &failure,
-                html! { p { a href=(section.0) { "Back to " (section.1) } } },
+                html! { p { a href=(section.path) { "Back to " (section.title) } } },
             ),
         }
     }
@@ -91,7 +96,7 @@ impl Console {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (current.1) " · raft-kv" }
+                    title { (current.title) " · raft-kv" }
                     link rel="icon" href="data:,";
                     link rel="stylesheet" href="console.css";
                     script src="console.js" defer {}
@@ -102,7 +107,7 @@ impl Console {
                         strong { "raft-kv" }
                         nav {
                             @for section in [CLUSTER, TASKS, KEYS, HISTORY, POINTS, TRUST, PERFORMANCE] {
-                                a href=(section.0) aria-current=[(section == current).then_some("page")] { (section.1) }
+                                a href=(section.path) aria-current=[(section == current).then_some("page")] { (section.title) }
                             }
                         }
                         @if self.read_only { span.status { "read-only" } }

@@ -59,7 +59,8 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
             text(format!("{more}{}", size(entry.bytes))),
         ]
     };
-    let (prefix_text, search) = (fields.text("prefix"), fields.text("search"));
+    let prefix_text = fields.text("prefix");
+    let search = fields.text("search");
     Ok(html! {
         h1 { (path(&prefix)) }
         (search_form(console, fields))
@@ -144,16 +145,21 @@ fn is_json(text: &str) -> bool {
 /// Indents valid JSON. Unlike a parser and a printer, this keeps the order of fields and all digits of
 /// numbers, so that an edit changes nothing else. `None` if the result is too large to be saved.
 fn indent_json(json: &str) -> Option<String> {
-    let (mut out, mut depth, mut is_quoted, mut is_escaped) = (String::new(), 0, false, false);
+    let mut out = String::new();
+    let mut depth = 0;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for character in json.chars() {
         if out.len() > MAX_VALUE_BYTES {
             return None;
         }
         if is_quoted {
             out.push(character);
-            (is_quoted, is_escaped) = (is_escaped || character != '"', !is_escaped && character == '\\');
+            is_quoted = is_escaped || character != '"';
+            is_escaped = !is_escaped && character == '\\';
         } else if !character.is_whitespace() {
-            let (was_opened, closes) = (out.ends_with(['{', '[']), matches!(character, '}' | ']'));
+            let was_opened = out.ends_with(['{', '[']);
+            let closes = matches!(character, '}' | ']');
             depth -= usize::from(closes);
             if was_opened != closes || out.ends_with(',') {
                 out += &format!("\n{}", "  ".repeat(depth));
@@ -228,7 +234,8 @@ fn editor(key: &str, revision: i64, format: Format, value: &str, reason: &str) -
 
 /// Executes `operation` if the key still has the revision in the form. Returns the new revision.
 async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i64, Failure> {
-    let (key, revision) = (form.bytes("key")?, form.revision("revision")?);
+    let key = form.bytes("key")?;
+    let revision = form.revision("revision")?;
     let request = Txn::new().when([Compare::mod_revision(key).equals(revision)]).then([operation]);
     let (header, response) = console.client.clone().with_reason(form.text("reason")).txn(request).await?;
     let why = match revision {
@@ -240,7 +247,8 @@ async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i6
 
 pub async fn save(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
-    let (key, revision) = (form.bytes("key"), form.revision("revision").unwrap_or_default());
+    let key = form.bytes("key");
+    let revision = form.revision("revision").unwrap_or_default();
     let format = Format::named(form.text("format")).unwrap_or(Format::Text);
     let saved = async {
         let put = PutRequest::new(key.clone()?, format.parse(form.text("value"))?);

@@ -106,7 +106,8 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
 /// The table of `tasks` on `page`, with tabs for their states. `fields` selects a state and the order.
 pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fields: &Fields) -> Markup {
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
-    let (wanted, order) = (fields.text("state"), fields.text("sort"));
+    let wanted = fields.text("state");
+    let order = fields.text("sort");
     let address = |wanted: &str, order: &str| {
         link(
             page,
@@ -131,7 +132,7 @@ pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fiel
     }
     let row = |task: &&Task| {
         [
-            html! { a.key href=(link("task", &[("id", &task.id)])) { (text(task.id.chars().take(12).collect::<String>())) } },
+            html! { a.key href=(link("task", &[("id", &task.id)])) { (text(&task.id)) } },
             html! { (service_link(state, &task.service)) " #" (task.slot) },
             worker_link(state.worker_of(task)),
             status(state_of(task)),

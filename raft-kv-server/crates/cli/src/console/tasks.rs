@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, Task, Worker, WorkerState};
+use raft_kv::orchestration::{Object, Orchestrator, SystemClock, Task, Worker, WorkerState};
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};
@@ -102,7 +102,12 @@ pub async fn service(console: Shared, fields: Fields) -> Response {
 async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let state = console.tasks.get(&console.client).await?;
     let id = fields.text("id");
-    let object = state.objects.get(id);
+    // The cache may be older than the changes on this page.
+    let current = match state.objects.get(id) {
+        Some(cached) => Orchestrator::new(console.client.clone(), SystemClock).object(&cached.key).await?,
+        None => None,
+    };
+    let object = current.as_ref();
     let tasks: Vec<_> = state.tasks.iter().filter(|task| task.service == id).collect();
     if object.is_none() && tasks.is_empty() {
         return Err(Failure::not_found(format!("no service has the ID {id:?}")));
@@ -120,8 +125,8 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
             (facts([
                 ("Tasks running", Replicas::of(&state, tasks.iter().copied()).to_string()),
                 ("Version", object.map_or("deleted".into(), |object| object.version.to_string())),
-                ("ID", id.to_owned()),
             ]))
+            p.dim { "ID " span.key { (text(id)) } }
             h2 { "Tasks" }
             (task_table(&state, tasks, "service", fields))
             h2 { "Latest changes" }
@@ -130,6 +135,12 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
                     p { (revision_link(change.revision, change.by.as_ref(), b"")) }
                     @if change.old.is_some() {
                         (parts(change))
+                        @if let Some(Object { key, .. }) = object {
+                            p.dim {
+                                "To roll back only this service: "
+                                span.key { (text(format!("raft-kv state rollback {} {id} --to {}", key.kind, change.revision - 1))) }
+                            }
+                        }
                         @if !console.read_only {
                             @let address = link("rollback", &[("revision", &change.revision.to_string()), ("prefix", &objects)]);
                             p { a href=(address) { "Roll back all objects from here" } }

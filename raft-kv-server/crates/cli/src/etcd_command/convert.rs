@@ -151,7 +151,8 @@ fn needs_snapshot(data_dir: &Path, why: &str) -> Failure {
              PEER_IP:PORT"
         ),
         "     If the members have a cluster token, add it with --token-file.".to_owned(),
-        "  4. Start that member, and then the others.".to_owned(),
+        "  4. Give every member the same --initial-cluster, which lists them all. kubeadm writes different ones.".to_owned(),
+"  5. Start that member, and then the others.".to_owned(),
     ];
     rejected(data_dir, lines.join("\n"))
 }

@@ -24,7 +24,8 @@ pub type EtcdOptions = BTreeMap<String, String>;
 
 /// Reads the words of etcd's command line. As in Go, an option begins with one or two dashes.
 pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
-    let (mut options, mut words) = (EtcdOptions::new(), words.iter().peekable());
+    let mut options = EtcdOptions::new();
+    let mut words = words.iter().peekable();
     while let Some(word) = words.next() {
         let option = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
         let Some(option) = option.filter(|option| !option.is_empty()) else {
@@ -50,7 +51,8 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
 /// Reads etcd's environment variables. The others that begin like them are returned, too, except those
 /// that Kubernetes sets for a service with the name `etcd`.
 pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> (EtcdOptions, Vec<String>) {
-    let (mut options, mut unknown) = (EtcdOptions::new(), Vec::new());
+    let mut options = EtcdOptions::new();
+    let mut unknown = Vec::new();
     for (variable, value) in variables.filter(|(_, value)| !value.is_empty()) {
         let Some(name) = variable.strip_prefix(PREFIX) else { continue };
         let name = name.to_lowercase().replace('_', "-");
@@ -292,10 +294,11 @@ impl StartCommand<'_> {
         });
         let exists = exists == Some(true);
         if join.is_empty() {
-            if machine.has_member {
+            // The data of etcd has no address yet. It becomes a new cluster.
+            if machine.last_addr.is_some() {
                 return;
             }
-            if exists {
+            if exists && !machine.has_member {
                 self.problems.push(
                     "--initial-cluster-state=existing: add the other members to --initial-cluster".to_owned(),
                 );

@@ -78,7 +78,8 @@ struct Batches {
 
 impl Batches {
     fn new(target: &Target, leases: &Arc<Leases>) -> Self {
-        let (target, leases) = (target.clone(), leases.clone());
+        let target = target.clone();
+        let leases = leases.clone();
         Self { target, leases, waiting: Vec::new(), bytes: 0, sent: JoinSet::new() }
     }
 
@@ -100,7 +101,8 @@ impl Batches {
         }
         self.bytes = 0;
         let writes = std::mem::take(&mut self.waiting);
-        let (target, leases) = (self.target.clone(), self.leases.clone());
+        let target = self.target.clone();
+        let leases = self.leases.clone();
         self.sent.spawn(async move { target.write(&writes, &leases).await });
         Ok(())
     }

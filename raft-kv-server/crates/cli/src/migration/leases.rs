@@ -143,7 +143,9 @@ async fn renew_leases(target: Client, kept: Arc<Mutex<BTreeMap<i64, KeptLease>>>
             .map(|(id, kept)| (*id, kept.ttl))
             .collect();
         let renew = |(id, ttl): (i64, i64)| {
-            let (target, kept, lost) = (&target, &kept, &lost);
+            let target = &target;
+            let kept = &kept;
+            let lost = &lost;
             async move {
                 match target.lease_keep_alive(id).await {
                     Ok((_, status)) if status.remaining.is_some() => {

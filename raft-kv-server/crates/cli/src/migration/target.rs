@@ -79,7 +79,8 @@ impl Target {
             Some(record) => {
                 let text = String::from_utf8_lossy(record).into_owned();
                 let mut words = text.split(' ');
-                let (format, cluster) = (words.next(), words.next());
+                let format = words.next();
+                let cluster = words.next();
                 if format != Some(FORMAT) || cluster != Some(&format!("{source_cluster:x}")) {
                     return Err(Failure::rejected(format!(
                         "a migration from another cluster is in progress ({text}), this source is \
@@ -149,7 +150,8 @@ impl Target {
         // no other writes come in between.
         let mut rest = writes;
         while !rest.is_empty() {
-            let (mut count, mut size) = (0, 0);
+            let mut count = 0;
+            let mut size = 0;
             while count < rest.len().min(MAX_TXN_OPS)
                 && (count == 0 || size + rest[count].size() <= BATCH_BYTES + BATCH_BYTES / 4)
             {

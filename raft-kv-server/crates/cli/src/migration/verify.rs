@@ -61,7 +61,8 @@ pub async fn verify(
     target: &mut Reader,
     mut seen: impl FnMut(u64),
 ) -> Result<Verified, ReadError> {
-    let (mut left, mut right) = (ContentHash::new(), ContentHash::new());
+    let mut left = ContentHash::new();
+    let mut right = ContentHash::new();
     let mut first_difference = None;
     loop {
         let theirs = source.peek().await?.cloned();
@@ -85,7 +86,8 @@ pub async fn verify(
         }
         first_difference = first_difference.or(found);
     }
-    let ((source_keys, source_hash), (target_keys, target_hash)) = (left.finish(), right.finish());
+    let (source_keys, source_hash) = left.finish();
+    let (target_keys, target_hash) = right.finish();
     Ok(Verified { source_keys, target_keys, source_hash, target_hash, first_difference })
 }
 

@@ -118,7 +118,8 @@ pub struct KvJson {
 /// A key-value pair in JSON.
 pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
     let KeyValue { create_revision, mod_revision, version, .. } = *kv;
-    let (key, value) = (json::bytes("key", &kv.key), with_value.then(|| json::bytes("value", &kv.value)));
+    let key = json::bytes("key", &kv.key);
+    let value = with_value.then(|| json::bytes("value", &kv.value));
     let fields = raft_kv::orchestration::describe(kv).and_then(|fields| fields.parse().ok());
     KvJson { key, value, fields, create_revision, mod_revision, version, lease: lease_json(kv.lease) }
 }
@@ -275,7 +276,9 @@ impl MembersStatus {
     pub fn text(&self, member: &Member) -> String {
         let is_leader = Some(member.record.id) == self.leader;
         let mut text = if is_leader { "leader" } else { role_word(member.role) }.to_owned();
-        if self.responds(member) == Some(false) {
+        if member.record.is_announced() {
+            text.push_str(", not started");
+        } else if self.responds(member) == Some(false) {
             text.push_str(", not responding");
         }
         if let Some(transfer) = self.snapshot_for(member) {

@@ -73,7 +73,8 @@ impl Progress {
 
     /// Removes the line from the terminal. The next update is shown at once.
     pub fn clear(&mut self) {
-        (self.bar, self.printed) = (None, None);
+        self.bar = None;
+        self.printed = None;
     }
 
     /// Shows on a terminal how `work` proceeds.

@@ -105,7 +105,8 @@ fn align<const COLUMNS: usize>(
         let mut end = 0;
         for (column, cell) in row.iter().enumerate().filter(|(_, cell)| !cell.is_empty()) {
             let start: usize = widths[..column].iter().map(|width| width + 2).sum();
-            let (space, style) = (start - end, style(number, column, cell));
+            let space = start - end;
+            let style = style(number, column, cell);
             text.push_str(&format!("{:space$}{style}{cell}{style:#}", ""));
             end = start + cell.chars().count();
         }
@@ -164,7 +165,8 @@ pub fn size(bytes: u64) -> String {
 pub fn timestamp(at: impl Into<Option<SystemTime>>) -> String {
     let known = at.into().and_then(|at| OffsetDateTime::from_unix_timestamp(to_seconds(at)).ok());
     known.map_or("never".to_owned(), |at| {
-        let (date, time) = (at.date(), at.time());
+        let date = at.date();
+        let time = at.time();
         format!("{date}T{:02}:{:02}:{:02}Z", time.hour(), time.minute(), time.second())
     })
 }

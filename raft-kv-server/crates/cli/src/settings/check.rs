@@ -80,7 +80,8 @@ pub fn listeners(settings: &Settings) -> Result<(), String> {
 /// Why the members in the settings can't be joined with the token. A file that can't be read is another
 /// problem.
 fn unusable_token(settings: &Settings) -> Option<String> {
-    let (file, members) = (settings.token_file.as_deref(), &settings.join);
+    let file = settings.token_file.as_deref();
+    let members = &settings.join;
     // Standard input can only be read once.
     let token = if file == Some(Path::new("-")) { None } else { JOIN_TOKEN.read(file).ok()? };
     match token?.parse::<MemberToken>() {

@@ -58,7 +58,8 @@ fn parse(text: &str, known: &Command) -> (Values, Vec<(usize, String)>) {
         errors.dedup();
         return (Values::new(), errors);
     }
-    let (mut values, mut errors) = (Values::new(), Vec::new());
+    let mut values = Values::new();
+    let mut errors = Vec::new();
     for (key, value) in table.get_ref() {
         let name: &str = key.get_ref();
         match words_of(name, value.get_ref(), known) {

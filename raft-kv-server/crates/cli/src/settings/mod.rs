@@ -98,7 +98,9 @@ fn load_from(
     environment: Environment,
 ) -> Result<LoadedSettings, Failure> {
     let set = |name: &str| environment(name).filter(|value| !value.is_empty());
-    let (known, mut given, mut problems) = (settings_command(), GivenValues::new(), Vec::new());
+    let known = settings_command();
+    let mut given = GivenValues::new();
+    let mut problems = Vec::new();
     let file = file.map(Path::to_owned).or_else(|| set(variables::CONFIG).map(PathBuf::from));
     if let Some(file) = &file {
         let values = file::read(file, &known, &mut problems);
@@ -149,7 +151,8 @@ fn setting_value(
     given: &GivenValues,
     environment: Environment,
 ) -> SettingValue {
-    let (name, id) = (name_of(arg).to_owned(), arg.get_id().as_str());
+    let name = name_of(arg).to_owned();
+    let id = arg.get_id().as_str();
     let source = match options.value_source(id) {
         Some(ValueSource::CommandLine) => Source::Flag,
         _ => given.get(&name).map_or(Source::Default, |(_, source)| *source),

@@ -241,3 +241,20 @@ async fn services_and_workers_are_named() {
     assert_eq!(cli(&["worker", "set", "rack7", "--availability", "drain"]).json()["availability"], "drain");
     cli(&["alert", "end", "no-capacity", "web"]).assert_success();
 }
+
+#[test]
+fn one_object_is_rolled_back_and_the_others_stay() {
+    let (_folder, member) = crate::process::one_member();
+    let write = |verb, name, spec: &str| {
+        member.cli_with_input(&["state", verb, "service", name, "--spec", "-"], spec.as_bytes()).json()["version"].to_string()
+    };
+    let first = write("create", "web", "web:1");
+    write("create", "mail", "mail:1");
+    member.cli(&["state", "rollback", "service", "web"]).assert_fails(6, &["did not exist"]);
+    write("update", "web", "web:2");
+    write("update", "web", "web:3");
+    write("update", "mail", "mail:2");
+    assert_eq!(member.cli(&["state", "rollback", "service", "web"]).json()["spec"], "web:2");
+    assert_eq!(member.cli(&["state", "rollback", "service", "web", "--to", &first]).json()["spec"], "web:1");
+    assert_eq!(member.cli(&["state", "show", "service", "mail"]).json()["spec"], "mail:2");
+}

@@ -30,6 +30,7 @@ mod external_roots;
 mod failing_disk;
 mod feeds;
 mod fences;
+mod formats;
 mod gateway;
 mod gateway_fixtures;
 mod history;

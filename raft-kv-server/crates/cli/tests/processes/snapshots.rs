@@ -57,7 +57,7 @@ fn snapshot_transfer_survives_kills_at_every_step() {
 
     // The sender is killed. After its restart it has the same files and sends only what is missing.
     let mut two = spawn(join_command(&one, "two", folder));
-    wait_for_percent(&one, "two", 20);
+    wait_for_percent(&one, "two", 35);
     one.running.kill();
     one = Member::start(&["start", "--snapshot-rate", "524288"], &folder.join("one")).unwrap();
     two.next_message("installed a snapshot").unwrap();

@@ -68,9 +68,7 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
             request,
             Request::Members
                 | Request::LocalMembers
-                | Request::Placements
                 | Request::Info
-                | Request::ClusterVersions
                 | Request::Alarm(raft_kv::quota::AlarmRequest::List(_))
                 | Request::MemberAddresses(_)
                 | Request::Rejoin { .. }

@@ -435,7 +435,8 @@ impl Inode {
         // All sectors are kept, all are lost, or each is decided independently. The extremes are
         // common in practice but rare in independent draws.
         let outcome = random.next_u32() % 4;
-        let (mut kept, mut lost) = (0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
         for (sector, synced) in std::mem::take(&mut self.dirty) {
             let keep = match outcome {
                 0 => true,

@@ -307,7 +307,8 @@ pub fn take_record(bytes: &Bytes, at: usize, salt: u64) -> Option<LogRecord> {
     let len = header.get_u32_le() as usize;
     let kind = RecordKind::from_byte(header.get_u8())?;
     header.advance(3);
-    let (term, index) = (header.get_u64_le(), header.get_u64_le());
+    let term = header.get_u64_le();
+    let index = header.get_u64_le();
     let end = at.checked_add(record_size(len))?;
     let whole = bytes.get(at..end)?;
     if checksum(salt, &whole[4..]) != stored {

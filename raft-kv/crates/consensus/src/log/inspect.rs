@@ -99,7 +99,8 @@ impl<F: Files> RaftLog<F> {
             .tail
             .filter(|_| whole)
             .map(|tail| Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail));
-        let (acknowledged, incomplete) = (marker.acked, plan == OpenDecision::Incomplete);
+        let acknowledged = marker.acked;
+        let incomplete = plan == OpenDecision::Incomplete;
         Ok(LogInspection { log, state: state.index, hard, acknowledged, last, incomplete })
     }
 }

@@ -258,7 +258,8 @@ impl<F: Files> RaftLog<F> {
             let more = self.stage_snapshot(0, hard, &meta);
             write.chunks.extend(more.chunks);
             write.mark = more.mark;
-            (write.free, write.erase) = (more.free, more.erase);
+            write.free = more.free;
+            write.erase = more.erase;
         }
         writer.write(write).map(|_| ())
     }
@@ -280,7 +281,8 @@ pub(super) fn merge_marker<F: Files>(
 ) -> Result<(), StorageFailure> {
     let hard = &mut found.hard;
     if marker.term > hard.term {
-        (hard.term, hard.vote) = (marker.term, marker.vote);
+        hard.term = marker.term;
+        hard.vote = marker.vote;
     } else if marker.term == hard.term && marker.vote.0 != 0 {
         if hard.vote.0 != 0 && hard.vote != marker.vote {
             let why = format!(
@@ -294,7 +296,8 @@ pub(super) fn merge_marker<F: Files>(
     // The crash came between an entry and the hard state of its term. It is treated as if the
     // member had only heard of that term.
     if found.end.term > hard.term {
-        (hard.term, hard.vote) = (found.end.term, NodeId(0));
+        hard.term = found.end.term;
+        hard.vote = NodeId(0);
     }
     Ok(())
 }
@@ -349,7 +352,8 @@ pub(super) fn decide<F: Files>(
 fn raised(hard: HardState, state: &SnapshotMeta) -> HardState {
     let mut hard = HardState { commit: state.index, ..hard };
     if state.term > hard.term {
-        (hard.term, hard.vote) = (state.term, NodeId(0));
+        hard.term = state.term;
+        hard.vote = NodeId(0);
     }
     hard
 }

@@ -334,7 +334,8 @@ impl ReplayState {
     }
 
     fn start(&mut self, start: SegmentStart) -> Result<(), &'static str> {
-        let (hard, boundary) = (&start.hard, &start.boundary);
+        let hard = &start.hard;
+        let boundary = &start.boundary;
         check_numbers(&[hard.term, hard.commit, boundary.term, boundary.index])?;
         check_numbers(&[start.last_term, start.last_index])?;
         let last = LogPosition { term: start.last_term, index: start.last_index };

@@ -76,7 +76,8 @@ pub fn open(bytes: BytesMut) -> (BytesMut, Vec<Option<SectorTag>>) {
 /// Reads `len` bytes of the log at the position `at`. Seals are not checked, because records have
 /// checksums.
 pub fn read<T: File>(file: &T, at: u64, len: usize) -> io::Result<BytesMut> {
-    let (from, to) = (file_offset(at), file_offset(at + len as u64));
+    let from = file_offset(at);
+    let to = file_offset(at + len as u64);
     let mut bytes = BytesMut::zeroed((to - from) as usize);
     file.read_at(from, &mut bytes)?;
     Ok(close_gaps(bytes, at as usize % SECTOR_DATA_BYTES))
@@ -85,12 +86,15 @@ pub fn read<T: File>(file: &T, at: u64, len: usize) -> io::Result<BytesMut> {
 /// Closes the gaps that the seals leave. `partial` is the offset of the first byte within its
 /// sector.
 fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
-    let (mut from, mut to) = (0, 0);
+    let mut from = 0;
+    let mut to = 0;
     let mut left = SECTOR_DATA_BYTES - partial;
     while from < bytes.len() {
         let len = left.min(bytes.len() - from);
         bytes.copy_within(from..from + len, to);
-        (from, to, left) = (from + len + SEAL_BYTES, to + len, SECTOR_DATA_BYTES);
+        from = from + len + SEAL_BYTES;
+        to += len;
+        left = SECTOR_DATA_BYTES;
     }
     bytes.truncate(to);
     bytes

@@ -94,7 +94,6 @@ impl<F: Files> SegmentPool<F> {
     pub fn prepare(&mut self, sequence: u64, length: u64) -> Result<OpenSegment<F::File>, StorageFailure> {
         let files = &self.shared.files;
         let recycled = if length == self.options.segment_bytes { self.spares.pop() } else { None };
-        let stamped = recycled.is_some() && mutation!(ReuseUnstampedFile);
         let made = recycled.as_deref().unwrap_or(SEGMENT_NEW);
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(made, action, e);
         let file = match &recycled {
@@ -107,12 +106,11 @@ impl<F: Files> SegmentPool<F> {
         };
         let salt = salt(self.identity, sequence, self.run);
         let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
-        let begin = if stamped { SEGMENT_HEADER_BYTES as u64 } else { 0 };
-        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), begin);
+        let begin =
+            if mutation!(ReuseUnstampedFile) && recycled.is_some() { SEGMENT_HEADER_BYTES } else { 0 };
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), begin as u64);
         let mut end = end.map_err(|e| failed("reading it", &e))?;
-        if !stamped {
-            end.append(&header).map_err(|e| failed("writing its header", &e))?;
-        }
+        end.append(&header[begin..]).map_err(|e| failed("writing its header", &e))?;
         end.sync().map_err(|e| failed("syncing it", &e))?;
         let name = segment_name(sequence);
         files.rename(made, &name).map_err(|e| failed("renaming it", &e))?;

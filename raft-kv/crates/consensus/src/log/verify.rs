@@ -195,7 +195,8 @@ fn follow(
     let last = sequence == marker.sequence;
     let (bytes, tags) = sectors::open(bytes);
     let bytes = bytes.freeze();
-    let (mut at, mut chain) = (SEGMENT_HEADER_BYTES, None);
+    let mut at = SEGMENT_HEADER_BYTES;
+    let mut chain = None;
     while let Some(record) = take_record(&bytes, at, header.salt) {
         let first = at == SEGMENT_HEADER_BYTES;
         if first != (record.kind == RecordKind::Start) {

@@ -15,7 +15,8 @@ use super::LogView;
 
 pub(super) struct StorageAdapter<L> {
     pub(super) log: L,
-    start: (HardState, ConfState),
+    initial_hard: HardState,
+    initial_conf: ConfState,
     /// The snapshot that can be sent to followers.
     offered: Option<SnapshotMeta>,
     failed: RefCell<Option<StorageFailure>>,
@@ -26,7 +27,8 @@ impl<L: LogView> StorageAdapter<L> {
     pub(super) fn new(log: L, hard: HardState, conf: ConfState) -> Self {
         Self {
             log,
-            start: (hard, conf),
+            initial_hard: hard,
+            initial_conf: conf,
             offered: None,
             failed: RefCell::new(None),
             wanted: RefCell::default(),
@@ -58,7 +60,10 @@ impl<L: LogView> StorageAdapter<L> {
 
 impl<L: LogView> Storage for StorageAdapter<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState { hard_state: hard_to_raft(&self.start.0), conf_state: conf_to_raft(&self.start.1) })
+        Ok(RaftState {
+            hard_state: hard_to_raft(&self.initial_hard),
+            conf_state: conf_to_raft(&self.initial_conf),
+        })
     }
 
     fn entries(

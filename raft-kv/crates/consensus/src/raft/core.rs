@@ -258,7 +258,8 @@ impl<L: LogView> RaftCore<L> {
 
     fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
         let removal = ConfChange::Remove(NodeId(self.raw.raft.id));
-        let (mut next, end) = (self.raw.raft.raft_log.committed + 1, self.last_index() + 1);
+        let mut next = self.raw.raft.raft_log.committed + 1;
+        let end = self.last_index() + 1;
         while next < end {
             let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
             if entries.iter().any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))

@@ -177,7 +177,8 @@ fn from_leader(message: &Message, view: &ValidationContext<'_>) -> Result<(), Me
 }
 
 fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    let (index, log_term) = (message.get_index(), message.get_log_term());
+    let index = message.get_index();
+    let log_term = message.get_log_term();
     ensure(
         is_log_position(index, log_term) && log_term <= message.get_term(),
         MessageRejection::Inconsistent,
@@ -230,7 +231,8 @@ fn heartbeat(message: &Message, view: &ValidationContext<'_>) -> Result<(), Mess
 
 fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
     let raw = message.get_snapshot();
-    let (index, term) = (raw.get_metadata().get_index(), raw.get_metadata().get_term());
+    let index = raw.get_metadata().get_index();
+    let term = raw.get_metadata().get_term();
     ensure(message.get_index() == 0 && message.get_log_term() == 0, MessageRejection::Inconsistent)?;
     let possible = (1..=MAX_RAFT_NUMBER).contains(&index)
         && (1..=message.get_term()).contains(&term)
@@ -259,8 +261,10 @@ pub(super) fn is_sound(conf: &ConfState) -> bool {
 }
 
 fn vote(message: &Message) -> Result<(), MessageRejection> {
-    let (index, log_term) = (message.get_index(), message.get_log_term());
-    let (commit, commit_term) = (message.get_commit(), message.get_commit_term());
+    let index = message.get_index();
+    let log_term = message.get_log_term();
+    let commit = message.get_commit();
+    let commit_term = message.get_commit_term();
     // A candidate campaigns for a term above all terms in its log.
     let possible = is_log_position(index, log_term)
         && is_log_position(commit, commit_term)

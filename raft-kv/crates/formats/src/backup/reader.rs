@@ -132,7 +132,11 @@ impl<R: Read> BackupReader<R> {
         let mut digest = Context::new(&SHA256);
         digest.update(&raw);
         let head = digest_of(&raw);
-        let (part, at, number, content, ended) = (Vec::new(), 0, 0, 0, false);
+        let part = Vec::new();
+        let at = 0;
+        let number = 0;
+        let content = 0;
+        let ended = false;
         Ok(Self {
             source,
             info,
@@ -170,7 +174,10 @@ impl<R: Read> BackupReader<R> {
         self.source.exact(&mut frame, "the header of a part")?;
         let (frame, sum) = frame.split_at(FRAME - 4);
         let word = |at: usize| u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize;
-        let (stored, plain, kind, form) = (word(0), word(4), frame[8], frame[9]);
+        let stored = word(0);
+        let plain = word(4);
+        let kind = frame[8];
+        let form = frame[9];
         if stored > PART + TAG || plain > PART {
             return Err(bad("a part is too long"));
         }
@@ -204,7 +211,8 @@ impl<R: Read> BackupReader<R> {
                 self.number += 1;
                 self.digest.update(&body);
                 self.content += plain as u64;
-                (self.part, self.at) = (body, 0);
+                self.part = body;
+                self.at = 0;
                 Ok(())
             }
             END => self.end(body.into(), start),
@@ -240,7 +248,8 @@ impl<R: Read> BackupReader<R> {
         }
         let expect = self.source.digest.clone().finish();
         self.whole = Bytes::copy_from_slice(expect.as_ref());
-        let (at, mut rest) = (self.source.offset, Vec::new());
+        let at = self.source.offset;
+        let mut rest = Vec::new();
         (&mut self.source.input)
             .take(SHA256_OUTPUT_LEN as u64 + 1)
             .read_to_end(&mut rest)

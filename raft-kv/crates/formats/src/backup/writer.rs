@@ -68,13 +68,17 @@ impl<W: Write> BackupWriter<W> {
         let mut digest = Context::new(&SHA256);
         digest.update(&head);
         let compress = !matches!(form, BackupEncoding::Plain);
-        let (part, number, content, written) = (Vec::with_capacity(PART), 0, 0, head.len() as u64);
+        let part = Vec::with_capacity(PART);
+        let number = 0;
+        let content = 0;
+        let written = head.len() as u64;
         let head = digest_of(&head);
         Ok(Self { out, part, number, compress, cipher, head, digest, content, written })
     }
 
     fn put(&mut self, kind: u8, plain: &[u8]) -> io::Result<()> {
-        let (mut form, mut body) = (PLAIN, Vec::new());
+        let mut form = PLAIN;
+        let mut body = Vec::new();
         if self.compress && kind == CONTENT {
             body = lz4_flex::block::compress(plain);
             form = LZ4;

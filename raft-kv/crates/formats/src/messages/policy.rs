@@ -197,7 +197,6 @@ mod tests {
         ("RollbackCheck", Allowed::All),
         ("Tree", Allowed::All),
         ("Feeds", Allowed::Users),
-        ("Placements", Allowed::Users),
         ("Tenants", Allowed::Admins),
         ("ChangeTenant", Allowed::Admins),
         ("Backup", Allowed::Admins),
@@ -206,7 +205,6 @@ mod tests {
         ("Quota(Set", Allowed::Admins),
         ("HistoryLimits(None", Allowed::Users),
         ("HistoryLimits(Some", Allowed::Admins),
-        ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),
         ("UnstoredAlerts", Allowed::Users),
         // Their handlers check the permission.

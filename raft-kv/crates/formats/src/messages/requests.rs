@@ -10,10 +10,10 @@ use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, Lea
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
     DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, HistoryUsage,
-    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements,
-    PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role,
-    SecretBytes, SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn,
-    TxnResponse, UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
+    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList,
+    QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes,
+    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -23,7 +23,7 @@ use super::policy::{RequestPolicy, read, repeatable_write, write};
 use super::responses::{
     ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response, WatchAuthors,
 };
-use crate::info::{ClusterVersions, Info};
+use crate::info::Info;
 
 /// A request whose type names its response. The types are in [`call`].
 pub trait Call: Into<Request> {
@@ -175,8 +175,6 @@ requests! {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
     };
-    /// The cluster version, and the version that the responding member supports.
-    34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness().for_witness();
     /// A member that can't find the others asks for their addresses and sends those that it knows: its own,
     /// and those of connected members. Members without a leader repeat it.
     35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
@@ -198,8 +196,6 @@ requests! {
     41 => Feeds -> FeedList = read(Named, Served);
     /// A page of the differences between two moments. The handler checks their range.
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
-    /// The placements in the responding member's own state, which may be outdated. Works without a leader.
-    43 => Placements -> Placements = read(Named, Current).on_witness().for_witness();
     /// Lists the tenants.
     44 => Tenants -> Vec<TenantStatus> = read(Admin, UpToDate);
     /// Changes the limits of a tenant. The response lists that tenant.

@@ -11,13 +11,13 @@ use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId,
     DeleteResponse, DiffPage, Feed, FeedList, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus,
-    Member, NodeId, Placements, PointChangeResponse, PointList, PutResponse, RangeResponse, Revision,
-    RollbackPoint, RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord,
-    TreePage, TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
+    Member, NodeId, PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint,
+    RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage,
+    TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_report, wire_struct,
 };
 use serde::Serialize;
 
-use crate::info::{ClusterVersions, Info};
+use crate::info::Info;
 
 /// The content of one kind of response.
 pub trait FromResponse: Sized {
@@ -80,7 +80,6 @@ responses! {
     40 => HistoryUsage(usage: HistoryUsage),
     /// The revision up to which a compaction has removed the history.
     20 => Compacted(revision: Revision),
-    22 => ClusterVersions(versions: ClusterVersions),
     /// The address of the responding member, which comes first, and those of connected members.
     23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
     /// The responding member's cluster knows the token: the proof of
@@ -92,7 +91,6 @@ responses! {
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),
     29 => Feeds(list: FeedList),
-    30 => Placements(placements: Placements),
     31 => Tenants(tenants: Vec<TenantStatus>),
     32 => UndoPreview(preview: Box<UndoPreview>),
     33 => ArchivedRecords(records: ArchivedRecords),
@@ -149,7 +147,7 @@ pub struct AuthoredBatch {
     /// The author and the time of their revisions, if they were requested.
     pub authors: BTreeMap<Revision, Attribution>,
 }
-wire_struct!(AuthoredBatch { batch, authors });
+wire_report!(AuthoredBatch { batch, authors });
 
 impl From<WatchBatch> for AuthoredBatch {
     fn from(batch: WatchBatch) -> Self {
@@ -261,4 +259,4 @@ pub struct Joined {
     /// The data encryption keys of the cluster's secrets.
     pub keys: SealingKeys,
 }
-wire_struct!(Joined { cluster, node, chain, roots, members, keys });
+wire_report!(Joined { cluster, node, chain, roots, members, keys });

@@ -18,7 +18,9 @@ use super::requests::{JoinRequest, Request, WaitingMember};
 /// remove the node `other`, and join with the secret part of a join token.
 pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     let request = Bytes::from(NodeKey::generate().request());
-    let (name, addr, client_url) = (String::from("w"), String::from("127.0.0.1:9"), String::new());
+    let name = String::from("w");
+    let addr = String::from("127.0.0.1:9");
+    let client_url = String::new();
     let command = Command::Put(PutRequest::new("user/key", "x"));
     let record = MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
     let join = JoinRequest {
@@ -36,7 +38,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         name: name.clone(),
         unlock_proof: None,
     };
-    let (old, proof) = (Bytes::new(), Bytes::new());
+    let old = Bytes::new();
+    let proof = Bytes::new();
     let readmit = ReadmitRequest { secret: secret.into(), request: request.clone(), old, proof };
     let trust = [
         CaRequest::Status,
@@ -127,7 +130,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::ArchivedRecords { page: PageRequest { since: 1, from: None }, keys: true },
         Request::HistoryLimits(None),
         Request::HistoryLimits(Some(Retention::default())),
-        Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),
         Request::LocalMembers,
         Request::FindCluster {
@@ -139,7 +141,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Tree(TreeRequest::default()),
         Request::Feeds,
         Request::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now)),
-        Request::Placements,
         Request::Tenants,
         Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
         Request::UndoPreview(UndoRequest::new(2)),

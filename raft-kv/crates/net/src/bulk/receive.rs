@@ -131,7 +131,8 @@ impl BulkIncoming {
         let mut decoder = TransferDecoder::new(self.files, self.bytes, max_bytes)?;
         transfer.set_total(self.bytes);
         self.offer(dir, &mut decoder).await?;
-        let (mut open, mut due) = (None, Bytes::new());
+        let mut open = None;
+        let mut due = Bytes::new();
         while decoder.is_open() {
             let taken = due.len() as u64;
             // Writes a chunk while the next one is being received. All chunks are written when the
@@ -145,7 +146,10 @@ impl BulkIncoming {
                     let path = dir.join(name);
                     open = Some(blocking(move || open_at(&path, from).map(|file| (path, file))).await?);
                 }
-                (FileOperation::Write(bytes), Some(file)) => (open, due) = (Some(file), bytes),
+                (FileOperation::Write(bytes), Some(file)) => {
+                    open = Some(file);
+                    due = bytes;
+                }
                 (FileOperation::Close, Some((path, file))) => {
                     let synced = blocking(move || file.sync_all()).await;
                     synced.map_err(|error| storage_error(&path, "syncing it", &error))?;

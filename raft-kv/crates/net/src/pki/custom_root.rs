@@ -261,7 +261,8 @@ fn check_dates(
     left: Duration,
 ) -> Result<(), Rejection> {
     let at = |date: SystemTime| moment(date).unix_timestamp();
-    let (from, until) = (cert.validity().not_before, cert.validity().not_after);
+    let from = cert.validity().not_before;
+    let until = cert.validity().not_after;
     if from.timestamp() > at(now) {
         return bad(format!("{name} is not valid before {from}; check this machine's clock"));
     }
@@ -315,7 +316,8 @@ pub fn check_cross_certificate(
     let mut all = split_certificates(cross)?;
     let name = "the cross certificate";
     let first = all[0].clone();
-    let (first, signing) = (authority(&first, name)?, authority(signing, "the signing certificate")?);
+    let first = authority(&first, name)?;
+    let signing = authority(signing, "the signing certificate")?;
     if first.subject().as_raw() != signing.subject().as_raw() || first.public_key() != signing.public_key() {
         return bad(format!(
             "{name} does not match the signing certificate: both must have the same subject and key"

@@ -214,7 +214,8 @@ impl Credentials {
         let key = match keys.as_slice() {
             [new, old] if [new, old].iter().all(|key| key.tag() == "PRIVATE KEY") => {
                 let belongs = |key: &&pem::Pem| {
-                    let (chain, key) = (chain.clone(), key.contents().to_vec());
+                    let chain = chain.clone();
+                    let key = key.contents().to_vec();
                     Self { chain, key, ..Self::default() }.check().is_ok()
                 };
                 [new, old].into_iter().find(belongs).unwrap_or(new).contents().to_vec()

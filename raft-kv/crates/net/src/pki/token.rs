@@ -242,7 +242,8 @@ impl FromStr for MemberToken {
 
 pub(super) fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
-    let (mut bits, mut held) = (0u32, 0);
+    let mut bits = 0u32;
+    let mut held = 0;
     for &byte in bytes {
         bits = bits << 8 | u32::from(byte);
         held += 8;
@@ -260,7 +261,8 @@ pub(super) fn encode(bytes: &[u8]) -> String {
 /// The encoding is unique: no other text decodes to the same bytes.
 pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let (mut bits, mut held) = (0u32, 0);
+    let mut bits = 0u32;
+    let mut held = 0;
     for letter in text.bytes() {
         let value = ALPHABET.iter().position(|&known| known == letter)?;
         bits = bits << 5 | u32::try_from(value).expect("below 32");

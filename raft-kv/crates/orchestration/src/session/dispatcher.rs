@@ -35,8 +35,9 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// while [`run`](Self::run) is polled.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
         let member = orchestrator.clock().random();
-        let (registry, reports, sealer) =
-            (SessionRegistry::default(), ReportQueue::default(), Mutex::new(None));
+        let registry = SessionRegistry::default();
+        let reports = ReportQueue::default();
+        let sealer = Mutex::new(None);
         let writes = WriteLimiter::default();
         Self(Arc::new(DispatcherInner { orchestrator, settings, member, registry, reports, writes, sealer }))
     }

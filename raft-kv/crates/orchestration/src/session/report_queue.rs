@@ -111,7 +111,8 @@ impl ReportQueue {
     /// Takes reports from the front of the queue that fit one transaction, but at least one.
     fn next_batch(&self) -> Vec<QueuedReport> {
         let mut queue = self.queue.lock();
-        let (mut group, mut statuses) = (Vec::new(), 0);
+        let mut group = Vec::new();
+        let mut statuses = 0;
         while let Some(next) = queue.pop_front() {
             if next.answer.is_closed() {
                 // The session has ended. Its worker repeats the report in another one.

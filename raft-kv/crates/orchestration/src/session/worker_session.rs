@@ -102,7 +102,9 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     }
 
     pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerView) {
-        (self.position, self.token, self.held) = (position, token, held);
+        self.position = position;
+        self.token = token;
+        self.held = held;
         self.update_needs();
     }
 
@@ -178,8 +180,12 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         if self.begun && !self.more && update.is_empty() && !step.more && !self.until_refresh().is_zero() {
             return Ok(None);
         }
-        (self.position, self.token, self.held) = (position, results_in, step.held);
-        (self.more, self.begun, self.sent) = (step.more, true, now);
+        self.position = position;
+        self.token = results_in;
+        self.held = step.held;
+        self.more = step.more;
+        self.begun = true;
+        self.sent = now;
         self.update_needs();
         Ok(Some(update))
     }
@@ -217,7 +223,8 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     pub async fn heartbeat(&self) -> Result<Duration, Error> {
         self.still_newest()?;
         let SessionContext { inner, node, id, lease, .. } = &*self.0;
-        let (orchestrator, settings) = (&inner.orchestrator, &inner.settings);
+        let orchestrator = &inner.orchestrator;
+        let settings = &inner.settings;
         let now = orchestrator.clock().now();
         let (held, renewed) = {
             let alive = lease.lock();

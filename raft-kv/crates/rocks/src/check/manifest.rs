@@ -38,7 +38,8 @@ pub fn current(folder: &Path) -> Result<PathBuf, Problem> {
 /// Returns the first problem of the manifest at `path`.
 pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>, CheckAborted> {
     let mut bytes = PacedReader::open(path, &mut pace)?;
-    let (len, mut at) = (bytes.len, 0);
+    let len = bytes.len;
+    let mut at = 0;
     if len == 0 {
         return Ok(Some(Problem::damage(path, 0, "it is empty")));
     }

@@ -36,7 +36,8 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
         Err(problem) => return Ok(Some(problem)),
     };
     // The start of the previous block, for a second check.
-    let (mut before, mut start) = (None, 0);
+    let mut before = None;
+    let mut start = 0;
     while start < blocks {
         match end_of(&mut bytes, start, start, blocks, base)? {
             Some(end) => {
@@ -121,11 +122,13 @@ fn modifier(base: u32, offset: u64) -> u32 {
 /// Checks the footer. Returns the number that all checksums of the file include.
 fn footer(bytes: &[u8], offset: u64) -> Result<u32, String> {
     let magic = u64::from_le_bytes(bytes[45..53].try_into().expect("eight bytes"));
-    let (format, kind) = (word(bytes, 41), bytes[0]);
+    let format = word(bytes, 41);
+    let kind = bytes[0];
     if magic != MAGIC || bytes[1..5] != EXTENDED_MAGIC || kind != CRC32C || format != FORMAT {
         return Err("the footer, which begins here, is damaged".into());
     }
-    let (stored, base) = (word(bytes, 5), word(bytes, 9));
+    let stored = word(bytes, 5);
+    let base = word(bytes, 9);
     let mut covered = bytes[..FOOTER as usize].to_vec();
     covered[5..9].fill(0);
     if masked(crc32c::crc32c(&covered)).wrapping_add(modifier(base, offset)) != stored {

@@ -67,7 +67,8 @@ impl ClusterVersionCheck {
         if to <= self.version {
             return Ok(());
         }
-        (self.version, self.raised) = (to, self.raised + 1);
+        self.version = to;
+        self.raised += 1;
         for id in members {
             let run = counted.iter().find(|(member, _)| *member == id).map(|(_, run)| run.number);
             let supported = run.and_then(|run| self.supported.get(&(id, run)));

@@ -61,7 +61,8 @@ impl CommitCheck {
     /// returns the term that its log has at an index, or `None` before its first entry.
     pub fn leader(&self, term: Term, last: Index, has: impl Fn(Index) -> Option<Term>) -> CheckResult {
         let Some(position) = self.ledger.iter().rposition(|known| known.by < term) else { return Ok(()) };
-        let (index, known) = (FIRST + position as Index, self.ledger[position]);
+        let index = FIRST + position as Index;
+        let known = self.ledger[position];
         let found = has(index);
         if index > last || found.is_some_and(|found| found != known.term) {
             return violation(

@@ -76,7 +76,8 @@ impl LogCheck {
 
     /// Reads the entries of a log that are new since its last scan.
     pub fn scan(&mut self, host: usize, log: &impl LogView) -> Result<CheckResult, StorageFailure> {
-        let (first, last) = (log.first_index(), log.last_index());
+        let first = log.first_index();
+        let last = log.last_index();
         let mut from = last + 1;
         let mut seen = self.seen.remove(&host).unwrap_or_default();
         if first < seen.first {

@@ -192,9 +192,11 @@ pub fn difference(
     range: &KeyRange,
 ) -> (Vec<KeyChange>, Vec<KeptKey>) {
     let keys: BTreeSet<&Bytes> = then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
-    let (mut reverted, mut kept) = (Vec::new(), Vec::new());
+    let mut reverted = Vec::new();
+    let mut kept = Vec::new();
     for key in keys.into_iter().filter(|key| differ(then.get(key), now.get(key))).cloned() {
-        let (old, new) = (then.get(&key), now.get(&key));
+        let old = then.get(&key);
+        let new = now.get(&key);
         match class(&key, [old, new]) {
             StateClass::UserData | StateClass::Desired => {
                 reverted.push(KeyChange {
@@ -228,7 +230,8 @@ impl KeyValueModel {
         range: &KeyRange,
         revision: Revision,
     ) -> (Vec<Event>, KeptCounts) {
-        let (mut events, (reverted, kept)) = (Vec::new(), difference(then, self, range));
+        let mut events = Vec::new();
+        let (reverted, kept) = difference(then, self, range);
         for KeyChange { key, old: then, .. } in reverted {
             match then {
                 Some(then) => drop(self.put(&PutRequest::new(key, then.value), revision, &mut events)),

@@ -117,7 +117,9 @@ impl PointCheck {
                 Err(Rejection::Invalid { .. }) if at_limit => continue,
                 _ => {}
             }
-            let (index, once, change) = (pending.index, pending.once, pending.change.clone());
+            let index = pending.index;
+            let once = pending.once;
+            let change = pending.change.clone();
             self.record_outcome(index, once, change, outcome)?;
         }
         self.front = self.front.max(at);
@@ -355,7 +357,8 @@ impl PointCheck {
 
 fn stamp(millis: i64) -> String {
     let at = OffsetDateTime::from_unix_timestamp(millis.div_euclid(1000)).expect("the time is in range");
-    let (date, month) = (at.date(), u8::from(at.month()));
+    let date = at.date();
+    let month = u8::from(at.month());
     format!(
         "{:04}{month:02}{:02}T{:02}{:02}{:02}Z",
         date.year(),

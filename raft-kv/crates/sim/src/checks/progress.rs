@@ -42,8 +42,8 @@ impl ProgressCheck {
                 )
             }
             Some(KeyFamily::Fence) => {
-                let (before, after) =
-                    (self.fences.get(key), FenceRecord::from_bytes(event.kv.value.clone()).ok());
+                let before = self.fences.get(key);
+                let after = FenceRecord::from_bytes(event.kv.value.clone()).ok();
                 let Some(risen) = after.filter(|after| before.is_none_or(|before| after.term > before.term))
                 else {
                     return violation(

@@ -57,12 +57,13 @@ fn compare(original: &MemoryStore, restored: &MemoryStore, except: &[StateClass]
     if let Some(tenant) = restored.view(read::miscounted_tenant).expect("it is in memory") {
         return violation(CHECK, format!("it has a wrong usage of the {tenant}"));
     }
-    let (mut original, mut restored) = (by_class(original), by_class(restored));
+    let mut original = by_class(original);
+    let mut restored = by_class(restored);
     for class in StateClass::ALL.iter().filter(|class| !except.contains(class)) {
         let [one, other] = [&mut original, &mut restored].map(|all| all.remove(class).unwrap_or_default());
         if one != other {
-            let (lost, added): (Vec<_>, Vec<_>) =
-                (one.difference(&other).collect(), other.difference(&one).collect());
+            let lost: Vec<_> = one.difference(&other).collect();
+            let added: Vec<_> = other.difference(&one).collect();
             return violation(CHECK, format!("of the class {class:?}, it lacks {lost:?}, and has {added:?}"));
         }
     }
@@ -82,7 +83,8 @@ fn users_and_roles(store: &MemoryStore) -> Vec<(Bytes, Bytes)> {
 
 /// Checks a state that was rebuilt from an archive.
 pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckResult {
-    let (one, other) = (fences(original), fences(replayed));
+    let one = fences(original);
+    let other = fences(replayed);
     if one != other {
         return violation(CHECK, format!("it has the fences {other:?} instead of {one:?}"));
     }
@@ -92,7 +94,8 @@ pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckRe
 /// Checks the first state of a cluster that was restored or recovered from `original`. Of its security, only
 /// the users and roles are the same, because it rejects the former members.
 pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> CheckResult {
-    let (before, after) = (fences(original), fences(successor));
+    let before = fences(original);
+    let after = fences(successor);
     let record = |kv: &KeyValue| FenceRecord::from_bytes(kv.value.clone()).ok();
     // The writes of a leader compare the revision of its fence.
     let is_closed = |(old, new): (&KeyValue, &KeyValue)| {
@@ -105,7 +108,8 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
             format!("the fences {before:?} have become {after:?}"),
         );
     }
-    let (one, other) = (users_and_roles(original), users_and_roles(successor));
+    let one = users_and_roles(original);
+    let other = users_and_roles(successor);
     if one != other {
         return violation(CHECK, format!("it has the users and roles {other:?} instead of {one:?}"));
     }

@@ -271,7 +271,8 @@ fn roll_back(
     if events != change.events {
         return fail(format!("{rolled:?} made {change:?}, expected {events:?}"));
     }
-    let (done, made) = (&rolled.done, events.len() as u64);
+    let done = &rolled.done;
+    let made = events.len() as u64;
     if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
         return fail(format!("{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"));
     }
@@ -287,7 +288,8 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
             continue;
         };
         let position = |page: &Bytes| DiffPosition::from_bytes(page.clone()).expect("a member has made it");
-        let (start, end) = (input.page.as_ref().map(position), page.next.as_ref().map(position));
+        let start = input.page.as_ref().map(position);
+        let end = page.next.as_ref().map(position);
         // Later pages compare the revisions of the first one, as long as any point has the earlier one.
         let is_compared = |point: &RollbackPoint| match &start {
             None => input.from == Moment::Point(point.name.clone()),
@@ -296,7 +298,8 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
         if !points.at(*index).points.iter().any(|point| point.revision == page.from && is_compared(point)) {
             return fail(format!("{operation:?} does not match its rollback point"));
         }
-        let (then, now) = (state(states, page.from)?, state(states, page.to)?);
+        let then = state(states, page.from)?;
+        let now = state(states, page.to)?;
         let (mut expected, mut kept) = difference(then, now, &input.range);
         let is_on_page = |key: &Bytes| {
             start.as_ref().is_none_or(|start| Some(key) > start.after.as_ref())

@@ -269,7 +269,8 @@ impl SpaceCheck {
         if correct {
             return Ok(());
         }
-        let (live, quota) = (self.live, self.quota);
+        let live = self.live;
+        let quota = self.quota;
         violation(
             CHECK,
             format!(

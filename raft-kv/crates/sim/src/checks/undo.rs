@@ -72,13 +72,16 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
         Ok(_) => return fail("its revision has another number of changes"),
         Err(_) => return Ok(()),
     };
-    let (mut has_later_changes, mut has_kept_keys, mut restored) = (false, false, 0);
+    let mut has_later_changes = false;
+    let mut has_kept_keys = false;
+    let mut restored = 0;
     for undone in events_of(request.revision).iter().filter(|event| request.range.contains(&event.kv.key)) {
         let of_key = |event: &&Event| event.kv.key == undone.kv.key;
         let last =
             (request.revision..=before).rev().find_map(|revision| events_of(revision).iter().find(of_key));
         let Some(last) = last else { return fail("it precedes the revision that it undoes") };
-        let (then, now) = (undone.prev.as_ref(), version_after(last));
+        let then = undone.prev.as_ref();
+        let now = version_after(last);
         match class(&undone.kv.key, [then, now]) {
             _ if !differ(then, now) => continue,
             StateClass::UserData => {}

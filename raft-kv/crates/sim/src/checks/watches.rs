@@ -67,7 +67,8 @@ impl WatchCheck {
                     parts.events.extend(part.events.iter().cloned())
                 }
                 Some(parts) => {
-                    let (new, old) = (part.revision, parts.revision);
+                    let new = part.revision;
+                    let old = parts.revision;
                     let why = format!("a part of revision {new} arrived before the rest of revision {old}");
                     return violation("watch", why);
                 }

@@ -84,7 +84,8 @@ impl Mailbox {
     /// Sets the simulated time and the wall clock of each machine.
     pub(super) fn set_time(&self, now: Duration, walls: Vec<SystemTime>) {
         let mut state = self.0.lock();
-        (state.now, state.walls) = (now, walls);
+        state.now = now;
+        state.walls = walls;
     }
 
     pub(super) fn now(&self) -> Duration {

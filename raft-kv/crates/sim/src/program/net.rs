@@ -43,7 +43,9 @@ pub(super) struct ProgramNetwork {
 
 impl ProgramNetwork {
     pub(super) fn new(random: ChaCha8Rng) -> Self {
-        let (links, broken, cuts) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        let links = BTreeMap::new();
+        let broken = BTreeSet::new();
+        let cuts = BTreeSet::new();
         Self { random, links, broken, cuts, next: 0 }
     }
 

@@ -124,7 +124,8 @@ impl Programs {
         let member = cluster.hosts().get(machine).map(|host| host.id());
         let it = &mut self.machines[machine];
         it.incarnation += 1;
-        (it.runs, it.paused_until) = (true, Duration::ZERO);
+        it.runs = true;
+        it.paused_until = Duration::ZERO;
         it.leadership = watch::channel(unknown_leadership()).0;
         let process = ProcessId { machine, incarnation: it.incarnation };
         let leadership = it.leadership.subscribe();
@@ -370,7 +371,8 @@ impl Programs {
         request: WatchRequest,
         events: mpsc::UnboundedSender<WatchBatch>,
     ) -> Result<WatchKey, Error> {
-        let (host, notify) = (by.machine, request.progress_notify);
+        let host = by.machine;
+        let notify = request.progress_notify;
         if !self.is_member(cluster, by) {
             return Err(Error::Stopped("no member runs on this machine".into()));
         }

@@ -122,7 +122,8 @@ impl Simulation {
             let hosts = self.cluster.hosts();
             side.iter().filter_map(|machine| hosts.get(*machine)).map(|host| host.id()).collect()
         };
-        let (one, other) = (members(one), members(other));
+        let one = members(one);
+        let other = members(other);
         self.cluster.network().split(&one, &other);
     }
 

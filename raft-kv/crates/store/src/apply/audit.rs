@@ -43,9 +43,10 @@ pub(super) fn command(
         (Command::RaiseRevision { to }, _) => ("raise-revision", to.to_string()),
         _ => return Ok(()),
     };
-    let author = batch.authors.current();
-    let (caller, through) = (caller(view, author)?, label(view, author.member)?);
-    batch.output.audit.push(AuditEvent { index: batch.index, action, caller, through, object });
+    let author = batch.entry.authors.current();
+    let caller = caller(view, author)?;
+    let through = label(view, author.member)?;
+    batch.output.audit.push(AuditEvent { index: batch.entry.index, action, caller, through, object });
     Ok(())
 }
 
@@ -70,7 +71,7 @@ pub(super) fn membership(
     };
     let through = proposer.map_or(Ok("the leader".into()), |id| label(view, id))?;
     batch.output.audit.push(AuditEvent {
-        index: batch.index,
+        index: batch.entry.index,
         action,
         caller: through.clone(),
         through,
@@ -160,7 +161,8 @@ fn trust_action(
 }
 
 fn range_text(range: &KeyRange) -> String {
-    let (key, end) = (readable(&range.key), readable(&range.end));
+    let key = readable(&range.key);
+    let end = readable(&range.end);
     if range.end.is_empty() { key } else { format!("{key}..{end}") }
 }
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision,
-    RevisionEvents, SnapshotMeta, Tenant, Term,
+    ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision, RevisionEvents,
+    SnapshotMeta, Tenant, Term,
 };
 
 use super::overlay::Overlay;
@@ -37,9 +37,10 @@ use crate::{lease, mutation};
 const CHANGES_PER_RECORD: usize = 64;
 
 /// What the results of the ranges in a transaction are needed for. They never change the state.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReadResults {
     /// Nothing at this member, so the ranges are not read.
+    #[default]
     Ignored,
     /// The response to a client of this member.
     Returned,
@@ -97,7 +98,7 @@ pub struct AuditEvent {
 }
 
 /// What the state machine keeps in memory of its store. It equals the records in the `Meta` table.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AppliedState {
     /// The last applied entry and the membership at that entry.
     pub applied: SnapshotMeta,
@@ -140,79 +141,90 @@ impl AppliedState {
     }
 }
 
+/// The settings of a state machine.
+#[derive(Clone, Copy, Debug)]
+pub struct ApplyOptions {
+    /// The number of keys that one step of a rollback processes.
+    pub step_keys: usize,
+    /// The member and the run whose requests get the results of their ranges.
+    pub clients: Option<(NodeId, u64)>,
+}
+
+impl Default for ApplyOptions {
+    fn default() -> Self {
+        Self { step_keys: crate::limits::ROLLBACK_STEP_KEYS, clients: None }
+    }
+}
+
+/// The entry that is being applied.
+#[derive(Default)]
+pub struct CurrentEntry {
+    pub index: raft_kv_types::Index,
+    pub term: Term,
+    pub authors: EntryAuthors,
+}
+
+/// The command that is being executed. It is reset after each one.
+#[derive(Default)]
+pub struct CurrentCommand {
+    /// The node that sent it over the network, if any.
+    pub sender: Option<NodeId>,
+    /// The member that has proposed it. The leader has verified that.
+    pub proposer: NodeId,
+    /// Whether its caller [is limited](Authorizer::is_limited).
+    pub is_limited: bool,
+    pub may_change_points: bool,
+    pub read_results: ReadResults,
+    /// The tenants of its caller, if it grants a lease.
+    pub lease_holders: Vec<(Tenant, TenantRecord)>,
+}
+
+/// What most commands need from the store, so that a batch reads it only once.
+#[derive(Default)]
+pub struct BatchCache {
+    /// The permissions of callers by their names. Cleared whenever users or roles change.
+    pub authorizers: BTreeMap<Option<String>, Rc<Authorizer>>,
+    /// Whether nodes may send commands. Cleared whenever roots, nodes or members may have changed.
+    pub node_checks: BTreeMap<NodeId, Result<(), Rejection>>,
+    pub alarms: Option<ActiveAlarms>,
+}
+
+/// The revision in progress. Empty between commands.
+#[derive(Default)]
+struct OpenRevision {
+    events: Vec<Event>,
+    /// The same changes as they will be logged.
+    changes: Vec<ChangeRecord>,
+}
+
+/// Completed revisions whose record in [`Table::Log`] is not written yet.
+#[derive(Default)]
+struct UnloggedRevisions {
+    changes: Vec<ChangeRecord>,
+    last: Revision,
+    /// [`LiveUsage::history`] before the first of them.
+    history_before: u64,
+}
+
 /// The state while a batch of entries is applied.
 pub struct ApplyBatch<'a> {
     /// Pending writes on top of the store.
     pub overlay: Overlay<'a>,
-    /// The current revision, which is that of the last completed change.
-    pub revision: Revision,
-    /// The oldest readable revision.
-    pub compacted: Revision,
-    /// The Raft membership.
-    pub conf: ConfState,
-    /// The revisions of all rollback points, in ascending order.
-    pub pins: Arc<Vec<Revision>>,
-    /// Whether the current command may change rollback points.
-    pub may_change_points: bool,
-    /// The number of keys that one step of a rollback processes.
-    pub step_keys: usize,
-    /// The run of this member whose clients wait for responses; see
-    /// [`with_clients`](crate::StateMachine::with_clients).
-    pub clients: Option<(NodeId, u64)>,
-    /// The node that sent the current command over the network, if any.
-    pub sender: Option<NodeId>,
-    /// The member that has proposed the current command. The leader has verified that.
-    pub proposer: NodeId,
-    /// Whether the caller of the current command [is limited](Authorizer::is_limited).
-    pub is_limited: bool,
-    /// What the results of the ranges in the current command are needed for.
-    pub read_results: ReadResults,
-    /// The cluster version, which determines how commands are executed.
-    pub cluster_version: ClusterVersion,
-    /// The size of the live keys, including the changes of the current command.
-    pub used: LiveUsage,
+    /// The state with these writes. Its index and term are set at the end of the batch.
+    pub state: AppliedState,
     /// The size of the live keys before the current command.
     pub used_before: LiveUsage,
-    /// The quota for live keys and values, in bytes.
-    pub quota: Option<u64>,
-    /// The limits on the history.
-    pub retention: Retention,
-    /// See [`RetentionRecord::disk_share`].
-    pub disk_share: Option<u64>,
-    /// The tenants with their limits.
-    pub tenants: Arc<Tenants>,
-    /// The usage of the prefixes among them, which is stored at the end of the batch.
+    /// The usage of the tenants' prefixes, which is stored at the end of the batch.
     pub prefix_usage: PrefixUsage,
-    /// The tenants of the current command's caller, if it grants a lease.
-    pub lease_holders: Vec<(Tenant, TenantRecord)>,
-    /// The index of the current entry.
-    pub index: raft_kv_types::Index,
-    /// The term of the current entry.
-    pub term: Term,
-    /// The authors in the current entry.
-    pub authors: EntryAuthors,
-    /// Events of the revision in progress. Empty between commands.
-    events: Vec<Event>,
-    /// The same changes as they will be logged.
-    changes: Vec<ChangeRecord>,
-    /// The changes of completed revisions whose record is not written yet.
-    logged: Vec<ChangeRecord>,
-    /// The last of these revisions.
-    logged_to: Revision,
-    /// [`LiveUsage::history`] before the first of them.
-    history_before_logged: u64,
+    pub options: ApplyOptions,
+    pub entry: CurrentEntry,
+    pub command: CurrentCommand,
+    pub cache: BatchCache,
+    open: OpenRevision,
+    unlogged: UnloggedRevisions,
     /// The size of the values that this batch has written and replaced. They stay in memory.
     pub value_bytes: usize,
-    /// The results of this batch.
     pub output: ApplyOutput,
-    /// The permissions of callers by their names, so that the store is read only once for each.
-    /// Cleared whenever users or roles change.
-    pub authorizers: BTreeMap<Option<String>, Rc<Authorizer>>,
-    /// Whether nodes may send commands, so that the store is read only once for each. Cleared
-    /// whenever roots, nodes or members may have changed.
-    pub node_checks: BTreeMap<NodeId, Result<(), Rejection>>,
-    /// The active alarms, once they have been read.
-    pub alarms: Option<ActiveAlarms>,
     /// Whether a node was removed in this batch. The batch must then be flushed, so that a crash
     /// cannot undo the removal.
     pub revoked: bool,
@@ -223,46 +235,24 @@ impl<'a> ApplyBatch<'a> {
     pub fn new(view: &'a dyn StateView, state: &AppliedState) -> Self {
         Self {
             overlay: Overlay::new(view),
-            revision: state.revision,
-            compacted: state.compacted,
-            conf: state.applied.conf.clone(),
-            pins: state.pins.clone(),
-            may_change_points: false,
-            step_keys: crate::limits::ROLLBACK_STEP_KEYS,
-            clients: None,
-            sender: None,
-            proposer: NodeId(0),
-            index: 0,
-            is_limited: false,
-            read_results: ReadResults::Ignored,
-            cluster_version: state.cluster_version,
-            used: state.used,
+            state: state.clone(),
             used_before: state.used,
-            quota: state.quota,
-            retention: state.retention,
-            disk_share: state.disk_share,
-            tenants: state.tenants.clone(),
             prefix_usage: PrefixUsage::default(),
-            lease_holders: Vec::new(),
-            term: state.applied.term,
-            authors: EntryAuthors::default(),
-            events: Vec::new(),
-            changes: Vec::new(),
-            logged: Vec::new(),
-            logged_to: state.revision,
-            history_before_logged: 0,
+            options: ApplyOptions::default(),
+            entry: CurrentEntry { term: state.applied.term, ..CurrentEntry::default() },
+            command: CurrentCommand::default(),
+            cache: BatchCache::default(),
+            open: OpenRevision::default(),
+            unlogged: UnloggedRevisions::default(),
             value_bytes: 0,
             output: ApplyOutput::default(),
-            authorizers: BTreeMap::new(),
-            node_checks: BTreeMap::new(),
-            alarms: None,
             revoked: false,
         }
     }
 
     /// The revision in progress.
     pub fn next(&self) -> Revision {
-        self.revision + 1
+        self.state.revision + 1
     }
 
     /// Returns the current version of `key`, without reading its value.
@@ -292,8 +282,8 @@ impl<'a> ApplyBatch<'a> {
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
         let replaced = before.as_ref().map(VersionRecord::value_len);
         let len_before = replaced.unwrap_or(0);
-        self.used.put(&key, replaced, value.len())?;
-        self.prefix_usage.count_key(&self.overlay, &self.tenants, &key, replaced, Some(value.len()))?;
+        self.state.used.put(&key, replaced, value.len())?;
+        self.prefix_usage.count_key(&self.overlay, &self.state.tenants, &key, replaced, Some(value.len()))?;
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -314,7 +304,7 @@ impl<'a> ApplyBatch<'a> {
             self.overlay.write(Table::Values, past_key(&key, next), Some(value.clone()));
         }
         let kv = KeyValue { value, ..stored.without_value(key) };
-        self.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
+        self.open.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
         Ok(prev)
     }
 
@@ -322,12 +312,18 @@ impl<'a> ApplyBatch<'a> {
     /// returned with its value.
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
-        if let Some(&pin) = self.pins.last() {
+        if let Some(&pin) = self.state.pins.last() {
             let deleted = self.next();
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
-        self.used.delete(&key, before.value_len())?;
-        self.prefix_usage.count_key(&self.overlay, &self.tenants, &key, Some(before.value_len()), None)?;
+        self.state.used.delete(&key, before.value_len())?;
+        self.prefix_usage.count_key(
+            &self.overlay,
+            &self.state.tenants,
+            &key,
+            Some(before.value_len()),
+            None,
+        )?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
@@ -335,7 +331,7 @@ impl<'a> ApplyBatch<'a> {
         let prev = self.supersede(&key, before)?;
         self.overlay.remove(Table::Live, key.clone());
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
-        self.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
+        self.open.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
         Ok(prev)
     }
 
@@ -354,27 +350,27 @@ impl<'a> ApplyBatch<'a> {
     /// Combines the changes since the last call into one revision, if there are any.
     pub fn seal(&mut self) {
         let history_before = self.used_before.history;
-        self.used.settle();
-        self.used_before = self.used;
+        self.state.used.settle();
+        self.used_before = self.state.used;
         self.prefix_usage.settle();
-        let events = self.take_events();
+        let events = self.open.take_events();
         if events.is_empty() {
             return;
         }
-        if self.logged_to != self.revision {
+        if self.unlogged.last != self.state.revision {
             // The revision was raised since then.
             self.write_log();
         }
-        match self.logged.last_mut() {
+        match self.unlogged.changes.last_mut() {
             Some(last) => last.ends_revision = true,
-            None => self.history_before_logged = history_before,
+            None => self.unlogged.history_before = history_before,
         }
-        self.logged.append(&mut self.changes);
-        self.authors.note_revision();
-        self.revision += 1;
-        self.logged_to = self.revision;
-        self.output.changes.push(RevisionEvents { revision: self.revision, events });
-        if self.logged.len() >= CHANGES_PER_RECORD {
+        self.unlogged.changes.append(&mut self.open.changes);
+        self.entry.authors.note_revision();
+        self.state.revision += 1;
+        self.unlogged.last = self.state.revision;
+        self.output.changes.push(RevisionEvents { revision: self.state.revision, events });
+        if self.unlogged.changes.len() >= CHANGES_PER_RECORD {
             self.write_log();
         }
     }
@@ -382,36 +378,29 @@ impl<'a> ApplyBatch<'a> {
     /// Writes the record of the revisions that were completed since the last one. Must be called after
     /// each entry, because all members must write the same records.
     pub fn write_log(&mut self) {
-        if !self.logged.is_empty() {
-            let record = LogRecord::encode(self.history_before_logged, &self.logged, &self.authors.take());
-            self.overlay.write(Table::Log, log_key(self.logged_to, 0), Some(record));
-            self.logged.clear();
+        if !self.unlogged.changes.is_empty() {
+            let record = LogRecord::encode(
+                self.unlogged.history_before,
+                &self.unlogged.changes,
+                &self.entry.authors.take(),
+            );
+            self.overlay.write(Table::Log, log_key(self.unlogged.last, 0), Some(record));
+            self.unlogged.changes.clear();
         }
-    }
-
-    fn take_events(&mut self) -> Vec<Event> {
-        if mutation!(LoseDelete)
-            && self.events.len() > 1
-            && let Some(at) = self.events.iter().position(|event| event.kind == EventKind::Delete)
-        {
-            self.events.remove(at);
-            self.changes.remove(at);
-        }
-        std::mem::take(&mut self.events)
     }
 
     /// Writes the record of the changes since the last call, as one part of the revision that a
     /// rollback makes. Returns the number of events; if there are none, no record is written. With
     /// `of_many`, the events are not kept in memory, and watchers read them from the store.
     pub fn seal_part(&mut self, part: u32, of_many: bool) -> u64 {
-        let events = self.take_events();
+        let events = self.open.take_events();
         if events.is_empty() {
             return 0;
         }
         let revision = self.next();
-        self.authors.note_revision();
-        let changes = std::mem::take(&mut self.changes);
-        let record = LogRecord::encode(self.used_before.history, &changes, &self.authors.take());
+        self.entry.authors.note_revision();
+        let changes = std::mem::take(&mut self.open.changes);
+        let record = LogRecord::encode(self.used_before.history, &changes, &self.entry.authors.take());
         self.overlay.write(Table::Log, log_key(revision, part), Some(record));
         let many = events.len() as u64;
         if !of_many {
@@ -422,40 +411,40 @@ impl<'a> ApplyBatch<'a> {
 
     /// Completes the revision whose parts were written.
     pub fn seal_parts(&mut self) {
-        self.revision += 1;
+        self.state.revision += 1;
     }
 
     /// Records that a rollback point names this revision.
     pub fn pin(&mut self, revision: Revision) {
-        if let Err(at) = self.pins.binary_search(&revision) {
-            Arc::make_mut(&mut self.pins).insert(at, revision);
+        if let Err(at) = self.state.pins.binary_search(&revision) {
+            Arc::make_mut(&mut self.state.pins).insert(at, revision);
         }
     }
 
     /// Records that no rollback point names this revision any more.
     pub fn unpin(&mut self, revision: Revision) {
-        if let Ok(at) = self.pins.binary_search(&revision) {
-            Arc::make_mut(&mut self.pins).remove(at);
+        if let Ok(at) = self.state.pins.binary_search(&revision) {
+            Arc::make_mut(&mut self.state.pins).remove(at);
         }
     }
 
     /// Replaces the revisions of all rollback points.
     pub fn repin(&mut self, pins: Vec<Revision>) {
-        self.pins = Arc::new(pins);
+        self.state.pins = Arc::new(pins);
     }
 
     /// Adds a change to the record of the revision. Also records that the key changed after the newest
     /// rollback point, unless that is recorded already.
     fn note_changed(&mut self, kind: EventKind, key: &Bytes, before: Option<&VersionRecord>) {
-        self.used.add_history(key, before.map_or(0, VersionRecord::value_len));
-        self.changes.push(ChangeRecord {
+        self.state.used.add_history(key, before.map_or(0, VersionRecord::value_len));
+        self.open.changes.push(ChangeRecord {
             kind,
             key: key.clone(),
             superseded: before.map_or(0, |before| before.mod_revision),
             inline: before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
             ends_revision: false,
         });
-        let Some(&pin) = self.pins.last() else { return };
+        let Some(&pin) = self.state.pins.last() else { return };
         if before.is_none_or(|before| before.mod_revision <= pin) {
             self.overlay.put(Table::Changed, points::changed_key(pin, key), &());
         }
@@ -464,13 +453,13 @@ impl<'a> ApplyBatch<'a> {
     /// Reverts the current command, which must not have completed a revision.
     pub fn revert(&mut self) -> Result<(), StorageFailure> {
         self.overlay.undo();
-        self.events.clear();
-        self.changes.clear();
-        self.alarms = None;
-        self.used = self.used_before;
-        self.prefix_usage.revert(&self.tenants);
-        if self.may_change_points {
-            self.may_change_points = false;
+        self.open.events.clear();
+        self.open.changes.clear();
+        self.cache.alarms = None;
+        self.state.used = self.used_before;
+        self.prefix_usage.revert(&self.state.tenants);
+        if self.command.may_change_points {
+            self.command.may_change_points = false;
             self.repin(points::pins(self.view())?);
         }
         Ok(())
@@ -485,5 +474,23 @@ impl<'a> ApplyBatch<'a> {
     /// The current state, including pending writes.
     pub fn view(&self) -> &dyn StateView {
         &self.overlay
+    }
+}
+
+impl OpenRevision {
+    fn take_events(&mut self) -> Vec<Event> {
+        if mutation!(LoseDelete) {
+            self.lose_delete();
+        }
+        std::mem::take(&mut self.events)
+    }
+
+    fn lose_delete(&mut self) {
+        if self.events.len() > 1
+            && let Some(at) = self.events.iter().position(|event| event.kind == EventKind::Delete)
+        {
+            self.events.remove(at);
+            self.changes.remove(at);
+        }
     }
 }

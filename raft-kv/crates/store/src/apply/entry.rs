@@ -4,7 +4,7 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
 
-use super::batch::{ApplyBatch, ReadResults};
+use super::batch::{ApplyBatch, CurrentCommand, ReadResults};
 use super::error::{ApplyError, split_rejection};
 use super::request_budget::RequestBudget;
 use super::{audit, idempotency};
@@ -33,7 +33,7 @@ pub fn apply_entry(
     batch: &mut ApplyBatch,
     entry: CommittedEntry,
 ) -> Result<Option<MultiBatchEntry>, StorageFailure> {
-    batch.index = entry.index;
+    batch.entry.index = entry.index;
     match entry.payload {
         CommittedPayload::Proposals(data) if data.is_empty() => {}
         CommittedPayload::Proposals(data) => {
@@ -44,8 +44,8 @@ pub fn apply_entry(
                 let proposal = proposals.remove(0);
                 return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, time, proposal }));
             }
-            batch.authors.begin(time);
-            batch.term = entry.term;
+            batch.entry.authors.begin(time);
+            batch.entry.term = entry.term;
             for proposal in proposals {
                 let outcome = apply_proposal(batch, &proposal)?;
                 batch.output.outcomes.push(outcome);
@@ -53,13 +53,14 @@ pub fn apply_entry(
         }
         CommittedPayload::Config { change, request, after } => {
             batch.overlay.begin();
-            batch.node_checks.clear();
+            batch.cache.node_checks.clear();
             // Which alarms are effective depends on the voters.
-            (batch.alarms, batch.output.alarms_changed) = (None, true);
+            batch.cache.alarms = None;
+            batch.output.alarms_changed = true;
             let result = split_rejection(members::changes::config(batch, &change, after))?;
             audit::membership(batch, &change, request.map(|request| request.member))?;
             if let Some(request) = request {
-                let revision = batch.revision;
+                let revision = batch.state.revision;
                 batch.output.outcomes.push(ProposalResult { request, revision, result });
             }
         }
@@ -76,14 +77,15 @@ fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<Proposa
     if let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(outcome);
     }
-    batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
+    batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
-    batch.sender = origin.node;
-    batch.proposer = request.member;
-    batch.lease_holders = tenants::lease_holders(batch.view(), &batch.tenants, origin, command)?;
-    batch.read_results = match origin.idempotency_key {
+    batch.command.sender = origin.node;
+    batch.command.proposer = request.member;
+    batch.command.lease_holders =
+        tenants::lease_holders(batch.view(), &batch.state.tenants, origin, command)?;
+    batch.command.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
-        None if batch.clients == Some((request.member, request.boot)) => ReadResults::Returned,
+        None if batch.options.clients == Some((request.member, request.boot)) => ReadResults::Returned,
         None => ReadResults::Ignored,
     };
     let result = match origin.idempotency_key {
@@ -113,9 +115,9 @@ pub fn apply_step(
     if first && let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(Some(outcome));
     }
-    batch.index = *index;
-    batch.authors.begin(*time);
-    batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
+    batch.entry.index = *index;
+    batch.entry.authors.begin(*time);
+    batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
     let Proposal { origin, command, .. } = proposal;
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
@@ -123,7 +125,7 @@ pub fn apply_step(
         if first {
             check_point_change(batch, origin, command)?;
         }
-        batch.may_change_points = true;
+        batch.command.may_change_points = true;
         points::step(batch, change, *index)
     };
     let result = match split_rejection(step(batch))? {
@@ -160,7 +162,7 @@ fn result_without_execution(
 ) -> Result<Option<ProposalResult>, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
     let rejected = |batch: &ApplyBatch, rejection| {
-        Ok(Some(ProposalResult { request: *request, revision: batch.revision, result: Err(rejection) }))
+        Ok(Some(ProposalResult { request: *request, revision: batch.state.revision, result: Err(rejection) }))
     };
     if let Some(node) = origin.node
         && let Err(rejection) = split_rejection(trust::admit(batch, node))?
@@ -194,12 +196,12 @@ fn finish_proposal(
         }
         Err(_) => batch.revert()?,
     }
-    batch.may_change_points = false;
+    batch.command = CurrentCommand::default();
     if let Some(key) = proposal.origin.idempotency_key {
         let owner = proposal.origin.user().unwrap_or_default();
-        idempotency::keep(batch, key, owner, batch.revision, &result)?;
+        idempotency::keep(batch, key, owner, batch.state.revision, &result)?;
     }
-    Ok(ProposalResult { request: proposal.request, revision: batch.revision, result })
+    Ok(ProposalResult { request: proposal.request, revision: batch.state.revision, result })
 }
 
 /// Executes a command. If it returns an error, the caller must revert its changes.
@@ -219,7 +221,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
     if matches!(command, Command::Trust(_) | Command::Auth(_) | Command::MemberUpdate(_)) {
         trust::admit_proposer(batch)?;
     }
-    let budget = &mut RequestBudget::for_write(batch.is_limited);
+    let budget = &mut RequestBudget::for_write(batch.command.is_limited);
     match command {
         Command::Put(request) => {
             kv::check_put(batch, request)?;
@@ -246,12 +248,12 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
         Command::RecordRun { id, run } => runs::record(batch, *id, *run),
         Command::RaiseRevision { to } => {
-            batch.may_change_points = true;
-            let now = batch.authors.time().unwrap_or_default();
+            batch.command.may_change_points = true;
+            let now = batch.entry.authors.time().unwrap_or_default();
             raise_revision::raise(batch, *to, now)
         }
         Command::Point(change) => {
-            batch.may_change_points = true;
+            batch.command.may_change_points = true;
             points::change(batch, change)
         }
         Command::Auth(change) => auth::change(batch, change),

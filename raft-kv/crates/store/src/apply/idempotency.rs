@@ -60,14 +60,14 @@ pub fn repeated(
     let stored: Option<StoredResponse> = load(batch.view(), Table::Retries, &client_key(key.client))?;
     Ok(match stored {
         Some(stored) if stored.owner != owner => {
-            Some((batch.revision, Err(Rejection::Auth(AuthRejection::Denied))))
+            Some((batch.state.revision, Err(Rejection::Auth(AuthRejection::Denied))))
         }
         Some(stored) if stored.seq == key.seq && !mutation!(ExecuteRetries) => {
             Some((stored.revision, stored.result))
         }
         Some(stored) if stored.seq > key.seq => {
             let overtaken = Rejection::RequestSuperseded { seq: key.seq, newest: stored.seq };
-            Some((batch.revision, Err(overtaken)))
+            Some((batch.state.revision, Err(overtaken)))
         }
         _ => None,
     })

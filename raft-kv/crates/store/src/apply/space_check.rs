@@ -46,7 +46,7 @@ fn try_command(view: &dyn StateView, origin: &Origin, command: &Command) -> Resu
     }
     let state = AppliedState::load(view)?;
     let mut batch = ApplyBatch::new(view, &state);
-    batch.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
+    batch.command.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
     let Command::Point(change) = command else { return apply_command(&mut batch, command).map(drop) };
     check_point_change(&mut batch, origin, command)?;
     if let PointChange::Rollback { point, .. } = change {

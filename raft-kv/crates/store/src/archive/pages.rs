@@ -76,7 +76,8 @@ impl PageReader {
                 self.all = Some(all);
             }
             _ if self.request.from.is_some() => {
-                (self.all, self.request.since) = (changes.pop(), position.index);
+                self.all = changes.pop();
+                self.request.since = position.index;
                 self.attempts += 1;
             }
             (_, Some(all)) => {

@@ -82,7 +82,8 @@ impl<S: StateStore> Replay<S> {
         self.write(|batch, assumed| {
             let follows = change.revision == batch.next() && !change.events.is_empty();
             if !follows || points::has_partial_entry(batch.view())? {
-                let why = format!("revision {} does not follow revision {}", change.revision, batch.revision);
+                let why =
+                    format!("revision {} does not follow revision {}", change.revision, batch.state.revision);
                 return Err(unusable(why));
             }
             change.events.iter().try_for_each(|event| replay_event(batch, assumed, event))?;

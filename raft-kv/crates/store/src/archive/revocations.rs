@@ -112,7 +112,8 @@ pub fn later_revocations(
 }
 
 fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
-    let (old, new) = (trust::trusted(then)?, trust::trusted(later)?);
+    let old = trust::trusted(then)?;
+    let new = trust::trusted(later)?;
     let stays = |state: &TrustState, digest| {
         let is_stolen = state.rotation_requested
             || state.rotation.as_ref().is_some_and(|it| it.stolen && it.target != digest);
@@ -124,7 +125,8 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
             found(format!("root {digest} was replaced"), Remedy::Impossible);
         }
     }
-    let (old, new) = (trust::sealing(then)?, trust::sealing(later)?);
+    let old = trust::sealing(then)?;
+    let new = trust::sealing(later)?;
     if new.unlock.is_some() && new.version != old.version {
         let what = if old.unlock.is_some() { "the unlock key was replaced" } else { "autolock was enabled" };
         found(what.into(), Remedy::Impossible);

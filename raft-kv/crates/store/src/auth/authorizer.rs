@@ -231,7 +231,8 @@ fn access(view: &dyn StateView, name: &str) -> Result<Access, StorageFailure> {
         };
         KeyRangeSet::of(permissions.iter().filter(fits).map(|permission| &permission.range))
     };
-    let (read, write) = (kinds(PermissionKind::Read), kinds(PermissionKind::Write));
+    let read = kinds(PermissionKind::Read);
+    let write = kinds(PermissionKind::Write);
     Ok(Access::User { name: name.to_owned(), roles: user.roles, read, write })
 }
 

@@ -95,7 +95,7 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
 /// Rejects a command if its caller may not execute it at this position in the log. Sets
 /// [`ApplyBatch::is_limited`].
 pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
-    batch.is_limited = false;
+    batch.command.is_limited = false;
     if caller.is_unrestricted() || mutation!(SkipAuthOnApply) {
         return Ok(());
     }
@@ -108,7 +108,7 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
         | Caller::Anonymous
         | Caller::Bearer { .. } => (None, None),
     };
-    let authorizer = match batch.authorizers.get(&name) {
+    let authorizer = match batch.cache.authorizers.get(&name) {
         // They have no name either, but other permissions than the callers that share this entry.
         _ if matches!(caller, Caller::Orchestrator | Caller::EtcdClient) => {
             Rc::new(Authorizer::of(batch.view(), caller)?)
@@ -116,7 +116,7 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
         Some(authorizer) => authorizer.clone(),
         None => {
             let authorizer = Rc::new(Authorizer::of(batch.view(), caller)?);
-            batch.authorizers.insert(name, authorizer.clone());
+            batch.cache.authorizers.insert(name, authorizer.clone());
             authorizer
         }
     };
@@ -124,6 +124,6 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
     if checked.is_some_and(|checked| authorizer.has_other_revision(checked)) {
         return Err(Rejection::Auth(AuthRejection::OldRevision).into());
     }
-    batch.is_limited = authorizer.is_limited();
+    batch.command.is_limited = authorizer.is_limited();
     authorizer.check(batch.view(), &AccessRequest::Command(command))
 }

@@ -156,13 +156,13 @@ pub(crate) fn purge(batch: &mut ApplyBatch, report: &PurgeReport) -> Result<(), 
 fn advance(batch: &mut ApplyBatch, mut status: AuthStatus) {
     status.revision += 1;
     batch.overlay.put(Table::Trust, status_key(), &status);
-    batch.authorizers.clear();
+    batch.cache.authorizers.clear();
     batch.output.auth_changed = Some(status.revision);
 }
 
 /// The time of the current entry.
 fn now(batch: &ApplyBatch) -> i64 {
-    batch.authors.time().unwrap_or_default()
+    batch.entry.authors.time().unwrap_or_default()
 }
 
 fn enable(batch: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret) -> ChangeResult {

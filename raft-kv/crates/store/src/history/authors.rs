@@ -47,10 +47,13 @@ impl EntryAuthors {
     ) -> Result<(), StorageFailure> {
         let Proposal { request, origin, command } = proposal;
         let member = request.member;
-        let (mut node, mut user) = (origin.node.unwrap_or(member), origin.user().unwrap_or_default());
-        let (mut common_name, mut reason) = ("", "");
+        let mut node = origin.node.unwrap_or(member);
+        let mut user = origin.user().unwrap_or_default();
+        let mut common_name = "";
+        let mut reason = "";
         if let Some(annotation) = &origin.annotation {
-            (common_name, reason) = (&annotation.common_name, &annotation.reason);
+            common_name = &annotation.common_name;
+            reason = &annotation.reason;
             node = annotation.node.unwrap_or(node);
             if user.is_empty() {
                 user = &annotation.user;
@@ -123,7 +126,8 @@ pub fn attributions(
     view: &dyn StateView,
     revisions: &[Revision],
 ) -> Result<BTreeMap<Revision, Attribution>, StorageFailure> {
-    let (mut found, mut authors) = (BTreeMap::new(), AuthorReader::new(view));
+    let mut found = BTreeMap::new();
+    let mut authors = AuthorReader::new(view);
     for &revision in revisions {
         found.extend(authors.of(revision)?.map(|by| (revision, by)));
     }

@@ -44,11 +44,11 @@ wire_struct!(CompactionProgress { revision, part, done });
 /// Moves the compacted revision, but not past a feed. Such a compaction still succeeds, because etcd's clients
 /// know no error for it.
 pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
-    if revision <= batch.compacted {
-        return Err(Rejection::Compacted { requested: revision, compacted: batch.compacted }.into());
+    if revision <= batch.state.compacted {
+        return Err(Rejection::Compacted { requested: revision, compacted: batch.state.compacted }.into());
     }
-    if revision > batch.revision {
-        return Err(Rejection::FutureRevision { requested: revision, current: batch.revision }.into());
+    if revision > batch.state.revision {
+        return Err(Rejection::FutureRevision { requested: revision, current: batch.state.revision }.into());
     }
     compact_to(batch, revision)?;
     Ok(CommandResponse::Done)
@@ -57,7 +57,8 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
 /// Moves the compacted revision forward to an existing revision, as far as feeds allow.
 pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
     let revision = skip_other_keys(batch, revision, |state| state == FeedState::AtRisk)?;
-    let limit = compaction_limit(batch.view(), batch.revision, batch.compacted)?.unwrap_or(revision);
+    let limit =
+        compaction_limit(batch.view(), batch.state.revision, batch.state.compacted)?.unwrap_or(revision);
     advance(batch, revision.min(limit));
     Ok(())
 }
@@ -70,8 +71,8 @@ pub fn compact_past_feeds(batch: &mut ApplyBatch, revision: Revision) -> Result<
 }
 
 fn advance(batch: &mut ApplyBatch, revision: Revision) {
-    batch.compacted = revision.max(batch.compacted);
-    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
+    batch.state.compacted = revision.max(batch.state.compacted);
+    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.state.compacted);
 }
 
 /// Whether this member has removed all versions that can't be read any more.

@@ -69,21 +69,24 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
     let mut position = match &request.page {
         Some(page) => decode_page(page)?,
         None => {
-            let (from, to) =
-                (resolve(view, revisions, &request.from)?, resolve(view, revisions, &request.to)?);
+            let from = resolve(view, revisions, &request.from)?;
+            let to = resolve(view, revisions, &request.to)?;
             let after = pin_exists(view, from.min(to))?.then(Bytes::new);
             DiffPosition { from, to, after, next: Position::first_of(from.max(to)) }
         }
     };
-    let (from, to) = (position.from, position.to);
-    let (earlier, later) = (from.min(to), from.max(to));
+    let from = position.from;
+    let to = position.to;
+    let earlier = from.min(to);
+    let later = from.max(to);
     if earlier <= 0 || position.next.revision > later {
         return Err(invalid_page().into());
     }
     for revision in [earlier, later] {
         check_revision(view, revision, current, compacted)?;
     }
-    let (page, authors) = (PageBuilder::new(request.limit), AuthorReader::new(view));
+    let page = PageBuilder::new(request.limit);
+    let authors = AuthorReader::new(view);
     let mut differences = Differences {
         view,
         request,
@@ -202,7 +205,8 @@ impl Differences<'_> {
                 kept.filter(fits).map_or((made.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
             }
         };
-        let (old, new) = (with_value(self.view, &key, found.then)?, with_value(self.view, &key, found.now)?);
+        let old = with_value(self.view, &key, found.then)?;
+        let new = with_value(self.view, &key, found.now)?;
         self.page.push(KeyChange { key, revision, by, old, new, compacted: false });
         Ok(())
     }

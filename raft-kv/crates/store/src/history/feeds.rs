@@ -49,9 +49,9 @@ pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
 pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResponse, ApplyError> {
     let mut all = feeds(batch.view())?;
     let find = |name: &String| all.binary_search_by(|feed| feed.name.cmp(name));
-    let existing = |requested: Revision| match requested <= batch.revision {
+    let existing = |requested: Revision| match requested <= batch.state.revision {
         true => Ok(requested),
-        false => Err(Rejection::FutureRevision { requested, current: batch.revision }),
+        false => Err(Rejection::FutureRevision { requested, current: batch.state.revision }),
     };
     let response = match change {
         FeedChange::Create(feed) => {
@@ -62,9 +62,11 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
                 let why = format!("the cluster already has {MAX_FEEDS} feeds; remove one first");
                 return Err(Rejection::invalid("feed", why).into());
             }
-            let position = if feed.position == 0 { batch.revision } else { existing(feed.position)? };
-            if position < batch.compacted {
-                return Err(Rejection::Compacted { requested: position, compacted: batch.compacted }.into());
+            let position = if feed.position == 0 { batch.state.revision } else { existing(feed.position)? };
+            if position < batch.state.compacted {
+                return Err(
+                    Rejection::Compacted { requested: position, compacted: batch.state.compacted }.into()
+                );
             }
             all.insert(at, feed.clone().position(position));
             CommandResponse::Feed(Box::new(all[at].clone()))
@@ -82,9 +84,10 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
                 return Err(Rejection::ObjectNotFound { what }.into());
             }
             // Otherwise the feed would look as if it had missed nothing.
-            let is_expired = all[at].state(batch.revision, batch.compacted) == FeedState::Expired;
+            let is_expired = all[at].state(batch.state.revision, batch.state.compacted) == FeedState::Expired;
             if is_expired && !mutation!(AcknowledgeExpiredFeed) {
-                let (requested, compacted) = (all[at].position + 1, batch.compacted);
+                let requested = all[at].position + 1;
+                let compacted = batch.state.compacted;
                 return Err(Rejection::Compacted { requested, compacted }.into());
             }
             all[at].position = all[at].position.max(existing(*position)?);
@@ -110,7 +113,7 @@ pub fn forget_user(batch: &mut ApplyBatch, name: &str) -> Result<(), StorageFail
 pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let mut all = feeds(batch.view())?;
     if !all.is_empty() {
-        all.iter_mut().for_each(|feed| feed.position = feed.position.min(batch.compacted - 2));
+        all.iter_mut().for_each(|feed| feed.position = feed.position.min(batch.state.compacted - 2));
         batch.overlay.put(Table::Meta, meta::FEEDS, &all);
     }
     Ok(())
@@ -125,9 +128,10 @@ pub fn skip_other_keys(
     may_expire: impl Fn(FeedState) -> bool,
 ) -> Result<Revision, StorageFailure> {
     let mut all = feeds(batch.view())?;
-    let (mut limit, mut has_moved) = (target, false);
+    let mut limit = target;
+    let mut has_moved = false;
     for feed in &mut all {
-        let is_at_risk = may_expire(feed.state(batch.revision, batch.compacted));
+        let is_at_risk = may_expire(feed.state(batch.state.revision, batch.state.compacted));
         if !is_at_risk || !(2..=FEED_SKIP_REVISIONS).contains(&(target - feed.position)) {
             continue;
         }

@@ -103,8 +103,8 @@ impl<'a> ChangedKeys<'a> {
             if record.has_several_revisions() {
                 self.next = Position::first_of(revision - 1);
             } else {
-                (self.record, self.next) =
-                    (None, Position { revision, part: part.saturating_add(1), skip: 0 });
+                self.record = None;
+                self.next = Position { revision, part: part.saturating_add(1), skip: 0 };
             }
         }
         Ok(None)
@@ -263,7 +263,8 @@ fn changes_of_key(
         newest = revision - 1;
     }
     for kept in kept_changes(view, key)? {
-        let (revision, by) = (kept.revision, Some(kept.by));
+        let revision = kept.revision;
+        let by = Some(kept.by);
         if revision > newest.min(compacted) || !is_wanted(request, by.as_ref()) {
             continue;
         }

@@ -18,12 +18,12 @@ use crate::tables::format::meta;
 /// Raises the revision to at least `to` and discards the history. The command has been
 /// [validated](crate::command::validate()).
 pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<CommandResponse, ApplyError> {
-    batch.revision = batch.revision.max(to);
+    batch.state.revision = batch.state.revision.max(to);
     if mutation!(KeepHistoryOnRaise) {
         return Ok(CommandResponse::Done);
     }
     points::remove_all(batch)?;
-    batch.used.forget_peak();
+    batch.state.used.forget_peak();
     discard_history(batch, now);
     Ok(CommandResponse::Done)
 }
@@ -31,7 +31,7 @@ pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<CommandRe
 /// Makes the current revision the oldest one. It may have no changes and so no time of its own, so `now` is
 /// recorded instead, in milliseconds since 1970.
 pub fn discard_history(batch: &mut ApplyBatch, now: i64) {
-    batch.compacted = batch.revision;
-    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
+    batch.state.compacted = batch.state.revision;
+    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.state.compacted);
     batch.overlay.put(Table::Meta, meta::DISCARDED, &now);
 }

@@ -19,7 +19,7 @@ use super::feed_list::feeds;
 use super::feeds::compaction_limit;
 use super::points::pins;
 use super::retention_record::RetentionRecord;
-use crate::apply::batch::ApplyBatch;
+use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, RetentionChange};
 use crate::limits::FEED_HISTORY_FACTOR;
@@ -64,14 +64,14 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
         }
         // Another leader may have reported the same time.
         RetentionChange::Enforce { term: measured, .. }
-            if *measured != batch.term && !mutation!(CountTimeTwice) => {}
+            if *measured != batch.entry.term && !mutation!(CountTimeTwice) => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
         RetentionChange::DiskShare(bytes) => record.disk_share = *bytes,
     }
     record.is_chosen |= matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
     if !matches!(change, RetentionChange::Enforce { .. }) {
-        batch.retention = record.retention;
-        batch.disk_share = record.disk_share;
+        batch.state.retention = record.retention;
+        batch.state.disk_share = record.disk_share;
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }
     let target = History::of(batch).oldest_to_keep()?;
@@ -80,15 +80,16 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
 }
 
 fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFailure> {
-    let Some(max_age) = batch.retention.age else { return Ok(()) };
+    let Some(max_age) = batch.state.retention.age else { return Ok(()) };
     let mut ages = ages(batch.view())?;
-    ages.retain(|known| known.revision > batch.compacted);
+    ages.retain(|known| known.revision > batch.state.compacted);
     ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
     // The newest of those that are too old stays, because a feed may delay its compaction.
     let too_old = ages.partition_point(|known| known.age >= max_age);
     ages.drain(..too_old.saturating_sub(1));
-    if ages.last().is_none_or(|last| last.revision < batch.revision && last.age >= max_age / AGE_STEPS) {
-        ages.push(RevisionAge { revision: batch.revision, age: Duration::ZERO });
+    if ages.last().is_none_or(|last| last.revision < batch.state.revision && last.age >= max_age / AGE_STEPS)
+    {
+        ages.push(RevisionAge { revision: batch.state.revision, age: Duration::ZERO });
     }
     batch.overlay.put(Table::Meta, meta::REVISION_AGES, &ages);
     Ok(())
@@ -98,15 +99,15 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
 pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
     let Some(max_bytes) = History::of(batch).max_bytes else { return Ok(()) };
     let step = max_bytes / SIZE_STEPS;
-    if before / step == batch.used.history / step || mutation!(IgnoreHistorySize) {
+    if before / step == batch.state.used.history / step || mutation!(IgnoreHistorySize) {
         return Ok(());
     }
     let target = History::of(batch).oldest_within(max_bytes)?;
     compact_beyond(batch, target)?;
-    if batch.compacted < target && !mutation!(FeedsHoldAnySize) {
-        let limit = batch.retention.max_bytes(batch.quota).unwrap_or(max_bytes);
+    if batch.state.compacted < target && !mutation!(FeedsHoldAnySize) {
+        let limit = batch.state.retention.max_bytes(batch.state.quota).unwrap_or(max_bytes);
         let target = History::of(batch).oldest_within(limit.saturating_mul(FEED_HISTORY_FACTOR))?;
-        if target > batch.compacted.max(1) {
+        if target > batch.state.compacted.max(1) {
             compact_past_feeds(batch, target)?;
         }
     }
@@ -115,7 +116,7 @@ pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFail
 
 /// Compacts up to `target` if that removes anything. The first revision has no changes.
 fn compact_beyond(batch: &mut ApplyBatch, target: Revision) -> Result<(), StorageFailure> {
-    if target > batch.compacted.max(1) { compact_to(batch, target) } else { Ok(()) }
+    if target > batch.state.compacted.max(1) { compact_to(batch, target) } else { Ok(()) }
 }
 
 /// Returns the size of the history and its limits.
@@ -173,7 +174,7 @@ struct History<'a> {
 
 impl<'a> History<'a> {
     fn of(batch: &'a ApplyBatch) -> Self {
-        let ApplyBatch { retention, quota, disk_share, revision, compacted, used, .. } = *batch;
+        let AppliedState { retention, quota, disk_share, revision, compacted, used, .. } = batch.state;
         let max_bytes = retention.max_bytes(quota.into_iter().chain(disk_share).min());
         Self { view: batch.view(), retention, max_bytes, revision, compacted, total: used.history }
     }
@@ -212,7 +213,8 @@ impl<'a> History<'a> {
     /// the newer ones nearly fill the limit. So the largest revision stays readable as long as any other.
     fn oldest_within(&self, max_bytes: u64) -> Result<Revision, StorageFailure> {
         let keep = max_bytes - max_bytes / SIZE_STEPS;
-        let (mut enough, mut too_little) = (self.compacted.max(0), self.revision);
+        let mut enough = self.compacted.max(0);
+        let mut too_little = self.revision;
         if self.bytes_after(enough)? < keep {
             return Ok(self.compacted);
         }

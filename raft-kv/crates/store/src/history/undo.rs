@@ -58,12 +58,15 @@ fn changed_keys(
     request: &UndoRequest,
     is_limited: bool,
 ) -> Result<(Vec<Bytes>, u64), ApplyError> {
-    let (revision, range) = (request.revision, &request.range);
+    let revision = request.revision;
+    let range = &request.range;
     if range.is_single() {
         let changed = last_change(view, &range.key, revision - 1, revision)?;
         return Ok((changed.map(|_| range.key.clone()).into_iter().collect(), 0));
     }
-    let (mut all, mut keys, mut searched) = (ChangedKeys::new(view, revision - 1, revision), Vec::new(), 0);
+    let mut all = ChangedKeys::new(view, revision - 1, revision);
+    let mut keys = Vec::new();
+    let mut searched = 0;
     while let Some((_, key)) = all.next_key()? {
         searched += 1;
         if is_limited && searched > MAX_CLIENT_CHANGED_KEYS * CHANGES_PER_READ {
@@ -101,7 +104,10 @@ fn plan(
             format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
         return Err(Rejection::ObjectNotFound { what }.into());
     }
-    let (mut steps, mut kept, mut kept_keys, mut bytes) = (Vec::new(), Vec::new(), KeptCounts::default(), 0);
+    let mut steps = Vec::new();
+    let mut kept = Vec::new();
+    let mut kept_keys = KeptCounts::default();
+    let mut bytes = 0;
     let mut cost = 0;
     for key in keys {
         let len =
@@ -160,8 +166,8 @@ pub fn cost(view: &dyn StateView, request: &UndoRequest, is_limited: bool) -> Re
 
 /// Executes a validated undo.
 pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
-    let revisions = Revisions::new(batch.compacted, batch.revision);
-    let steps = plan(batch.view(), revisions, request, batch.is_limited)?.steps;
+    let revisions = Revisions::new(batch.state.compacted, batch.state.revision);
+    let steps = plan(batch.view(), revisions, request, batch.command.is_limited)?.steps;
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -189,14 +195,17 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
             listed.push_kept(key);
         }
     }
-    let (keys, mut conflicting_keys) = (steps.len() as u64, 0);
-    let (mut changes, mut conflicts) = (PageBuilder::new(0), PageBuilder::new(0));
+    let keys = steps.len() as u64;
+    let mut conflicting_keys = 0;
+    let mut changes = PageBuilder::new(0);
+    let mut conflicts = PageBuilder::new(0);
     let mut authors = AuthorReader::new(view);
     for UndoStep { key, versions: Differing { then, now, .. }, conflict } in steps {
         conflicting_keys += u64::from(conflict.is_some());
         if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
-            let (new, by) = (with_value(view, &key, now.clone())?, authors.of(revision)?);
+            let new = with_value(view, &key, now.clone())?;
+            let by = authors.of(revision)?;
             conflicts.push(KeyChange { key: key.clone(), revision, by, old, new, compacted: false });
         }
         if changes.take_step() {

@@ -136,7 +136,8 @@ pub fn update_count(
     if known.revision == to {
         return Ok(Some(known.count));
     }
-    let (low, high) = (known.revision.min(to), known.revision.max(to));
+    let low = known.revision.min(to);
+    let high = known.revision.max(to);
     let mut left = MAX_COUNT_STEPS.min(known.count.max(WORTH));
     if high > current || low + 1 < compacted || high - low > left {
         return Ok(None);

@@ -32,7 +32,7 @@ fn held(view: &dyn StateView, key: &[u8], version: &VersionRecord) -> Result<Fen
 pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
     let is_allowed = |new: &FenceRecord| {
         let is_plain = request.lease == 0 && !request.ignore_value;
-        is_plain && !new.is_closed && (request.key != STORE_FENCE || new.term <= batch.term)
+        is_plain && !new.is_closed && (request.key != STORE_FENCE || new.term <= batch.entry.term)
     };
     let Some(new) = FenceRecord::from_bytes(request.value.clone()).ok().filter(is_allowed) else {
         return Err(
@@ -74,7 +74,7 @@ pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), Stora
     if fences.is_empty() {
         return Ok(());
     }
-    batch.revision = revision - 1;
+    batch.state.revision = revision - 1;
     for (key, version) in fences {
         let closed = FenceRecord { is_closed: true, ..held(batch.view(), &key, &version)? };
         batch.put(key, closed.to_bytes(), 0, Some(version))?;

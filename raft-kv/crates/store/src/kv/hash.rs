@@ -5,7 +5,7 @@
 //! removed, or how entries were grouped into batches.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{ClusterId, ClusterVersion, KeyRange, Revision, SnapshotMeta};
+use raft_kv_types::{Revision, SnapshotMeta};
 
 use super::value_reader::ValueReader;
 use crate::history::points::{pinned, pins};
@@ -16,6 +16,11 @@ use crate::tables::format::{
 };
 use crate::tables::{StateView, Table};
 
+/// The tables from which each member removes compacted versions at its own pace. All others are hashed whole.
+const VERSION_TABLES: [Table; 5] = [Table::Live, Table::Past, Table::Values, Table::Log, Table::Changed];
+/// The records of [`Table::Meta`] whose bytes may differ between members. All others are hashed.
+const LOCAL_RECORDS: [&[u8]; 3] = [meta::APPLIED, meta::COLLECTED, meta::ERASE_TO];
+
 /// Computes the hash of the state after the last applied entry. Members with the same applied index
 /// have the same hash.
 ///
@@ -24,7 +29,6 @@ use crate::tables::{StateView, Table};
 pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     let revision: Revision = load_meta(view, meta::REVISION)?;
     let compacted: Revision = load_meta(view, meta::COMPACTED)?;
-    let cluster: ClusterId = load_meta(view, meta::CLUSTER)?;
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let pins = pins(view)?;
     let mut keys = ChecksumBuilder::default();
@@ -45,26 +49,12 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
             add_value(view, &unescape(&split_past(&key)?.0)?, &past.stored, &mut keys)?;
         }
     }
-    table(view, Table::Log, &log_key(compacted.max(0), 0), &mut keys)?;
+    add_table(view, Table::Log, &log_key(compacted.max(0), 0), &mut keys)?;
     let mut rest = ChecksumBuilder::default();
-    rest.add(&cluster.0.to_le_bytes());
     rest.add(&applied.index.to_le_bytes());
     rest.add(&applied.term.to_le_bytes());
-    for key in [meta::USED, meta::QUOTA] {
-        rest.add(&view.get(Table::Meta, key)?.unwrap_or_default());
-    }
-    for key in [meta::DISCARDED, meta::FEEDS, meta::RETENTION, meta::REVISION_AGES] {
-        if let Some(record) = view.get(Table::Meta, key)? {
-            rest.add(&record);
-        }
-    }
-    for pair in view.scan(Table::Meta, meta::TENANTS, KeyRange::prefix(meta::TENANTS).upper().as_deref()) {
-        rest.add(&pair?.1);
-    }
-    let cluster_version: ClusterVersion = load_meta(view, meta::CLUSTER_VERSION)?;
-    rest.add(&cluster_version.to_le_bytes());
-    for one in [Table::Lease, Table::Attached, Table::Members, Table::Trust, Table::Retries, Table::Points] {
-        table(view, one, b"", &mut rest)?;
+    for table in Table::ALL.into_iter().filter(|table| !VERSION_TABLES.contains(table)) {
+        add_table(view, table, b"", &mut rest)?;
     }
     Ok(u64::from(keys.total()) << 32 | u64::from(rest.total()))
 }
@@ -86,7 +76,8 @@ pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Re
         let past: SupersededVersion = decode(Table::Past, value)?;
         Ok::<_, StorageFailure>((key, past.end, past.stored))
     });
-    let (mut live, mut past) = (live.peekable(), past.peekable());
+    let mut live = live.peekable();
+    let mut past = past.peekable();
     let mut values = ValueReader::new(view);
     let mut sum = ChecksumBuilder::default();
     loop {
@@ -123,7 +114,7 @@ fn add_value(
     Ok(())
 }
 
-fn table(
+fn add_table(
     view: &dyn StateView,
     table: Table,
     from: &[u8],
@@ -131,8 +122,10 @@ fn table(
 ) -> Result<(), StorageFailure> {
     for pair in view.scan(table, from, None) {
         let (key, value) = pair?;
-        sum.add(&key);
-        sum.add(&value);
+        if table != Table::Meta || !LOCAL_RECORDS.contains(&&key[..]) {
+            sum.add(&key);
+            sum.add(&value);
+        }
     }
     Ok(())
 }
@@ -171,6 +164,19 @@ impl ChecksumBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_kind_of_record_is_hashed() {
+        use crate::{StateBatch, StateStore};
+
+        let bench = crate::bench::Bench::new();
+        for table in [Table::Meta, Table::Trust, Table::Members] {
+            let before = bench.hash();
+            let writes = vec![(table, "new kind".into(), Some("value".into()))];
+            bench.machine.store().write(StateBatch { writes }).unwrap();
+            assert_ne!(bench.hash(), before, "{table:?}");
+        }
+    }
 
     #[test]
     fn a_sum_is_that_of_all_bytes_however_they_are_gathered() {

@@ -111,7 +111,8 @@ pub fn collect<K: KeyCollector>(
     at: Option<Revision>,
     known: Option<i64>,
 ) -> Result<RangeResponse<K>, ApplyError> {
-    let (range, mut kvs) = (&request.range, K::default());
+    let range = &request.range;
+    let mut kvs = K::default();
     if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
         let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
         let found = self::range(view, &request, known, &mut RequestBudget::new())?;
@@ -127,7 +128,9 @@ pub fn collect<K: KeyCollector>(
         return Ok(RangeResponse { kvs, more: false, count: 1 });
     }
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let (mut values, mut found, mut bytes) = (ValueReader::new(view), 0, 0_usize);
+    let mut values = ValueReader::new(view);
+    let mut found = 0;
+    let mut bytes = 0_usize;
     let mut add = |key: &[u8], record: &[u8]| -> Result<(), ApplyError> {
         let (kv, place) = borrow_version(key, record)?;
         let separate;
@@ -146,7 +149,8 @@ pub fn collect<K: KeyCollector>(
         kvs.add(KeyValueRef { value, ..kv });
         Ok(())
     };
-    let (mut added, mut more) = (Ok(()), false);
+    let mut added = Ok(());
+    let mut more = false;
     view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |key, record| {
         more = found == limit;
         if more {

@@ -23,14 +23,18 @@ pub fn tree(
     let all = KeyRange::prefix(prefix.clone());
     // The page must not reach keys outside of the prefix, for which the caller may lack permission.
     let from = |key: Bytes| versions(view, &KeyRange::span(key.max(all.key.clone()), all.end.clone()), at);
-    let (mut keys, mut entries, mut read) = (from(page.clone()), Vec::<TreeEntry>::new(), 0);
+    let mut keys = from(page.clone());
+    let mut entries = Vec::<TreeEntry>::new();
+    let mut read = 0;
     while let Some((key, version)) = keys.next().transpose()? {
         read += 1;
-        let (name, bytes) = (&key[prefix.len()..], (key.len() + version.value_len()) as u64);
+        let name = &key[prefix.len()..];
+        let bytes = (key.len() + version.value_len()) as u64;
         if let Some(folder) = entries.last_mut().filter(|last| last.is_folder && key.starts_with(&last.path))
         {
             if folder.keys < MAX_COUNTED_FOLDER_KEYS {
-                (folder.keys, folder.bytes) = (folder.keys + 1, folder.bytes + bytes);
+                folder.keys += 1;
+                folder.bytes += bytes;
             } else {
                 folder.has_more = true;
                 keys = from(KeyRange::prefix(folder.path.clone()).end);

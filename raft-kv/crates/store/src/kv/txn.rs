@@ -44,7 +44,7 @@ pub fn txn(
     let plan = budget.conditions(batch.view(), |view| plan(view, request, None))?;
     check(batch, &plan)?;
     let response = run(batch, &plan, budget)?;
-    if batch.read_results == ReadResults::Returned && budget.is_exceeded() {
+    if batch.command.read_results == ReadResults::Returned && budget.is_exceeded() {
         return Ok(CommandResponse::TooLarge);
     }
     Ok(CommandResponse::Txn(response))
@@ -169,11 +169,13 @@ fn check(batch: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
     on_path(plan, &mut |op| match op {
         TxnOp::Put(request) => kv::check_put(batch, request),
         // A member that does not read the range must reject it too: see etcd #18667.
-        TxnOp::Range(_) if mutation!(CheckOnlyNeededReads) && batch.read_results == ReadResults::Ignored => {
+        TxnOp::Range(_)
+            if mutation!(CheckOnlyNeededReads) && batch.command.read_results == ReadResults::Ignored =>
+        {
             Ok(())
         }
         TxnOp::Range(request) => {
-            check_txn_revision(batch.view(), request.revision, batch.revision, batch.compacted)
+            check_txn_revision(batch.view(), request.revision, batch.state.revision, batch.state.compacted)
         }
         TxnOp::Delete(_) | TxnOp::Txn(_) => Ok(()),
     })
@@ -220,7 +222,7 @@ fn run(
     let mut responses = Vec::with_capacity(planned.steps.len());
     for step in &planned.steps {
         responses.push(match step {
-            PlanStep::Op(TxnOp::Range(request)) => TxnOpResponse::Range(match batch.read_results {
+            PlanStep::Op(TxnOp::Range(request)) => TxnOpResponse::Range(match batch.command.read_results {
                 ReadResults::Ignored => RangeResponse::default(),
                 ReadResults::Returned => read_range(batch.view(), request, budget)?,
                 ReadResults::Stored => range(batch.view(), request, None, budget)?,

@@ -102,7 +102,8 @@ impl KeyChanges {
             if to.as_ref().is_some_and(|to| start > to) {
                 break;
             }
-            let (start, end) = (start.clone(), end.clone());
+            let start = start.clone();
+            let end = end.clone();
             to = match (to, end) {
                 (Some(a), Some(b)) => Some(a.max(b)),
                 _ => None,

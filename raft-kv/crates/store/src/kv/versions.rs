@@ -45,7 +45,8 @@ pub fn superseded_at(
     key: &[u8],
     at: Revision,
 ) -> Result<Option<(Bytes, SupersededVersion)>, StorageFailure> {
-    let (from, to) = (past_key(key, at), past_key(key, 0));
+    let from = past_key(key, at);
+    let to = past_key(key, 0);
     let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
     let (past_key, value) = pair?;
     let past: SupersededVersion = decode(Table::Past, value)?;
@@ -78,7 +79,8 @@ pub fn last_change(
     let last = match live.filter(|live| live.mod_revision <= at) {
         Some(live) => live.mod_revision,
         None => {
-            let (from, to) = (past_key(key, at), past_key(key, 0));
+            let from = past_key(key, at);
+            let to = past_key(key, 0);
             let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
             let past: SupersededVersion = decode(Table::Past, pair?.1)?;
             // No version follows it up to `at`, so it can only have ended by a delete.

@@ -22,7 +22,8 @@ pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandRes
     if exists(batch.view(), id)? {
         return Err(Rejection::LeaseExists { id }.into());
     }
-    let (ttl, node) = (ttl.max(MIN_LEASE_TTL), batch.sender);
+    let ttl = ttl.max(MIN_LEASE_TTL);
+    let node = batch.command.sender;
     let tenants = tenants::hold_lease(batch)?;
     batch.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
     batch.output.leases.push(LeaseChange::Granted { id, ttl, node });
@@ -39,7 +40,7 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
 /// Ends the leases that the leader of term `decided` found expired. It ends as many as may be deleted at
 /// once, but at least one; the leader proposes the others again.
 pub fn expire(batch: &mut ApplyBatch, ids: &[LeaseId], decided: Term) -> Result<CommandResponse, ApplyError> {
-    let applied = batch.term;
+    let applied = batch.entry.term;
     if decided != applied && !mutation!(AcceptStaleExpiry) {
         return Err(Rejection::StaleLeader { decided, applied }.into());
     }

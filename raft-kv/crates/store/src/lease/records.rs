@@ -94,7 +94,7 @@ pub fn check_lease_size(
     let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else {
         return Ok(());
     };
-    let max = if batch.is_limited { MAX_CLIENT_LEASE_BYTES } else { MAX_DELETE_BYTES };
+    let max = if batch.command.is_limited { MAX_CLIENT_LEASE_BYTES } else { MAX_DELETE_BYTES };
     let others = record.held.saturating_sub(before.map_or(0, |before| weight(key, before)));
     if others.saturating_add(weight(key, value)) > record.held.max(max as u64) {
         let why = format!(

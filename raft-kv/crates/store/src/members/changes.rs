@@ -33,8 +33,8 @@ pub fn config(
     if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
         batch.overlay.put(Table::Members, member_key(record.id), record);
     }
-    batch.conf = after;
-    let present = ids(&batch.conf);
+    batch.state.applied.conf = after;
+    let present = ids(&batch.state.applied.conf);
     change_placements(batch, |placements| {
         place(placements, change);
         placements.retain(|id, _| present.contains(id));
@@ -43,7 +43,9 @@ pub fn config(
         // Read replicas and spares never become voters by joining.
         let placements = placements::placements(batch.view())?;
         let is_standby = |id: &&NodeId| kind_in(&placements, **id).is_some_and(MemberKind::is_standby);
-        if (batch.conf.voters.len() + batch.conf.learners.iter().filter(is_standby).count()) as u64 >= needed
+        if (batch.state.applied.conf.voters.len()
+            + batch.state.applied.conf.learners.iter().filter(is_standby).count()) as u64
+            >= needed
         {
             batch.overlay.remove(Table::Meta, meta::FORMING);
         }
@@ -57,7 +59,7 @@ pub fn config(
         }
     }
     batch.output.members_changed = true;
-    Ok(CommandResponse::Members(list(batch.view(), &batch.conf)?))
+    Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }
 
 /// Changes the placements. There is no record while all members have the default one.
@@ -126,7 +128,7 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
     }
     batch.overlay.put(Table::Members, member_key(record.id), record);
     batch.output.members_changed = true;
-    Ok(CommandResponse::Members(list(batch.view(), &batch.conf)?))
+    Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }
 
 /// Rejects a name that another member uses.
@@ -149,7 +151,8 @@ fn check_unique(
     let mut others = records(view)?.into_iter().filter(|other| other.id != record.id);
     match others.find(|other| value(other) == value(record)) {
         Some(other) => {
-            let (field, value) = (field.into(), value(record).clone());
+            let field = field.into();
+            let value = value(record).clone();
             Err(Rejection::MemberConflict { field, value, owner: other.id }.into())
         }
         None => Ok(()),
@@ -159,7 +162,8 @@ fn check_unique(
 /// Rejects a new member that could not be added even after the member `old` was removed.
 pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
-    let (mut members, mut placements) = (list(view, &applied.conf)?, placements::placements(view)?);
+    let mut members = list(view, &applied.conf)?;
+    let mut placements = placements::placements(view)?;
     members.retain(|member| member.record.id != old);
     placements.remove(&old);
     check_room(&members, change.adds_replica())?;

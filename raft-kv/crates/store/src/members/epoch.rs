@@ -133,12 +133,12 @@ fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFail
     advance(batch)?;
     batch.overlay.put(Table::Members, member_key(new.member.id), &new.member);
     trust::store_epoch_member(batch, &new.node)?;
-    batch.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
+    batch.state.applied.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
     let forgotten = split_rejection(points::remove_after(batch, new.last_committed))?;
     forgotten.expect("listed points exist");
     if !mutation!(RecoverReusesRevisions) {
         fences::close_all(batch, new.revision)?;
-        batch.revision = new.revision;
+        batch.state.revision = new.revision;
     }
     crate::history::raise_revision::discard_history(batch, to_millis(new.node.issued));
     crate::history::feeds::expire_all(batch)

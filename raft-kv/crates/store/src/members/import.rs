@@ -164,7 +164,7 @@ fn admit_keys(batch: &mut ApplyBatch, from: &[u8]) -> Result<Option<Bytes>, Appl
     for (key, record) in step {
         let stored: VersionRecord = decode(Table::Live, record)?;
         check_key(&key, stored.value_len())?;
-        batch.used.put(&key, None, stored.value_len())?;
+        batch.state.used.put(&key, None, stored.value_len())?;
         if lease::exists(batch.view(), stored.lease)? {
             lease::hold(&mut batch.overlay, stored.lease, &key, stored.value_len())?;
             batch.overlay.write(Table::Attached, attached_key(stored.lease, &key), Some(Bytes::new()));

@@ -25,7 +25,8 @@ pub fn ids(conf: &ConfState) -> BTreeSet<NodeId> {
 
 /// Returns the stored records, ordered by ID.
 pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure> {
-    let (from, to) = (member_key(NodeId(0)), members_end());
+    let from = member_key(NodeId(0));
+    let to = members_end();
     view.scan(Table::Members, &from, Some(&to)).map(|pair| decode(Table::Members, pair?.1)).collect()
 }
 

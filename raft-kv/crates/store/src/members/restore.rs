@@ -86,8 +86,8 @@ impl<S: StateStore> StateMachine<S> {
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let term = term + plan.raise_term;
                 let restored = RestoreResult {
-                    applied: SnapshotMeta { index, term, conf: batch.conf.clone() },
-                    revision: batch.revision,
+                    applied: SnapshotMeta { index, term, conf: batch.state.applied.conf.clone() },
+                    revision: batch.state.revision,
                     before,
                     predecessor: machine.cluster,
                 };
@@ -115,7 +115,8 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
     epoch::advance(batch)?;
     let members: BTreeSet<NodeId> = read::members(batch.view())?.iter().map(|it| it.record.id).collect();
-    let (from, to) = (member_key(NodeId(0)), members_end());
+    let from = member_key(NodeId(0));
+    let to = members_end();
     let keys: Vec<_> = batch
         .view()
         .scan(Table::Members, &from, Some(&to))
@@ -129,7 +130,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         runs::forget(batch, id)?;
     }
     changes::change_placements(batch, Placements::clear)?;
-    batch.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
+    batch.state.applied.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
     trust::restore(batch, old, plan, &gone)?;
     batch.overlay.put(Table::Members, member_key(plan.member.id), &plan.member);

@@ -35,13 +35,13 @@ pub fn raise(
     to: ClusterVersion,
     counted: &[(NodeId, MemberRun)],
 ) -> Result<CommandResponse, ApplyError> {
-    if to <= batch.cluster_version {
+    if to <= batch.state.cluster_version {
         return Ok(CommandResponse::Done);
     }
     let seen = runs(batch.view())?;
     let newest = |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
     let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
-    let conf = &batch.conf;
+    let conf = &batch.state.applied.conf;
     let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
     let other = members.into_iter().flatten().copied().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
@@ -52,7 +52,7 @@ pub fn raise(
         .into());
     }
     check_supported(to)?;
-    batch.cluster_version = to;
+    batch.state.cluster_version = to;
     batch.overlay.put(Table::Meta, meta::CLUSTER_VERSION, &to);
     Ok(CommandResponse::Done)
 }

@@ -24,7 +24,8 @@ fn store(batch: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
         [] => batch.overlay.remove(Table::Members, KEY),
         some => batch.overlay.put(Table::Members, KEY, &some.to_vec()),
     }
-    (batch.alarms, batch.output.alarms_changed) = (None, true);
+    batch.cache.alarms = None;
+    batch.output.alarms_changed = true;
 }
 
 /// Activates or deactivates an alarm of a member. Deactivating an inactive alarm is not an error.
@@ -58,9 +59,9 @@ pub fn forget(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> 
 
 /// Rejects a command that an active alarm forbids.
 pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let raised = match batch.alarms {
+    let raised = match batch.cache.alarms {
         Some(raised) => raised,
-        None => *batch.alarms.insert(ActiveAlarms::of(batch.view(), &batch.conf)?),
+        None => *batch.cache.alarms.insert(ActiveAlarms::of(batch.view(), &batch.state.applied.conf)?),
     };
     let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)
@@ -75,7 +76,7 @@ pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
 
 /// Rejects a rollback that increases the size of the state while disk space is low.
 pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
-    match batch.alarms.is_some_and(|raised| raised.disk_low) {
+    match batch.cache.alarms.is_some_and(|raised| raised.disk_low) {
         true => Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow }.into()),
         false => Ok(()),
     }

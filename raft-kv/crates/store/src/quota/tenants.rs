@@ -52,7 +52,7 @@ pub fn validate(change: &TenantChange) -> Result<(), Rejection> {
 
 /// Adds, changes or removes a tenant.
 pub fn change(batch: &mut ApplyBatch, change: &TenantChange) -> Result<CommandResponse, ApplyError> {
-    let mut tenants = Tenants::clone(&batch.tenants);
+    let mut tenants = Tenants::clone(&batch.state.tenants);
     match change {
         TenantChange::Set(tenant, limits) => set(batch, &mut tenants, tenant, *limits)?,
         TenantChange::Remove(tenant) => {
@@ -64,9 +64,9 @@ pub fn change(batch: &mut ApplyBatch, change: &TenantChange) -> Result<CommandRe
         }
     }
     // A rejection would not revert this, so there is none from here on.
-    if tenants != *batch.tenants {
+    if tenants != *batch.state.tenants {
         batch.overlay.put(Table::Meta, meta::TENANTS, &tenants);
-        batch.tenants = Arc::new(tenants);
+        batch.state.tenants = Arc::new(tenants);
     }
     Ok(CommandResponse::Done)
 }
@@ -93,7 +93,7 @@ fn set(
         }
     };
     if let Some(prefix) = prefix {
-        count_more(batch.view(), prefix, &mut used, TENANT_COUNT_STEPS * batch.step_keys)?;
+        count_more(batch.view(), prefix, &mut used, TENANT_COUNT_STEPS * batch.options.step_keys)?;
     }
     batch.overlay.put(Table::Meta, usage_key(id), &used);
     batch.prefix_usage.forget(id);
@@ -103,7 +103,7 @@ fn set(
 /// Continues with the tenants of an archive, and counts all keys of the new ones.
 pub fn replace(batch: &mut ApplyBatch, new: Tenants) -> Result<(), StorageFailure> {
     let has = |tenants: &Tenants, id| tenants.all.iter().any(|(_, record)| record.id == id);
-    for (_, old) in batch.tenants.all.iter().filter(|(_, old)| !has(&new, old.id)) {
+    for (_, old) in batch.state.tenants.all.iter().filter(|(_, old)| !has(&new, old.id)) {
         batch.overlay.remove(Table::Meta, usage_key(old.id));
     }
     for (tenant, TenantRecord { id, .. }) in &new.all {
@@ -115,7 +115,7 @@ pub fn replace(batch: &mut ApplyBatch, new: Tenants) -> Result<(), StorageFailur
         }
         batch.overlay.put(Table::Meta, usage_key(*id), &used);
     }
-    batch.tenants = Arc::new(new);
+    batch.state.tenants = Arc::new(new);
     Ok(())
 }
 
@@ -127,7 +127,7 @@ pub fn recount_leases(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
             *leases.entry(id).or_default() += 1;
         }
     }
-    for (_, TenantRecord { id, .. }) in &batch.tenants.all {
+    for (_, TenantRecord { id, .. }) in &batch.state.tenants.all {
         let used = TenantUsage { leases: leases.remove(id).unwrap_or(0), ..usage(batch.view(), *id)? };
         batch.overlay.put(Table::Meta, usage_key(*id), &used);
     }
@@ -174,7 +174,8 @@ fn count_more(
 
 /// Rejects a command whose changes exceed the limits of a prefix; the caller reverts them.
 pub fn check(batch: &ApplyBatch) -> Result<(), ApplyError> {
-    let changes = batch.prefix_usage.changes(&batch.tenants).filter(|_| !mutation!(SkipTenantLimitsOnApply));
+    let changes =
+        batch.prefix_usage.changes(&batch.state.tenants).filter(|_| !mutation!(SkipTenantLimitsOnApply));
     for ((tenant, TenantRecord { limits, .. }), before, after) in changes {
         check_growth(tenant, "bytes", (before.bytes, after.bytes), limits.bytes)?;
         check_growth(tenant, "keys", (before.keys, after.keys), limits.keys)?;
@@ -186,7 +187,8 @@ pub fn check(batch: &ApplyBatch) -> Result<(), ApplyError> {
 pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
     let PointChange::Rollback { point, prefix: rolled, .. } = change else { return Ok(()) };
     let rolled = rolled.clone().unwrap_or_default();
-    for (tenant, record) in batch.tenants.all.iter().filter(|(_, record)| record.limits.bytes.is_some()) {
+    for (tenant, record) in batch.state.tenants.all.iter().filter(|(_, record)| record.limits.bytes.is_some())
+    {
         let both = match tenant {
             Tenant::Prefix(prefix) if prefix.starts_with(&rolled) => prefix,
             Tenant::Prefix(prefix) if rolled.starts_with(prefix) => &rolled,
@@ -240,7 +242,7 @@ pub fn lease_holders(
 /// Counts a new lease for the tenants of the current command, unless it exceeds a limit. Returns their IDs.
 pub fn hold_lease(batch: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
     let mut ids = Vec::new();
-    for (tenant, TenantRecord { id, limits }) in std::mem::take(&mut batch.lease_holders) {
+    for (tenant, TenantRecord { id, limits }) in std::mem::take(&mut batch.command.lease_holders) {
         let before = usage(batch.view(), id)?;
         let leases = before.leases + 1;
         check_growth(&tenant, "leases", (before.leases, leases), limits.leases)?;
@@ -266,7 +268,8 @@ pub fn is_near_limit(
             return Ok(true);
         }
     }
-    let (mut limited, mut keys) = (Vec::new(), 0);
+    let mut limited = Vec::new();
+    let mut keys = 0;
     command.for_each_range(&mut |_, range| {
         keys += 1;
         let record = tenants.of_key(range.tenant_key()).map(|(_, record)| record);

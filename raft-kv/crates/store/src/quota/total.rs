@@ -18,7 +18,7 @@ use crate::tables::format::meta;
 
 /// Sets the quota.
 pub fn set(batch: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
-    batch.quota = bytes;
+    batch.state.quota = bytes;
     batch.overlay.put(Table::Meta, meta::QUOTA, &bytes);
     CommandResponse::Done
 }
@@ -26,8 +26,9 @@ pub fn set(batch: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
 /// Rejects a command whose changes exceed the quota; the caller reverts them. Leases use no live
 /// bytes, but none is granted while the quota leaves no space for a key.
 pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Some(quota) = batch.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else { return Ok(()) };
-    let (before, after) = (batch.used_before.bytes, batch.used.bytes);
+    let Some(quota) = batch.state.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else { return Ok(()) };
+    let before = batch.used_before.bytes;
+    let after = batch.state.used.bytes;
     let over = match command {
         Command::LeaseGrant { .. } => after >= quota,
         _ => after > before && after > quota,
@@ -39,7 +40,8 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
 /// it at all while disk space is low. [`alarm::check`] has passed.
 pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
     let PointChange::Rollback { .. } = change else { return Ok(()) };
-    let (used, quota) = (batch.used, batch.quota.unwrap_or(u64::MAX));
+    let used = batch.state.used;
+    let quota = batch.state.quota.unwrap_or(u64::MAX);
     // Usually the largest state that any point can restore fits beside the keys that stay, so nothing
     // else must be checked.
     let most = used.peak.saturating_add(used.bytes);

@@ -97,7 +97,8 @@ impl<V: Clone + Default> CowMap<V> {
     /// The keys and values of the leaf to which `key` belongs, and the key at which the next leaf
     /// begins.
     fn leaf_of(&self, key: &[u8]) -> (&SortedKeys, &[V], Option<&Bytes>) {
-        let (mut node, mut next) = (&*self.root, None);
+        let mut node = &*self.root;
+        let mut next = None;
         loop {
             match &node.content {
                 NodeContent::Leaf(values) => return (&node.keys, values, next),

@@ -273,7 +273,8 @@ impl Wire for ChangeRecord {
     }
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         let kind = u8::decode(input)?;
-        let (key, signed) = (Bytes::decode(input)?, i64::decode(input)?);
+        let key = Bytes::decode(input)?;
+        let signed = i64::decode(input)?;
         let (0..=3, Some(superseded)) = (kind, signed.checked_abs()) else {
             return malformed("unknown kind of change");
         };

@@ -45,7 +45,9 @@ fn prefix_len(keys: &[Bytes]) -> usize {
 impl SortedKeys {
     /// Takes keys that are in ascending order.
     pub fn new(keys: Vec<Bytes>) -> Self {
-        let (mut prefix, prefix_len, mut heads) = ([0; MAX_PREFIX_BYTES], prefix_len(&keys), [0; MAX_KEYS]);
+        let mut prefix = [0; MAX_PREFIX_BYTES];
+        let prefix_len = prefix_len(&keys);
+        let mut heads = [0; MAX_KEYS];
         if let Some(first) = keys.first() {
             prefix[..prefix_len].copy_from_slice(&first[..prefix_len]);
         }
@@ -65,7 +67,8 @@ impl SortedKeys {
         let Some(rest) = key.strip_prefix(self.prefix()) else {
             return Err(if key < self.prefix() { 0 } else { self.keys.len() });
         };
-        let (head, heads) = (head(rest), &self.heads[..self.keys.len()]);
+        let head = head(rest);
+        let heads = &self.heads[..self.keys.len()];
         let lower = heads.iter().filter(|other| **other < head).count();
         let equal = heads[lower..].iter().take_while(|other| **other == head).count();
         let found = self.keys[lower..lower + equal].binary_search_by(|other| other[..].cmp(key));

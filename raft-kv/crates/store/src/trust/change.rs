@@ -18,7 +18,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             _ => check_key(batch, secret)?,
         }
     }
-    batch.node_checks.clear();
+    batch.cache.node_checks.clear();
     let mut response = CommandResponse::Done;
     match change {
         TrustChange::Rotate { id, authority, deadline, stolen, now } => {
@@ -47,7 +47,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::MemberRequest { .. } => Ok(()),
         TrustChange::ObjectKey { number, key } => sealing::add_object_key(batch, *number, key),
         TrustChange::Purge(wanted) => {
-            let sender = batch.sender.unwrap_or(batch.proposer);
+            let sender = batch.command.sender.unwrap_or(batch.command.proposer);
             purge::purge(batch, wanted, sender, None)
                 .map(|report| response = CommandResponse::Purged(report.into()))
         }

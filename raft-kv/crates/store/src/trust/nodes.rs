@@ -127,7 +127,7 @@ pub(super) fn issue(
     // A node that returns with a token is no longer excluded.
     let verified = verified.filter(|root| new.token.is_empty() || trusted.accepts(*root));
     let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
-    let time = batch.authors.time().unwrap_or_default();
+    let time = batch.entry.authors.time().unwrap_or_default();
     let record = match known {
         // A renewal gives no other rights.
         Some(known) => CertifiedNode {
@@ -148,7 +148,7 @@ fn with_renewal(
     known: &CertifiedNode,
     time: i64,
 ) -> Result<Vec<(NodeId, i64)>, StorageFailure> {
-    let this = (batch.proposer != known.id).then_some((batch.proposer, time));
+    let this = (batch.command.proposer != known.id).then_some((batch.command.proposer, time));
     let mut last = BTreeMap::new();
     for (member, at) in known.renewed_by.iter().copied().chain(this) {
         let member = if crate::members::is_member(batch.view(), member)? { member } else { NodeId(0) };
@@ -265,11 +265,11 @@ pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
     if crate::mutation!(SkipNodeCheckOnApply) {
         return Ok(());
     }
-    let known = match batch.node_checks.get(&id) {
+    let known = match batch.cache.node_checks.get(&id) {
         Some(known) => known.clone(),
         None => {
             let known = split_rejection(check_node(batch.view(), id))?;
-            batch.node_checks.insert(id, known.clone());
+            batch.cache.node_checks.insert(id, known.clone());
             known
         }
     };
@@ -278,7 +278,7 @@ pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
 
 /// Rejects a command of a member that was removed after it had proposed the command.
 pub fn admit_proposer(batch: &ApplyBatch) -> Result<(), ApplyError> {
-    if revocation(batch.view(), batch.proposer)?.is_some() && !crate::mutation!(ObeyRemovedMember) {
+    if revocation(batch.view(), batch.command.proposer)?.is_some() && !crate::mutation!(ObeyRemovedMember) {
         let why = "the member that has received this request was removed from the cluster".into();
         return Err(Rejection::CertificateRejected { why }.into());
     }
@@ -362,7 +362,7 @@ pub(super) fn set_role(batch: &mut ApplyBatch, id: NodeId, role: Role) -> Result
 
 /// Lets a node count as one that has joined now, because an operator would not recognize it any more.
 pub(crate) fn count_as_new(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
-    let enrolled = from_millis(batch.authors.time().unwrap_or_default());
+    let enrolled = from_millis(batch.entry.authors.time().unwrap_or_default());
     node(batch.view(), id)?.map_or(Ok(()), |record| put(batch, &CertifiedNode { enrolled, ..record }))
 }
 

@@ -57,7 +57,7 @@ pub(crate) fn purge(
         certified::revoke_member(batch, removed.id, &removed.name)?;
     }
     let revoked = revoked_members(batch.view())?;
-    if !batch.conf.is_quorum(|id| !revoked.contains(&id)) {
+    if !batch.state.applied.conf.is_quorum(|id| !revoked.contains(&id)) {
         let why =
             "the voters that stay are no majority; run `raft-kv recover --stolen` on one that you trust";
         return Err(Rejection::invalid("members to remove", why).into());
@@ -202,7 +202,8 @@ impl<'a> Suspects<'a> {
             }
             trusted.insert(id);
         }
-        let (mut removed, revoked) = (BTreeMap::new(), revocations(view)?);
+        let mut removed = BTreeMap::new();
+        let revoked = revocations(view)?;
         for given in &purge.remove {
             match select(given, all)? {
                 Some(id) if trusted.contains(&id) => {

@@ -50,7 +50,8 @@ pub fn restore(
     match &plan.fresh {
         Some((authority, _)) => {
             before.clear();
-            let (roots, replaced) = (vec![authority.clone()], Vec::new());
+            let roots = vec![authority.clone()];
+            let replaced = Vec::new();
             put_trusted(
                 batch,
                 TrustState { roots, rotation: None, rotation_requested: false, replaced, ..trust_state },

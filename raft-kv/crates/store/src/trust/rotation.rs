@@ -107,8 +107,10 @@ pub(super) fn rotate(
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
     let stolen =
         stolen || is_after_purge || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
-    let (phase, target) = (RotationPhase::Introduce, authority.digest);
-    let (started, deadline) = (from_seconds(now), from_seconds(deadline));
+    let phase = RotationPhase::Introduce;
+    let target = authority.digest;
+    let started = from_seconds(now);
+    let deadline = from_seconds(deadline);
     trusted.rotation = Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });
     put_trusted(batch, trusted);
     Ok(())
@@ -143,7 +145,9 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     // A new number prevents a leader that does not know of the abort from settling the old
     // rotation.
     let id = rotation.id + 1;
-    let (phase, started, deadline) = (RotationPhase::Reissue, from_seconds(now), from_seconds(deadline));
+    let phase = RotationPhase::Reissue;
+    let started = from_seconds(now);
+    let deadline = from_seconds(deadline);
     *rotation = CaRotation { id, phase, target: back, started, deadline, stolen: false, aborting: true };
     put_trusted(batch, trusted);
     Ok(())
@@ -160,7 +164,7 @@ pub(super) fn settle(
         let rotation = rotation_with_id(&mut trusted, id)?;
         (rotation.target, rotation.aborting, rotation.stolen)
     };
-    match next_action(batch.view(), &trusted, &batch.conf, now)? {
+    match next_action(batch.view(), &trusted, &batch.state.applied.conf, now)? {
         RotationAction::Settle { .. } => {}
         _ if crate::mutation!(SettleEarly) => {}
         _ => return Err(reject("some nodes are still pending")),

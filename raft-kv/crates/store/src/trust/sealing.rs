@@ -75,7 +75,8 @@ pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyE
 /// Marks all data keys as stolen, also one that is not active yet, and requests a new one.
 pub(super) fn mark_stolen(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let sealing = sealing(batch.view())?;
-    let (newest, retired_object_keys) = (sealing.newest + 1, sealing.object_keys.len() as u64);
+    let newest = sealing.newest + 1;
+    let retired_object_keys = sealing.object_keys.len() as u64;
     put(
         batch,
         &SealingState {
@@ -181,7 +182,7 @@ pub(super) fn activate(
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !is_safely_stored(batch.view(), &batch.conf, &next)? && !mutation!(SealWithUnsavedKey) {
+    if !is_safely_stored(batch.view(), &batch.state.applied.conf, &next)? && !mutation!(SealWithUnsavedKey) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     if token_key.key() != Some(id) {

@@ -289,7 +289,8 @@ impl WatchHub {
                 return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
             }
             watcher.state = WatcherState::Unsynced { next, reading: true };
-            let (part, to) = (watcher.part, if watcher.part > 0 { next } else { floor });
+            let part = watcher.part;
+            let to = if watcher.part > 0 { next } else { floor };
             return WatchPoll::Read(HistoryRange { from: next, part, to });
         }
         let mut picked = Vec::new();

@@ -64,7 +64,8 @@ fn give_own_memory(Event { kv, prev, .. }: &mut Event) {
     kv.key = all.split_to(kv.key.len());
     kv.value = all.split_to(kv.value.len());
     if let Some(prev) = prev {
-        (prev.key, prev.value) = (kv.key.clone(), all);
+        prev.key = kv.key.clone();
+        prev.value = all;
     }
 }
 

@@ -202,7 +202,8 @@ pub async fn verify(
     key: Option<BackupKey>,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (progress, shown) = (Progress::new(output.json()), folder.clone());
+    let progress = Progress::new(output.json());
+    let shown = folder.clone();
     let verify = spawn_blocking(move || verify_archive(folder, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let found = verified.expect("verifying an archive does not panic")?;
@@ -210,10 +211,14 @@ pub async fn verify(
 }
 
 fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
-    let (begins, ends) = (timestamp(found.begins), timestamp(found.ends));
-    let (fulls, changes, bytes) = (found.fulls, found.changes, size(found.file_bytes));
+    let begins = timestamp(found.begins);
+    let ends = timestamp(found.ends);
+    let fulls = found.fulls;
+    let changes = found.changes;
+    let bytes = size(found.file_bytes);
     let gaps = found.gaps.iter().map(|gap| {
-        let (from, to) = (timestamp(gap.after_made), timestamp(gap.before_made));
+        let from = timestamp(gap.after_made);
+        let to = timestamp(gap.before_made);
         ("gap", format!("revisions {} to {}, from {from} to {to}", gap.after + 1, gap.before - 1))
     });
     let rows = [

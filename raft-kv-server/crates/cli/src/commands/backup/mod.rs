@@ -67,7 +67,8 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
 
 async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_backup_key(args.key_file.as_deref())?;
-    let (file, since) = (location(&args.file)?, args.since.as_deref().map(location).transpose()?);
+    let file = location(&args.file)?;
+    let since = args.since.as_deref().map(location).transpose()?;
     let client = connect(&args.connect).await?;
     let create = async {
         match since {
@@ -84,11 +85,13 @@ async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failu
     if is_etcd_snapshot(&args.file) {
         return etcd_format::verify(&args.file, key, output).await;
     }
-    let (file, measure) = (location(&args.file)?, Measure::reading(&args.file));
+    let file = location(&args.file)?;
+    let measure = Measure::reading(&args.file);
     if file.is_folder().await? {
         return archive::verify(file, measure, key, output).await;
     }
-    let (progress, read) = (Progress::new(output.json()), file.clone());
+    let progress = Progress::new(output.json());
+    let read = file.clone();
     let verify = spawn_blocking(move || verify_backup(read, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let summary = verified.expect("verifying a backup does not panic")?;

@@ -22,14 +22,16 @@ pub(super) fn changes_text(info: &BackupInfo) -> String {
 }
 
 pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
-    let (info, bytes) = (&summary.info, size(summary.file_bytes));
+    let info = &summary.info;
+    let bytes = size(summary.file_bytes);
     let cluster = ("cluster", info.cluster.to_string());
     let created = ("created", format!("{}, by version {}", timestamp(info.made), info.version));
     let rows = if info.since > 0 {
         vec![cluster, ("changes", changes_text(info)), created, ("size", bytes)]
     } else {
         let size = format!("{bytes}, {} of content in {} files", size(info.bytes), info.files);
-        let (member, revision) = (info.member.to_string(), info.revision.to_string());
+        let member = info.member.to_string();
+        let revision = info.revision.to_string();
         vec![cluster, ("member", member), ("revision", revision), created, ("size", size)]
     };
     let secret = if summary.encrypted { ", encrypted" } else { "" };

@@ -83,7 +83,8 @@ async fn create(client: &Client, args: &FeedCreateArgs, output: &mut Output) -> 
 
 async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let (header, list) = client.feeds().await?;
-    let (revision, compacted) = (header.revision, list.compacted);
+    let revision = header.revision;
+    let compacted = list.compacted;
     let row = |feed: &Feed| {
         [
             feed.name.clone(),
@@ -129,7 +130,8 @@ struct FeedJson<'a> {
 
 fn feed_json(feed: &Feed, revision: Revision, compacted: Revision) -> FeedJson<'_> {
     let Feed { ref name, position, max_lag, .. } = *feed;
-    let (prefix, user) = (json::bytes("prefix", &feed.prefix), json::unless_empty(&feed.user));
+    let prefix = json::bytes("prefix", &feed.prefix);
+    let user = json::unless_empty(&feed.user);
     let status = feed.state(revision, compacted).as_str();
     FeedJson { name, prefix, user, position, lag: revision - position, max_lag, status }
 }
@@ -216,7 +218,8 @@ struct WebhookBody<'a> {
 /// Posts the events of a batch until the webhook accepts them.
 async fn send(webhook: &Webhook, name: &str, batch: &FeedBatch, output: &mut Output) -> Result<(), Failure> {
     let (Some(first), Some(last)) = (batch.changes.first(), batch.changes.last()) else { return Ok(()) };
-    let (from, to) = (first.revision, last.revision);
+    let from = first.revision;
+    let to = last.revision;
     let events: Vec<_> = batch.events().map(|(event, by)| change_json(event, by)).collect();
     let body = Bytes::from(
         json::value(WebhookBody { feed: name, position: batch.position, events: &events }).to_string(),

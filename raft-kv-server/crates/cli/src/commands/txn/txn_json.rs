@@ -9,7 +9,8 @@ use raft_kv_server::etcd::convert;
 /// Parses a transaction. An error says what is wrong. Unlike the gateway, it rejects unknown fields:
 /// with a misspelled `compare`, the transaction would always succeed.
 pub fn parse(text: &[u8]) -> Result<Txn, String> {
-    let (mut json, mut unknown) = (serde_json::Deserializer::from_slice(text), None);
+    let mut json = serde_json::Deserializer::from_slice(text);
+    let mut unknown = None;
     let request = serde_ignored::deserialize(&mut json, |path| unknown = Some(path.to_string()));
     let request: TxnRequest =
         request.and_then(|request| json.end().map(|()| request)).map_err(|error| error.to_string())?;

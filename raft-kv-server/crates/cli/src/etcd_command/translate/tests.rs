@@ -176,7 +176,7 @@ unknown: 1
     let expect = "--name=one --data-dir=/data --etcd-addr=off \
                   --compat-listen-client-urls=https://127.0.0.1:2,https://[::1]:2 \
                   --compat-advertise-client-urls=https://127.0.0.1:2 \
-                  --listen-addr=127.0.0.1:1 --advertise-addr=127.0.0.1:1 \
+                  --listen-addr=127.0.0.1:1 --advertise-addr=127.0.0.1:1 --join=127.0.0.1:1 \
                   --etcd-cert=c --etcd-key=k --client-ca=ca --compat-client-cert-auth=true \
                   --auto-compaction-retention=8h \
                   --watch-progress-notify-interval=5000000000ns --log=error,raft=debug,audit=debug";

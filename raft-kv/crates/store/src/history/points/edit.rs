@@ -20,7 +20,7 @@ pub(super) fn create(batch: &mut ApplyBatch, change: &PointChange) -> Result<Rol
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if at.is_some() && at != &Some(batch.revision) && !pin_exists(batch.view(), at.unwrap_or(0))? {
+    if at.is_some() && at != &Some(batch.state.revision) && !pin_exists(batch.view(), at.unwrap_or(0))? {
         // Recording the keys that changed since then needs its own steps.
         let why = "a point at an older revision must be the only command in its log entry";
         return Err(Rejection::invalid("command", why).into());
@@ -36,7 +36,7 @@ pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoi
     };
     let point = RollbackPoint {
         name: name.clone(),
-        revision: at.unwrap_or(batch.revision),
+        revision: at.unwrap_or(batch.state.revision),
         created: from_millis(*now),
         expires: expires.map(from_millis),
         author: author.clone(),
@@ -53,7 +53,7 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         unreachable!("the caller passes only creations");
     };
     if let Some(at) = *at {
-        check_revision(batch.view(), at, batch.revision, batch.compacted)?;
+        check_revision(batch.view(), at, batch.state.revision, batch.state.compacted)?;
     }
     if point(batch.view(), name)?.is_some() {
         let why = format!(

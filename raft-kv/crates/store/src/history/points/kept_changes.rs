@@ -53,7 +53,8 @@ pub fn keep(
 
 /// The records of a key with their keys in the table.
 fn records(view: &dyn StateView, key: &[u8]) -> Result<Vec<(Bytes, KeptChange)>, StorageFailure> {
-    let (from, to) = (kept_key(key, Revision::MAX), [&kept_key(key, 0)[..], b"\0"].concat());
+    let from = kept_key(key, Revision::MAX);
+    let to = [&kept_key(key, 0)[..], b"\0"].concat();
     let decoded = |pair: Result<(Bytes, Bytes), _>| {
         let (record, value) = pair?;
         Ok((record, decode(Table::Changed, value)?))
@@ -102,7 +103,8 @@ pub(super) fn mark_for_removal(writes: &mut Writes) {
 /// point was created since.
 pub(super) fn remove_step(view: &dyn StateView, pins: &[Revision]) -> Result<Option<Writes>, StorageFailure> {
     let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
-    let (mut writes, mut next) = (Vec::new(), None);
+    let mut writes = Vec::new();
+    let mut next = None;
     for pair in view.scan(Table::Changed, &from, Some(&[TAG + 1])).take_while(|_| pins.is_empty()) {
         let (record, _) = pair?;
         if writes.len() >= COMPACT_STEP_KEYS {

@@ -81,7 +81,8 @@ pub fn pin_exists(view: &dyn StateView, revision: Revision) -> Result<bool, Stor
     if revision <= 0 {
         return Ok(false);
     }
-    let (from, to) = (pin_key(revision, ""), pin_key(revision + 1, ""));
+    let from = pin_key(revision, "");
+    let to = pin_key(revision + 1, "");
     Ok(view.scan(Table::Points, &from, Some(&to)).next().transpose()?.is_some())
 }
 

@@ -45,9 +45,9 @@ pub fn step(
     );
     let first = partial_entry.is_none();
     let mut partial_entry =
-        partial_entry.unwrap_or(PartialEntry { index, used: batch.used, ..PartialEntry::default() });
+        partial_entry.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
     if !mutation!(QuotaForgetsSteps) {
-        batch.used = partial_entry.used;
+        batch.state.used = partial_entry.used;
     }
     if mutation!(RecountRollback) {
         partial_entry.parts = 0;
@@ -66,7 +66,7 @@ pub fn step(
         }
         _ => unreachable!("other changes fit into one batch"),
     };
-    partial_entry.used = batch.used;
+    partial_entry.used = batch.state.used;
     match &reply {
         None => batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &partial_entry),
         Some(_) if !first => batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY),
@@ -86,13 +86,14 @@ fn rollback_step(
         unreachable!("the caller passes only rollbacks");
     };
     let range = point_range(prefix.as_ref());
-    let before = batch.revision;
+    let before = batch.state.revision;
     // The keys that the rollback changes are those that changed since the point that undoes it.
     batch.pin(before);
     let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
     let changed = ChangedSince::new(batch.view(), point.revision, &range, after)?;
     let (keys, mut more) = next_keys(batch, point.revision, changed)?;
-    let (many, mut bytes) = (keys.len(), 0);
+    let many = keys.len();
+    let mut bytes = 0;
     for (at, (key, found)) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
@@ -130,18 +131,18 @@ fn rollback_step(
     }
     batch.seal_parts();
     if batch.output.changes.is_empty() {
-        batch.output.large.push(batch.revision);
+        batch.output.large.push(batch.state.revision);
     }
-    done.revision = batch.revision;
-    done.undo = Some(undo_point_name(batch.revision));
+    done.revision = batch.state.revision;
+    done.undo = Some(undo_point_name(batch.state.revision));
     let undo = RollbackPoint {
-        name: undo_point_name(batch.revision),
+        name: undo_point_name(batch.state.revision),
         revision: before,
         created: from_millis(*now),
         expires: Some(from_millis(*now) + UNDO_POINT_LIFETIME),
         author: author.clone(),
         comment: String::new(),
-        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.revision },
+        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.state.revision },
     };
     put_undo(batch, undo)?;
     Ok(Some(done))
@@ -154,11 +155,12 @@ fn next_keys(
     pin: Revision,
     changed: ChangedSince,
 ) -> Result<(Vec<(Bytes, Differing)>, bool), StorageFailure> {
-    let (mut keys, mut bytes) = (Vec::new(), 0);
+    let mut keys = Vec::new();
+    let mut bytes = 0;
     for key in changed {
         let key = key?;
         let Some(found) = rewritten(batch.view(), &key, pin, None)? else { continue };
-        if keys.len() >= batch.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+        if keys.len() >= batch.options.step_keys || bytes >= ROLLBACK_STEP_BYTES {
             return Ok((keys, true));
         }
         bytes += key.len();
@@ -194,14 +196,14 @@ fn find_changed(
         return Ok(true);
     }
     let newer = pins(batch.view())?.into_iter().find(|pin| *pin > at);
-    let changed = at + 1..=newer.unwrap_or(batch.revision);
+    let changed = at + 1..=newer.unwrap_or(batch.state.revision);
     let from = if partial_entry.place.is_empty() { log_key(at + 1, 0) } else { partial_entry.place.clone() };
     let mut found: Vec<Bytes> = Vec::new();
     let mut bytes = 0;
     let mut next = None;
     for pair in batch.view().scan(Table::Log, &from, None) {
         let (key, value) = pair?;
-        if found.len() >= batch.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+        if found.len() >= batch.options.step_keys || bytes >= ROLLBACK_STEP_BYTES {
             next = Some(key);
             break;
         }

@@ -106,7 +106,7 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
     if point(batch.view(), &name)?.is_none() {
         let point = RollbackPoint {
             name,
-            revision: batch.revision,
+            revision: batch.state.revision,
             created: from_millis(now),
             expires: None,
             author: String::new(),

@@ -41,7 +41,8 @@ pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
 /// One step of the scan, which begins with an empty `from`. Returns the size of the old versions that points keep in
 /// it, and where the next step begins.
 pub fn kept_bytes(view: &dyn StateView, from: &[u8]) -> Result<(u64, Option<Bytes>), StorageFailure> {
-    let (pins, mut bytes) = (pins(view)?, 0);
+    let pins = pins(view)?;
+    let mut bytes = 0;
     for (count, pair) in view.scan(Table::Past, from, None).enumerate() {
         let (key, value) = pair?;
         if count == COMPACT_STEP_KEYS {

@@ -1,0 +1,60 @@
+//! This build opens what earlier ones wrote. The fixtures in `tests/formats` are never changed: if one of
+//! these tests fails, users could not upgrade.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::process::{Member, cli_on, files_below, free_address, path_str, run};
+
+/// Unpacks each fixture, has `open` start a member from it, and checks what the member contains.
+fn check(open: impl Fn(&Path) -> Member) {
+    let mut fixtures = files_below(Path::new("tests/formats"));
+    fixtures.retain(|file| file.extension().is_some_and(|extension| extension == "gz"));
+    assert!(!fixtures.is_empty());
+    for fixture in fixtures {
+        let folder = tempfile::tempdir().unwrap();
+        let mut unpack = Command::new("tar");
+        unpack.arg("--no-same-owner").arg("-xzf").arg(&fixture).arg("-C").arg(folder.path());
+        run(unpack, b"").assert_success();
+        let member = open(folder.path());
+        member.put("new", "value");
+        for line in fs::read_to_string(folder.path().join("expected")).unwrap().lines() {
+            let (command, expected) = line.split_once(" => ").unwrap();
+            let output = member.cli_text(&Vec::from_iter(command.split(' '))).success().unwrap();
+            assert!(output.contains(expected), "{fixture:?}: {line}, but it prints {output}");
+        }
+    }
+}
+
+fn restore(folder: &Path, source: &str) -> Member {
+    let [source, key, data_dir] = [source, "backup.key", "restored"].map(|name| folder.join(name));
+    let restore = ["backup", "restore", path_str(&source), "--key-file", path_str(&key)];
+    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
+    cli_on(&data_dir, &[&restore[..], &place].concat()).assert_success();
+    Member::restart(&data_dir)
+}
+
+#[test]
+fn data_directories_of_earlier_builds_are_opened() {
+    check(|folder| {
+        let addr = free_address();
+        let words =
+            ["start", "--listen-addr", &addr, "--advertise-addr", &addr, "--etcd-addr", "127.0.0.1:0"];
+        let member = Member::start(&words, &folder.join("data")).unwrap();
+        assert_eq!(member.value("app/unflushed"), "logged");
+        // A restore drops the history, but a restart does not.
+        assert!(member.cli_text(&["diff", "first"]).success().unwrap().contains("app/changed"));
+        member
+    });
+}
+
+#[test]
+fn backups_of_earlier_builds_are_restored() {
+    check(|folder| restore(folder, "backup"));
+}
+
+#[test]
+fn archives_of_earlier_builds_are_restored() {
+    check(|folder| restore(folder, "archive"));
+}

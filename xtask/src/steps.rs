@@ -107,7 +107,7 @@ const ALL: &[Step] = &[
         passed(package::check(run.workspace))
     }),
     Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace)?.run_all())),
-    Step("upgrade from the build of the newest fixture", &[], |run| {
+    Step("upgrade from the commit of the newest fixture", &[], |run| {
         let earlier = builds::of_newest_fixture(run.workspace)?;
         let shipped = builds::shipped(run.workspace)?;
         let mut command = run.program("jepsen")?;

@@ -139,7 +139,7 @@ pub fn shipped_estimate(workspace: &Workspace) -> String {
     }
 }
 
-/// Builds `raft-kv` as the commit shipped it that has added the newest fixture of the formats. Returns its path.
+/// Builds `raft-kv` from the commit that added the newest fixture. Returns its path.
 pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
     const FIXTURES: &str = "raft-kv-server/crates/cli/tests/formats/*.tar.gz";
     let git = |words: &[&str]| run(Command::new("git").current_dir(&workspace.root).args(words));

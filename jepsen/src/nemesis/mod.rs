@@ -40,13 +40,12 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
 /// # Errors
 /// A name is unknown, or a fault needs more members or another build.
 pub fn named(list: &str, nodes: usize, other: bool) -> Result<Vec<&'static Fault>, String> {
-    let can = |fault: &Fault| other || !fault.needs.other_build;
     let found = |word| {
         let fault = find(word).ok_or_else(|| unknown(word))?;
         if !fault.fits(nodes) {
             return Err(format!("{word} needs more members (--nodes)"));
         }
-        if !can(fault) {
+        if fault.needs.other_build && !other {
             return Err(format!(
                 "{word} needs another build of raft-kv: --other-bin PATH (jepsen/README.md)"
             ));

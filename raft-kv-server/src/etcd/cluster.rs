@@ -25,7 +25,7 @@ impl EtcdApi {
     }
 
     /// The members as etcd messages.
-    async fn listed(&self, members: Vec<Member>) -> Vec<pb::Member> {
+    fn listed(&self, members: Vec<Member>) -> Vec<pb::Member> {
         let waiting = self.own_client().waiting_learners();
         let scheme = if self.options().has_https_peers { "https" } else { "http" };
         let message = |Member { record, role }| {
@@ -60,7 +60,7 @@ impl Cluster for EtcdApi {
         // A new member votes only when it has caught up, so it can't cost the quorum as in etcd.
         let (header, members) = client.member_add(&addr, is_learner).await.map_err(status)?;
         let position = members.iter().position(|member| member.record.addr == addr);
-        let members = self.listed(members).await;
+        let members = self.listed(members);
         let member = position.map(|position| members[position].clone());
         Ok(Response::new(MemberAddResponse {
             header: convert::header_without_revision(header),
@@ -76,7 +76,7 @@ impl Cluster for EtcdApi {
         let force = true;
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
         let (header, members) = client.member_remove(id, force).await.map_err(status)?;
-        let members = self.listed(members).await;
+        let members = self.listed(members);
         Ok(Response::new(MemberRemoveResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -92,7 +92,7 @@ impl Cluster for EtcdApi {
         let addr = address(&request.peer_ur_ls)?;
         let record = MemberRecord { addr, ..known.record };
         let (header, members) = client.member_update(record).await.map_err(status)?;
-        let members = self.listed(members).await;
+        let members = self.listed(members);
         Ok(Response::new(MemberUpdateResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -105,7 +105,7 @@ impl Cluster for EtcdApi {
             client.local_members().await
         };
         let (header, members) = listed.map_err(status)?;
-        let members = self.listed(members).await;
+        let members = self.listed(members);
         Ok(Response::new(MemberListResponse { header: convert::header_without_revision(header), members }))
     }
 
@@ -128,7 +128,7 @@ impl Cluster for EtcdApi {
             }
             other => status(other),
         })?;
-        let members = self.listed(members).await;
+        let members = self.listed(members);
         Ok(Response::new(MemberPromoteResponse { header: convert::header_without_revision(header), members }))
     }
 }

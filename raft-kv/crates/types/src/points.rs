@@ -80,10 +80,10 @@ wire_enum!(PointChange {
 impl PointChange {
     /// Sets the author and the time. The member that receives the request sets them, not the
     /// client.
-    pub fn stamp(&mut self, who: &str, millis: i64) {
+    pub fn stamp(&mut self, caller: &str, millis: i64) {
         match self {
             Self::Create { author, now, .. } | Self::Rollback { author, now, .. } => {
-                *author = who.to_owned();
+                *author = caller.to_owned();
                 *now = millis;
             }
             Self::Tidy { now } => *now = millis,

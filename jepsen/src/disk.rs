@@ -74,7 +74,7 @@ impl Disk {
     /// # Errors
     /// The file system rejected the request.
     pub fn cut(&self) -> Result<(), String> {
-        run("perl", &["-e", SHUTDOWN, &text(&self.probe()), NO_FLUSH])
+        run("perl", &["-e", SHUTDOWN, &text(&self.probe()), NO_FLUSH]).map(drop)
     }
 
     /// Makes every access fail from now on. Data written before is kept.
@@ -82,7 +82,7 @@ impl Disk {
     /// # Errors
     /// The file system rejected the request.
     pub fn fail(&self) -> Result<(), String> {
-        run("perl", &["-e", SHUTDOWN, &text(&self.probe()), FLUSH])
+        run("perl", &["-e", SHUTDOWN, &text(&self.probe()), FLUSH]).map(drop)
     }
 
     /// Makes the file system read-only, as after an internal error of the file system.
@@ -90,7 +90,7 @@ impl Disk {
     /// # Errors
     /// The file system rejected the request.
     pub fn make_read_only(&self) -> Result<(), String> {
-        run("mount", &["-o", "remount,abort", &text(&self.mount)])
+        run("mount", &["-o", "remount,abort", &text(&self.mount)]).map(drop)
     }
 
     /// Allocates all free space.
@@ -158,6 +158,14 @@ impl Disk {
     pub fn remount(&mut self) -> Result<(), String> {
         run("umount", &[&text(&self.mount)])?;
         self.mounted = false;
+        // A mount namespace that another process created meanwhile keeps the failed file system
+        // alive, and mounting the same file would return it.
+        let image = text(&self.image);
+        if !run("/usr/sbin/losetup", &["--associated", &image])?.is_empty() {
+            let copy = format!("{image}.copy");
+            run("cp", &["--sparse=always", &image, &copy])?;
+            run("mv", &[&copy, &image])?;
+        }
         self.mount()
     }
 }
@@ -177,12 +185,12 @@ fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-/// Runs a system tool; if it fails, the error contains its output.
-fn run(tool: &str, words: &[&str]) -> Result<(), String> {
+/// Runs a system tool, and returns its output.
+fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     let ended = Command::new(tool).args(words).stdin(Stdio::null()).output();
     let ended = ended.map_err(|error| format!("power cuts need the tool {tool}: {error}"))?;
     if ended.status.success() {
-        return Ok(());
+        return Ok(ended.stdout);
     }
     let output = String::from_utf8_lossy(&ended.stderr);
     Err(format!(
@@ -194,7 +202,7 @@ fn run(tool: &str, words: &[&str]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests_with_tools {
-    use std::io::Write;
+    use std::io::{Read, Write};
 
     use super::*;
 
@@ -218,6 +226,21 @@ mod tests_with_tools {
         let mount = disk.path().to_owned();
         drop(disk);
         assert!(fs::read_dir(mount).unwrap().next().is_none(), "the disk is unmounted");
+    }
+
+    #[test]
+    fn another_mount_namespace_does_not_keep_a_disk_failed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
+        let mut other = Command::new("unshare");
+        other.args(["--mount", "sh", "-c", "echo; cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut other = other.spawn().unwrap();
+        other.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        disk.make_read_only().unwrap();
+        let remounted = disk.remount();
+        other.wait().unwrap();
+        remounted.unwrap();
+        fs::write(disk.path().join("file"), b"written").unwrap();
     }
 
     #[test]

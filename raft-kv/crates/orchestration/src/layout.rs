@@ -85,6 +85,13 @@ fn with_last(mut start: String, last: &str) -> Bytes {
     start.into()
 }
 
+impl ObjectKey {
+    /// The key under which the store has this object, for example to read its history.
+    pub fn stored_key(&self) -> Bytes {
+        object(self)
+    }
+}
+
 pub fn object(of: &ObjectKey) -> Bytes {
     key(KeyFamily::Object, &[&of.kind, &of.id])
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv::limits::{MAX_REQUEST_BYTES, ORCHESTRATION_PREFIX};
+use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
     SystemClock, Task, TaskBy, Worker,
@@ -45,6 +45,10 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
     let services = async || Ok::<_, Failure>(StateClient::new(grpc_channel(&args.connect, &client).await?));
+    let update = async |object| {
+        let request = UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+        Ok::<_, Failure>(services().await?.update(request).await.map_err(service_error)?.into_inner().object)
+    };
     match &args.command {
         StateCommand::Ls { kind, label } => {
             let by = match label.clone() {
@@ -80,14 +84,11 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             if !content.label.is_empty() {
                 object.labels.clone_from(&content.label);
             }
-            let request =
-                UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-            let made = services().await?.update(request).await.map_err(service_error)?.into_inner();
-            print_object(made.object, "updated", output)
+            print_object(update(object).await?, "updated", output)
         }
         StateCommand::Rollback { kind, name, to } => {
             let current = find(&orchestrator, kind, name).await?;
-            let key = KeyRange::key(format!("{ORCHESTRATION_PREFIX}o/{kind}/{}", current.key.id));
+            let key = KeyRange::key(current.key.stored_key());
             let revision = given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
             let Some(Object { spec, labels, refs, .. }) =
                 orchestrator.object_at(&current.key, revision).await?
@@ -97,10 +98,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
                 )));
             };
             let object = Object { spec, labels, refs, ..current };
-            let request =
-                UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-            let made = services().await?.update(request).await.map_err(service_error)?.into_inner();
-            print_object(made.object, "rolled back", output)
+            print_object(update(object).await?, "rolled back", output)
         }
         StateCommand::Rm { kind, name, version } => {
             let object = find(&orchestrator, kind, name).await?;

@@ -114,7 +114,7 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
     }
     let mut changes = Vec::new();
     if let Some(object) = object {
-        let key = KeyRange::key(format!("{ORCHESTRATION_PREFIX}o/{}/{id}", object.key.kind));
+        let key = KeyRange::key(object.key.stored_key());
         changes = console.client.history(HistoryRequest::new(key).limit(SERVICE_CHANGES)).await?.1.changes;
     }
     let objects = format!("{ORCHESTRATION_PREFIX}o");

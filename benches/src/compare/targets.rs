@@ -100,7 +100,7 @@ const LONE_PUT: &[(Statistic, Bound)] = &[(COST, AtMost(400.0)), (SWITCHES, AtMo
 const METRICS: &[(Metric, Bound)] = &[
     (RESIDENT, AtMost(1.0 / 4.0)),
     (RESTART, AtMost(1.0 / 5.0)),
-    (CATCH_UP, AtMost(1.0 / 2.0)),
+    (CATCH_UP, AtMost(0.4)),
     (WRITTEN, AtMost(1.0 / 2.0)),
     (FAILOVER, AtMost(1.0 / 2.0)),
     (IDLE_CPU, AtMost(1.0 / 4.0)),

@@ -133,7 +133,10 @@ impl Endpoint {
         let quinn_runtime = Arc::new(quinn::TokioRuntime);
         let open =
             |socket| quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime);
-        let socket = std::net::UdpSocket::bind(listen);
+        let socket = std::net::UdpSocket::bind(listen).and_then(|socket| {
+            rustix::net::sockopt::set_socket_recv_buffer_size(&socket, limits::SOCKET_BUFFER_BYTES)?;
+            Ok(socket)
+        });
         let quinn = socket.and_then(open).map_err(|error| listen_rejection(listen, &error))?;
         let (sender, accepted) = mpsc::channel(limits::ACCEPT_QUEUE);
         let registry = Arc::new(Mutex::new(ConnectionRegistry::default()));

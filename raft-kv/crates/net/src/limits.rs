@@ -73,6 +73,9 @@ pub const UNVERIFIED_WINDOW_BYTES: u32 = 64 * 1024;
 pub const VERIFIED_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Receive window of one stream, in bytes.
 pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// The requested receive buffer of the UDP socket, in bytes. With a smaller one, a snapshot makes the
+/// kernel drop datagrams, including heartbeats. Linux grants at most `net.core.rmem_max`.
+pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of authenticated connections that wait to be accepted by the node.
 pub const ACCEPT_QUEUE: usize = 64;
 /// A connection without any packet for this long is closed.

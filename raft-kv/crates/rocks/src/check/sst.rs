@@ -24,8 +24,9 @@ const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0x00, 0x7a, 0x00];
 pub const FORMAT: u32 = 6;
 /// RocksDB's number for CRC-32C, the checksum that is written here.
 const CRC32C: u8 = 1;
-/// The kinds of compression that are written here: none and Zstandard.
-const COMPRESSIONS: [u8; 2] = [0, 7];
+// The kinds of compression that are written here.
+const UNCOMPRESSED: u8 = 0;
+const ZSTANDARD: u8 = 7;
 
 /// Checks the file at `path`. Returns at most one problem, because nothing can be said about the
 /// data after a damaged block.
@@ -152,27 +153,31 @@ fn end_of(
     while at + TRAILER <= limit {
         let piece = bytes.from(at, TRAILER as usize)?;
         let steps = piece.len().min((limit - at) as usize) - (TRAILER as usize - 1);
-        for step in 0..steps {
+        let mut step = 0;
+        while step < steps {
             let byte = piece[step];
+            if byte != UNCOMPRESSED && byte != ZSTANDARD {
+                let rest = &piece[step..steps];
+                let skipped = memchr::memchr2(UNCOMPRESSED, ZSTANDARD, rest).unwrap_or(rest.len());
+                crc = !crc32c::crc32c_append(!crc, &rest[..skipped]);
+                step += skipped;
+                continue;
+            }
             // This byte may be the kind of compression, which is the last byte that the checksum
             // covers.
             crc = TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8);
-            if COMPRESSIONS.contains(&byte)
-                && masked(!crc).wrapping_add(raise) == word(piece, step + 1)
-                && at + step as u64 > start
-            {
-                let end = at + step as u64 + TRAILER;
-                if end > after {
-                    return Ok(Some(end));
-                }
+            let end = at + step as u64 + TRAILER;
+            if masked(!crc).wrapping_add(raise) == word(piece, step + 1) && end > after.max(start + TRAILER) {
+                return Ok(Some(end));
             }
+            step += 1;
         }
         at += steps as u64;
     }
     Ok(None)
 }
 
-/// The CRC-32C table for single bytes, because the checksum of every prefix of a block is needed.
+/// The CRC-32C table for single bytes, because a block can end at each byte of a run of zeros.
 static TABLE: [u32; 256] = table();
 
 const fn table() -> [u32; 256] {

@@ -90,13 +90,19 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let current = find(&orchestrator, kind, name).await?;
             let key = KeyRange::key(current.key.stored_key());
             let revision = given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
-            let Some(Object { spec, labels, refs, .. }) =
-                orchestrator.object_at(&current.key, revision).await?
-            else {
+            // The store takes revision 0 as the newest one.
+            let earlier = orchestrator.object_at(&current.key, revision).await?.filter(|_| revision > 0);
+            let Some(Object { spec, labels, refs, .. }) = earlier else {
                 return Err(Failure::not_found(format!(
                     "{kind} {name} did not exist at revision {revision}"
                 )));
             };
+            // An update without content keeps the current secret.
+            if current.key.is_secret() && spec.is_empty() {
+                return Err(Failure::not_found(format!(
+                    "the content of {kind} {name} at revision {revision} can't be read; set it with `raft-kv state update`"
+                )));
+            }
             let object = Object { spec, labels, refs, ..current };
             print_object(update(object).await?, "rolled back", output)
         }

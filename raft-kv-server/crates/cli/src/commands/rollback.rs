@@ -275,7 +275,10 @@ fn difference_text(difference: &KeyChange) -> String {
 async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure> {
     let list = client.points().await?.1;
     list.points.into_iter().find(|point| point.name == name).ok_or_else(|| {
-        let why = format!("no rollback point has the name {name:?}; `raft-kv rollback point ls` lists them");
+        let why = format!(
+            "no rollback point has the name {name:?}; `raft-kv rollback point ls` lists them, and \
+             `raft-kv rollback point create NAME --rev REVISION` creates one in the past"
+        );
         Failure::not_found(why)
     })
 }

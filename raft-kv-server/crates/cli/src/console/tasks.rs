@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, Orchestrator, SystemClock, Task, Worker, WorkerState};
+use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, SystemClock, Task, Worker, WorkerState};
+use raft_kv::{KeyRange, Revision};
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};
@@ -17,6 +17,7 @@ use super::task_list::{
     Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running, worker_link,
 };
 use crate::failure::Failure;
+use crate::output::printed_commands::shell_word;
 use crate::output::text::labels_text;
 
 /// The number of changes on the page of a service.
@@ -138,7 +139,7 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
                         @if let Some(Object { key, .. }) = object {
                             p.dim {
                                 "To roll back only this service: "
-                                span.key { (text(format!("raft-kv state rollback {} {id} --to {}", key.kind, change.revision - 1))) }
+                                span.key { (text(rollback_command(key, change.revision - 1))) }
                             }
                         }
                         @if !console.read_only {
@@ -221,4 +222,20 @@ fn labels(labels: &[(String, String)]) -> Markup {
 /// Bytes in the orchestrator's own format, unless there are none.
 fn content(title: &str, bytes: &[u8]) -> Markup {
     html! { @if !bytes.is_empty() { h2 { (title) } pre { (text(String::from_utf8_lossy(bytes))) } } }
+}
+
+/// For an administrator's shell. Whoever created the object has chosen its kind and ID.
+fn rollback_command(key: &ObjectKey, to: Revision) -> String {
+    format!("raft-kv state rollback --to {to} -- {} {}", shell_word(&key.kind), shell_word(&key.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_can_add_neither_a_command_nor_an_option() {
+        let command = rollback_command(&ObjectKey::new("service", "--json;reboot"), 7);
+        assert_eq!(command, "raft-kv state rollback --to 7 -- service '--json;reboot'");
+    }
 }

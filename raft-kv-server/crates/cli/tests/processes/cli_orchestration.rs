@@ -254,6 +254,7 @@ fn one_object_is_rolled_back_and_the_others_stay() {
     write("update", "web", "web:2");
     write("update", "web", "web:3");
     write("update", "mail", "mail:2");
+    member.cli(&["state", "rollback", "service", "web", "--to", "0"]).assert_fails(6, &["did not exist"]);
     assert_eq!(member.cli(&["state", "rollback", "service", "web"]).json()["spec"], "web:2");
     assert_eq!(member.cli(&["state", "rollback", "service", "web", "--to", &first]).json()["spec"], "web:1");
     assert_eq!(member.cli(&["state", "show", "service", "mail"]).json()["spec"], "mail:2");

@@ -125,6 +125,8 @@ struct Clients {
     /// In microseconds from when they were due, since the last sample.
     renewals: RefCell<Vec<u32>>,
     last_list: Cell<Duration>,
+    /// When the list in progress began.
+    listing_since: Cell<Option<Instant>>,
     revision: Cell<i64>,
 }
 
@@ -180,6 +182,7 @@ impl Clients {
         for channel in channels.iter().cycle() {
             lists.tick().await;
             let began = Instant::now();
+            self.listing_since.set(Some(began));
             let mut client = KvClient::new(channel.clone());
             let mut request = RangeRequest {
                 key: "/registry/pods/".into(),
@@ -197,6 +200,7 @@ impl Clients {
                 request.key = [&page.kvs.last().ok_or("objects are missing")?.key[..], &[0]].concat().into();
             }
             self.last_list.set(began.elapsed());
+            self.listing_since.set(None);
         }
         Ok(())
     }
@@ -223,10 +227,11 @@ impl Clients {
             if renewals.is_empty() {
                 return Err(format!("{}: no renewal within {SAMPLE_SECONDS} s", server.name).into());
             }
+            let listing = self.listing_since.get().map_or(Duration::ZERO, |since| since.elapsed());
             let sample = [
                 quantile(&renewals, 0.5),
                 quantile(&renewals, 0.99),
-                self.last_list.get().as_secs_f64(),
+                self.last_list.get().max(listing).as_secs_f64(),
                 server.processor_time().saturating_sub(before).as_secs_f64() / SAMPLE_SECONDS as f64,
                 server.resident().iter().sum::<u64>() as f64 / 1e6,
                 host::folder_bytes(dir)? as f64 / 1e6,

@@ -100,14 +100,14 @@ tests:
             value: 1
 
   - name: a member differs, and rollback points are near their limit
-    interval: 1m
+    interval: 5m
     input_series:
       - {series: 'raft_kv_alerts{job="x", instance="a", cause="data-differs"}', values: 0 1}
       - {series: 'raft_kv_alerts{job="x", instance="a", cause="points-near-limit"}', values: 0 1}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 0m}
       - expr: ALERTS
-        eval_time: 1m
+        eval_time: 5m
         exp_samples:
           - labels: ALERTS{alertname="RaftKvDataDiffers", alertstate="firing", job="x", severity="critical"}
             value: 1

@@ -5,7 +5,14 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::{Member, cli_on, files_below, free_address, path_str, run};
+use raft_kv::orchestration::{Orchestrator, SystemClock};
+use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
+use raft_kv_grpc::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+};
+
+use crate::client_files::ClientFiles;
+use crate::process::{Member, cli_on, files_below, free_address, path_str, run, with_client};
 
 /// Unpacks each fixture, has `open` start a member from it, and checks what the member contains.
 fn check(open: impl Fn(&Path) -> Member) {
@@ -24,7 +31,29 @@ fn check(open: impl Fn(&Path) -> Member) {
             let output = member.cli_text(&Vec::from_iter(command.split(' '))).success().unwrap();
             assert!(output.contains(expected), "{fixture:?}: {line}, but it prints {output}");
         }
+        check_secrets(&member, folder.path());
     }
+}
+
+/// No command prints the content of a secret, or checks a password.
+fn check_secrets(member: &Member, folder: &Path) {
+    let admin = ClientFiles::issue(member, "admin", folder, &["--admin"]);
+    with_client(&member.data_dir, None, async |client| {
+        let secret = Orchestrator::new(client, SystemClock).object_named("secret", "password").await.unwrap();
+        assert_eq!(secret.unwrap().spec, "hunter2\n");
+
+        let mut auth = AuthClient::new(admin.channel(&[member]));
+        let root = || "root".to_owned();
+        auth.user_add(AuthUserAddRequest { name: root(), password: root(), ..Default::default() })
+            .await
+            .unwrap();
+        auth.role_add(AuthRoleAddRequest { name: root() }).await.unwrap();
+        auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+        auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+        auth.authenticate(AuthenticateRequest { name: "alice".into(), password: "secret".into() })
+            .await
+            .unwrap();
+    });
 }
 
 fn restore(folder: &Path, source: &str) -> Member {

@@ -114,12 +114,15 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
     let _second = start(&programs.worker, "worker-2", &["worker"])?;
     let list =
         |server: &RaftKv, words: &[&str], field: &str| cli(server, words).ok()?[field].as_array().cloned();
-    let workers = wait_for("both workers are ready", || {
-        list(&server, &["worker", "ls"], "workers")
-            .filter(|all| all.iter().filter(|it| it["state"] == "ready").count() == 2)
-    })?;
-    let second = workers.iter().find(|worker| worker["name"] == "worker-2").ok_or("worker-2 is missing")?;
-    let second = string_field(second, "id")?;
+    // The name of a worker is stored a moment after its session has begun.
+    let ready = |name: &str| {
+        wait_for(&format!("{name} is ready"), || {
+            cli(&server, &["worker", "show", name]).ok().filter(|worker| worker["state"] == "ready")
+        })
+    };
+    ready("worker-1")?;
+    let second = ready("worker-2")?;
+    let second = string_field(&second, "id")?;
 
     // The tasks end with the test, because they wait for its directory to go.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());

@@ -93,7 +93,7 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
 }
 
 /// Rejects a command if its caller may not execute it at this position in the log. Sets
-/// [`ApplyBatch::is_limited`].
+/// `is_limited`.
 pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
     batch.command.is_limited = false;
     if caller.is_unrestricted() || mutation!(SkipAuthOnApply) {

@@ -76,8 +76,8 @@ Benchmarks
 Other
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
                            inventory of libraries
-     [--profile P]         dist (default); pgo compiles twice, and optimizes for what a test run has
-                           executed; release or dev compile faster
+     [--profile P]         pgo (default) compiles twice, and optimizes for what a test run has
+                           executed; dist, release or dev compile faster
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
   setup                    install the C++ compiler and libclang, and build RocksDB

@@ -9,8 +9,8 @@ use std::process::Command;
 use crate::workspace::{Workspace, run};
 use crate::{builds, files};
 
-/// Builds the server in a profile: `dist` for deployments, `pgo` for faster ones, `release` or `dev`
-/// to save time. Returns its path.
+/// Builds the server in a profile: `pgo` for deployments, and `dist`, `release` or `dev` to save
+/// time. Returns its path.
 pub fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf, String> {
     match profile {
         "dev" => builds::shipped(workspace),

@@ -28,7 +28,7 @@ pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(words, &[], &["--out", "--profile"])?;
     let out = arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
     let out = files::absolute(out)?;
-    let names = build(workspace, arguments.value("--profile").unwrap_or("dist"), &out)?;
+    let names = build(workspace, arguments.value("--profile").unwrap_or("pgo"), &out)?;
     for name in names {
         let path = out.join(name);
         let size = fs::metadata(&path).map_or(0, |file| file.len());

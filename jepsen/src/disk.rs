@@ -158,7 +158,7 @@ impl Disk {
     pub fn remount(&mut self) -> Result<(), String> {
         run("umount", &[&text(&self.mount)])?;
         self.mounted = false;
-        // A mount namespace that another process created meanwhile keeps the failed file system
+        // A mount namespace that another process created in the meantime keeps the failed file system
         // alive, and mounting the same file would return it.
         let image = text(&self.image);
         if !run("/usr/sbin/losetup", &["--associated", &image])?.is_empty() {

@@ -224,7 +224,7 @@ fn content(title: &str, bytes: &[u8]) -> Markup {
     html! { @if !bytes.is_empty() { h2 { (title) } pre { (text(String::from_utf8_lossy(bytes))) } } }
 }
 
-/// For an administrator's shell. Whoever created the object has chosen its kind and ID.
+/// For an administrator's shell. The client that created the object has chosen its kind and ID.
 fn rollback_command(key: &ObjectKey, to: Revision) -> String {
     format!("raft-kv state rollback --to {to} -- {} {}", shell_word(&key.kind), shell_word(&key.id))
 }

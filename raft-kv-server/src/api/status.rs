@@ -194,6 +194,7 @@ fn unknown(why: &Unknown) -> Status {
         Unknown::LeaderChanged => "etcdserver: request timed out, possibly due to previous leader failure",
         Unknown::ConnectionLost => "etcdserver: request timed out, possibly due to connection lost",
         Unknown::ShuttingDown => "etcdserver: server stopped",
+        Unknown::UnreadableResponse => return Status::unavailable(why.to_string()),
         Unknown::ResponseTooLarge => return Status::resource_exhausted(why.to_string()),
     })
 }

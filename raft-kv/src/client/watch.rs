@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{AuthoredBatch, Request, Response, WatchAuthors};
 use raft_kv_net::MemberConnection;
-use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::error::{Error, NotDone, Unknown};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::service::watch::LocalWatch;
 use raft_kv_remote::connection::{OpenStream, RemoteConnection};
-use raft_kv_remote::outgoing::decode_response;
+use raft_kv_remote::outgoing::{decode_response, unexpected};
 
 /// How long a broken watch looks for a member that serves it.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -137,8 +137,7 @@ impl RemoteWatch {
         let request = Request::Watch { request, authors: self.authors };
         let opened = self.remote.open(&request, deadline).await?;
         if !matches!(opened.first, Response::Done) {
-            let what = format!("unexpected response to a watch: {:?}", opened.first);
-            return Err(Rejection::Malformed { what }.into());
+            return Err(unexpected(&opened.first));
         }
         if self.request.start_revision == 0 {
             // Fix the start revision now, in case this connection breaks before the first event.
@@ -201,10 +200,9 @@ impl RemoteWatch {
                         return Ok(AuthoredBatch { batch, authors });
                     }
                 }
-                Ok((_, other)) => {
-                    let what = format!("unexpected response to a watch: {other:?}");
-                    return Err(Rejection::Malformed { what }.into());
-                }
+                Ok((_, other)) => return Err(unexpected(&other)),
+                // Another member would send the same.
+                Err(error @ Error::Unknown(Unknown::UnreadableResponse)) => return Err(error),
                 Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => {
                     static LAGGING: LogLimit = LogLimit::new();
                     if let Error::NotDone(NotDone::Lagging { max_lag }) = error

@@ -33,7 +33,8 @@ pub fn with_error(mut status: Status, error: &Error) -> Status {
 
 /// The error that [`with_error`] has added. `None` if the call failed outside the service.
 pub fn to_error(status: &Status) -> Option<Error> {
-    Error::from_bytes(status.metadata().get_bin(ERROR)?.to_bytes().ok()?).ok()
+    let encoded = status.metadata().get_bin(ERROR)?.to_bytes().ok()?;
+    Some(Error::from_bytes(encoded.clone()).unwrap_or_else(|_| Error::of_newer_build(&encoded)))
 }
 
 /// A required part of a message.

@@ -136,7 +136,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::CertificateRejected { why: why.clone() }, Unauthenticated, "[certificate rejected"),
         (Rejection::NotAllowed { role: "worker".into() }, PermissionDenied, "etcdserver: permission denied"),
         (Rejection::invalid("field", "why"), InvalidArgument, "[invalid field"),
-        (Rejection::Malformed { what: why.clone() }, InvalidArgument, "[the request can't be decoded"),
+        (Rejection::Malformed { what: why.clone() }, InvalidArgument, "[data can't be decoded"),
         (
             Rejection::QuotaExceeded { live: 1, quota: 2 },
             ResourceExhausted,
@@ -235,6 +235,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (U::ShuttingDown, Unavailable, "etcdserver: server stopped"),
         (U::SkippedBySnapshot, Unavailable, "etcdserver: request timed out"),
         (U::ResponseTooLarge, ResourceExhausted, "[the transaction was executed"),
+        (U::UnreadableResponse, Unavailable, "[the response can't be decoded"),
     ];
     let stopped = (Error::Stopped("/data: no space".into()), Unavailable, "etcdserver: server stopped");
     rejections

@@ -2,12 +2,12 @@
 
 use raft_kv_net::pki::{Credentials, NodeKey};
 use raft_kv_types::CaResponse;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, Rejection, Unknown};
 
 /// Converts a response with a certificate for `key` to credentials.
 pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials, Error> {
     let CaResponse::Certificate { chain, roots, .. } = reply else {
-        return Err(Rejection::Malformed { what: "the response is not a certificate".into() }.into());
+        return Err(Error::Unknown(Unknown::UnreadableResponse));
     };
     let credentials = Credentials::new(key, &chain, &roots);
     credentials.check()?;

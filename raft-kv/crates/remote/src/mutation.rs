@@ -5,4 +5,6 @@ pub use raft_kv_net::mutation::*;
 raft_kv_types::mutations! {
     /// A client continues to use its previous certificate.
     KeepOldCredentials,
+    /// A client takes a response that it can't decode for a rejection.
+    UnreadableAsRejected,
 }

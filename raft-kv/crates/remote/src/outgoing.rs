@@ -36,13 +36,17 @@ pub async fn send_with_proof<C: Call>(
     tokio::time::timeout(timeout, asked).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
 }
 
-/// Decodes a response of a member.
+/// Decodes a response of a member. One that can't be decoded is never taken for a rejection, unless it says so.
 pub fn decode_response(bytes: Bytes) -> ServiceResult {
-    ServiceResult::from_bytes(bytes)
-        .unwrap_or_else(|error| Err(Rejection::Malformed { what: error.to_string() }.into()))
+    ServiceResult::from_bytes(bytes.clone()).unwrap_or_else(|_| match &bytes[..] {
+        _ if crate::mutation!(UnreadableAsRejected) => Err(unexpected(&bytes)),
+        [0, error @ ..] => Err(Error::of_newer_build(error)),
+        _ => Err(Error::Unknown(Unknown::UnreadableResponse)),
+    })
 }
 
-/// The error for a response of the wrong kind. The other side has a bug or a newer version.
+/// The error for a response of the wrong kind to a request that changes nothing. The other side has a bug or
+/// a newer version.
 pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
     let what = format!("unexpected response: {reply:?}");
     Error::Rejected(Rejection::Malformed { what: what.chars().take(200).collect() })
@@ -51,5 +55,40 @@ pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
 /// The header and the content of a response, or the error for a response of another kind.
 pub fn content_of<T: FromResponse>(answered: ServiceResult) -> Result<(Header, T), Error> {
     let (header, response) = answered?;
-    Ok((header, T::from_response(response).map_err(|other| unexpected(&other))?))
+    Ok((header, T::from_response(response).map_err(|_| Error::Unknown(Unknown::UnreadableResponse))?))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_formats::messages::Response;
+    use raft_kv_types::PutResponse;
+    use raft_kv_types::error::NotDone;
+
+    use super::*;
+    use crate::mutation::{UnreadableAsRejected, with};
+
+    const UNREADABLE: Error = Error::Unknown(Unknown::UnreadableResponse);
+
+    /// Decodes `known` with its last byte, a tag, replaced by one that no build has yet.
+    fn with_new_tag(known: ServiceResult) -> Error {
+        let mut bytes = known.to_bytes().to_vec();
+        *bytes.last_mut().unwrap() = u8::MAX;
+        decode_response(bytes.into()).unwrap_err()
+    }
+
+    #[test]
+    fn an_error_of_a_newer_build_keeps_its_class() {
+        assert!(matches!(with_new_tag(Err(Rejection::EmptyKey.into())), Error::Rejected(_)));
+        assert!(matches!(with_new_tag(Err(Error::NotDone(NotDone::Busy))), Error::NotDone(_)));
+        assert_eq!(with_new_tag(Err(Error::Unknown(Unknown::Deadline))), UNREADABLE);
+    }
+
+    #[test]
+    fn a_write_with_an_unreadable_response_may_have_been_executed() {
+        let done = Ok((Header::default(), Response::Done));
+        assert_eq!(with_new_tag(done.clone()), UNREADABLE);
+        assert_ne!(with(Some(UnreadableAsRejected), || with_new_tag(done.clone())), UNREADABLE);
+        assert_eq!(content_of::<PutResponse>(done), Err(UNREADABLE));
+        assert_eq!(decode_response(Bytes::new()), Err(UNREADABLE));
+    }
 }

@@ -28,6 +28,17 @@ pub enum Error {
 wire_enum!(Error { 1 => Rejected(rejection), 2 => NotDone(why), 3 => Unknown(why), 4 => Stopped(why) });
 
 impl Error {
+    /// Stands in for an encoded error whose reason only a newer build knows. The first byte still tells
+    /// whether the request can have changed something.
+    pub fn of_newer_build(encoded: &[u8]) -> Self {
+        let why = || "the member has given a reason that only a newer client can show".to_owned();
+        match encoded {
+            [1, ..] => Rejection::invalid("request", why()).into(),
+            [2, ..] => Self::NotDone(NotDone::Unreachable(why())),
+            _ => Self::Unknown(Unknown::UnreadableResponse),
+        }
+    }
+
     /// The same error as it is shown to a worker. Workers must not learn about members or about
     /// other clients' data, so such details are removed.
     #[must_use]
@@ -175,10 +186,13 @@ pub enum Unknown {
         of their own"
     )]
     ResponseTooLarge,
+    /// The response is of a kind that this build does not know.
+    #[error("the response can't be decoded; upgrade this client if the member has a newer version")]
+    UnreadableResponse,
 }
 wire_enum!(Unknown {
     1 => Deadline, 2 => LeaderChanged, 3 => ConnectionLost, 4 => ShuttingDown, 5 => SkippedBySnapshot,
-    6 => ResponseTooLarge,
+    6 => ResponseTooLarge, 7 => UnreadableResponse,
 });
 
 /// Why a request was rejected. Nothing was changed.
@@ -391,8 +405,8 @@ pub enum Rejection {
         /// What is wrong with it, and what to do.
         why: String,
     },
-    /// The request cannot be decoded.
-    #[error("the request can't be decoded: {what}; the client may be newer than this member")]
+    /// A request or a stored value cannot be decoded.
+    #[error("data can't be decoded: {what}; it may come from a newer version of raft-kv")]
     Malformed {
         /// The first part that could not be decoded.
         what: String,

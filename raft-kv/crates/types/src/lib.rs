@@ -148,14 +148,19 @@ hex_id! {
 }
 
 impl NodeId {
+    /// A shorter prefix would too often be a name, such as `b` or `db`, and select another node.
+    const MIN_PREFIX_DIGITS: usize = 6;
+
     /// The nodes that an operator may mean by `given`: the one with this whole ID, or else all with this name or
-    /// this beginning of an ID. `describe` returns the ID and the name of a node.
+    /// with these first digits of an ID, at least six. `describe` returns the ID and the name of a node.
     pub fn select<'a, T>(given: &str, nodes: &'a [T], describe: impl Fn(&T) -> (Self, &str)) -> Vec<&'a T> {
         let lower = given.to_ascii_lowercase();
         if let Some(node) = nodes.iter().find(|node| describe(node).0.to_string() == lower) {
             return vec![node];
         }
-        let matches = |(id, name): (Self, &str)| name == given || id.to_string().starts_with(&lower);
+        let is_prefix =
+            |id: Self| lower.len() >= Self::MIN_PREFIX_DIGITS && id.to_string().starts_with(&lower);
+        let matches = |(id, name): (Self, &str)| name == given || is_prefix(id);
         nodes.iter().filter(|node| !given.is_empty() && matches(describe(node))).collect()
     }
 }
@@ -207,4 +212,23 @@ crate::wire_struct!(Header { cluster, member, revision, term });
 /// Escapes bytes for display: printable ASCII is unchanged, other bytes become `\xNN`.
 pub fn readable(bytes: &Bytes) -> String {
     bytes.escape_ascii().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_name_selects_no_node_by_its_id() {
+        let nodes = [(NodeId(0xbe8f_0000_0000_0001), "a"), (NodeId(0xc172_8abd_0000_0002), "b")];
+        let check = |given, expect: &[&str]| {
+            let found = NodeId::select(given, &nodes, |(id, name)| (*id, name));
+            assert_eq!(Vec::from_iter(found.into_iter().map(|(_, name)| *name)), expect, "{given}");
+        };
+        check("b", &["b"]);
+        check("c", &[]);
+        check("c1728", &[]);
+        check("C1728A", &["b"]);
+        check("be8f000000000001", &["a"]);
+    }
 }

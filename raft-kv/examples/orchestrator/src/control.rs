@@ -18,7 +18,7 @@ use clap::Subcommand;
 use raft_kv::orchestration::{
     Alert, Availability, Clock, ObjectBy, Page, Task, TaskBy, TaskState, Typed, Worker, WorkerState,
 };
-use raft_kv::{Error, Rejection, Role};
+use raft_kv::{Error, NodeId, Rejection, Role};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
@@ -58,7 +58,7 @@ pub enum ManagerCommand {
     Nodes,
     /// Change a worker's labels or availability
     Node {
-        /// ID, prefix of the ID, or name
+        /// Name or ID; the first six digits of an ID are enough
         node: String,
         /// Label to set; may be repeated
         #[arg(long, value_name = "NAME=VALUE", value_parser = pair::<String>)]
@@ -151,9 +151,13 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
         ManagerCommand::Ps => ps(store).await,
         ManagerCommand::Nodes => Ok(store.workers(Page::all()).await?.items.iter().map(node_value).collect()),
         ManagerCommand::Node { node: given, label, availability } => {
-            let is = |node: &Worker| node.name == given || node.id.to_string().starts_with(&given);
-            let none = || Rejection::invalid("node", format!("{given:?} does not exist"));
-            let mut node = store.workers(Page::all()).await?.items.into_iter().find(is).ok_or_else(none)?;
+            let workers = store.workers(Page::all()).await?.items;
+            let [node] = NodeId::select(&given, &workers, |node| (node.id, &node.name))[..] else {
+                return Err(
+                    Rejection::invalid("node", format!("{given:?} matches no node, or several")).into()
+                );
+            };
+            let mut node = node.clone();
             node.labels.retain(|(name, _)| label.iter().all(|(new, _)| new != name));
             node.labels.extend(label);
             node.availability = match availability.as_deref() {

@@ -20,18 +20,18 @@ pub enum NodeCommand {
     Ls,
     /// Show the details of a node
     Show {
-        /// ID, prefix of the ID, or name of the node
+        /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
     /// Remove a client or worker: revoke its certificate and close its connections
     #[command(visible_alias = "remove")]
     Rm {
-        /// ID, prefix of the ID, or name of the node
+        /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
     /// Let a node whose certificate is no longer trusted rejoin with a token within one day
     Readmit {
-        /// ID, prefix of the ID, or name of the node
+        /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
 }

@@ -112,6 +112,7 @@ const ALL: &[Step] = &[
         let shipped = builds::shipped(run.workspace)?;
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(earlier).arg("--other-bin").arg(shipped);
+        command.arg("--workload=register,append,set,lease,tasks,workers,feed");
         counted(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
     }),
     Step("the program in the documentation compiles", &[], |run| {

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::history::{Event, Kind};
 use crate::workload::RunState;
 
-/// Time within which a restarted member must answer reads.
+/// Time within which a restarted member must serve.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(40);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -50,31 +50,28 @@ impl FaultContext<'_> {
         runtime::Handle::current().block_on(future)
     }
 
-    /// Waits until a member answers a linearizable read by itself, so that another member may be
-    /// stopped.
+    /// Waits until each member with data has answered a write and a linearizable read by itself. The write
+    /// goes through the log, but creates no revision that the history would lack.
     ///
     /// # Errors
-    /// This took longer than `CATCH_UP_LIMIT`.
-    pub fn await_caught_up(&self, index: usize) -> Result<(), String> {
-        if index >= self.state.directory.len() {
-            // A witness serves no reads.
-            return Ok(());
-        }
-        self.block_on(async {
-            let read = async {
+    /// One of them took longer than `CATCH_UP_LIMIT`.
+    pub fn await_all_serving(&self) -> Result<(), String> {
+        let directory = &self.state.directory;
+        for index in 0..directory.len() {
+            let served = async {
                 loop {
-                    if let Ok(connection) = self.state.directory.connect(&[index]).await
-                        && connection.get("caught-up").await.is_ok()
+                    if let Ok(connection) = directory.connect(&[index]).await
+                        && connection.delete("absent").await.is_ok()
+                        && connection.get("absent").await.is_ok()
                     {
                         return;
                     }
                     sleep(PAUSE).await;
                 }
             };
-            let late = |_| {
-                format!("{} does not answer reads after {CATCH_UP_LIMIT:?}", self.state.directory.name(index))
-            };
-            timeout(CATCH_UP_LIMIT, read).await.map_err(late)
-        })
+            let late = |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
+            self.block_on(async { timeout(CATCH_UP_LIMIT, served).await }).map_err(late)?;
+        }
+        Ok(())
     }
 }

@@ -38,6 +38,6 @@ fn change(context: &mut FaultContext, index: usize, build: Option<PathBuf>) -> R
     context.cluster.stop(index)?;
     context.cluster.change_build(index, build);
     context.cluster.restart(&[index])?;
-    // The next member is only stopped once this one can replace it.
-    context.await_caught_up(index)
+    // Each mix of builds must work, and this member must be able to replace the next one.
+    context.await_all_serving()
 }

@@ -124,8 +124,8 @@ pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
 
 /// How long [`shipped`] will take, from the times of two cores.
 pub fn shipped_estimate(workspace: &Workspace) -> String {
-    const ROCKSDB_CORE_MINUTES: usize = 10;
-    const CRATES_CORE_MINUTES: usize = 10;
+    const ROCKSDB_CORE_MINUTES: usize = 13;
+    const CRATES_CORE_MINUTES: usize = 16;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let minutes = |core_minutes: usize| core_minutes.div_ceil(cores).max(2);
     let crates = minutes(CRATES_CORE_MINUTES);

@@ -78,9 +78,13 @@ fn link_runtime_statically(directory: &Path) -> Result<(), String> {
         return Ok(());
     }
     let source = include_str!("old_glibc.c");
-    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source)
-        || !directory.join("libold_glibc.a").exists()
+    let archive = directory.join("libold_glibc.a");
+    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source) || !archive.exists()
     {
+        // After an error of the compiler, the next run must not take the old one for the new one.
+        if archive.exists() {
+            fs::remove_file(&archive).map_err(files::at(&archive))?;
+        }
         files::write(&directory.join("old_glibc.c"), source)?;
         run(Command::new("gcc").current_dir(directory).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
         run(Command::new("ar").current_dir(directory).args(["crs", "libold_glibc.a", "old_glibc.o"]))?;

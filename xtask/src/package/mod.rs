@@ -52,13 +52,14 @@ fn build(workspace: &Workspace, profile: &str, out: &Path) -> Result<Vec<String>
 }
 
 fn pack(release: &Release, program: &Path, scratch: &Path, out: &Path) -> Result<Vec<String>, String> {
+    let glibc = system_packages::needed_glibc(program)?;
     let components = components::linked(release.workspace)?;
     let contents = archive::collect(release, program, &components, scratch)?;
     let installed = archive::install(&contents, scratch)?;
     let mut names = vec![
         archive::archive(release, &contents, out)?,
         system_packages::rpm(release, &installed, scratch, out)?,
-        system_packages::deb(release, &installed, out)?,
+        system_packages::deb(release, &installed, &glibc, out)?,
         image::image(release, &contents, scratch, out)?,
         components::inventory(release, &components, out)?,
     ];

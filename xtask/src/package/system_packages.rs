@@ -15,11 +15,9 @@ const PROMISED_GLIBC: u32 = 34;
 const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-linux-aarch64.so."];
 
 /// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its name.
-pub fn deb(release: &Release, installed: &Path, out: &Path) -> Result<String, String> {
+pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let template = files::read(&sources.join("control"))?;
-    let glibc =
-        oldest_glibc(&run(Command::new("objdump").arg("-p").arg(installed.join("usr/bin/raft-kv")))?)?;
     let version = package_version(release);
     let sizes = run(Command::new("find").arg(installed).args(["-type", "f", "-printf", "%s\n"]))?;
     let size: u64 = sizes.lines().filter_map(|size| size.parse::<u64>().ok()).sum();
@@ -27,7 +25,7 @@ pub fn deb(release: &Release, installed: &Path, out: &Path) -> Result<String, St
     let control = control.replace("{kilobytes}", &size.div_ceil(1024).to_string());
     let directory = installed.join("DEBIAN");
     create(&directory)?;
-    write(&directory.join("control"), &control.replace("{glibc}", &glibc))?;
+    write(&directory.join("control"), &control.replace("{glibc}", glibc))?;
     for script in ["postinst", "prerm", "postrm"] {
         copy(&sources.join(script), &directory)?;
     }
@@ -66,7 +64,12 @@ fn package_version(release: &Release) -> String {
     release.version.replace('-', "~")
 }
 
-/// The oldest version of glibc with which a program runs, from the output of `objdump -p`.
+/// The oldest version of glibc with which a program runs. Fails if it is newer than the promised one.
+pub fn needed_glibc(program: &Path) -> Result<String, String> {
+    oldest_glibc(&run(Command::new("objdump").arg("-p").arg(program))?)
+}
+
+/// The same, from the output of `objdump -p`.
 fn oldest_glibc(headers: &str) -> Result<String, String> {
     let needed = headers.lines().filter_map(|line| line.trim().strip_prefix("NEEDED"));
     if let Some(other) = needed.map(str::trim).find(|name| !GLIBC.iter().any(|part| name.starts_with(part))) {
@@ -80,7 +83,8 @@ fn oldest_glibc(headers: &str) -> Result<String, String> {
         minor @ ..=PROMISED_GLIBC => Ok(format!("2.{minor}")),
         minor => Err(format!(
             "the binary needs glibc 2.{minor}, but must run with 2.{PROMISED_GLIBC}; build it on Debian 12, or add \
-             the symbols that `objdump -T` lists for this version to xtask/src/old_glibc.c"
+             the symbols that `objdump -T` lists for this version to xtask/src/old_glibc.c, and have cargo link again \
+             with `touch raft-kv-server/crates/cli/build.rs`"
         )),
     }
 }

@@ -148,7 +148,9 @@ pub mod cluster {
 /// The less common settings of a member, and checks that a program can make before it starts one.
 pub mod config {
     pub use crate::member::addresses::check_advertised;
-    pub use crate::member::config::{ExternalSigner, FreeSpace, Overrides, Peers, Readmission, UnlockMode};
+    pub use crate::member::config::{
+        ClusterToJoin, ExternalSigner, FreeSpace, Overrides, Peers, Readmission, UnlockMode,
+    };
     pub use crate::member::data_dir::holds_member;
     pub use crate::service::node::stored_config;
     pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};

@@ -89,8 +89,8 @@ impl Maintenance for EtcdApi {
             (Ok(Action::Deactivate), kind) => {
                 // Select the alarms to clear; without a kind, all of them. `etcdctl alarm disarm`
                 // does that.
-                let selected = |one: &(NodeId, AlarmKind)| {
-                    (member.0 == 0 || one.0 == member) && kind.is_none_or(|kind| kind == shown(one.1))
+                let selected = |&(raised_by, raised): &(NodeId, AlarmKind)| {
+                    (member.0 == 0 || raised_by == member) && kind.is_none_or(|kind| kind == shown(raised))
                 };
                 let ended: Vec<_> = before.into_iter().filter(selected).collect();
                 let mut last = header;

@@ -96,9 +96,14 @@ pub struct ConnectionTask {
     connection: Waker,
     watch: Waker,
     started: RequestStarter,
-    /// The requests with their wakers. The bits of `busy` are the places in use.
-    requests: Vec<(Waker, Option<RequestFuture>)>,
+    /// The bits of `busy` are the places in use.
+    requests: Vec<RequestPlace>,
     busy: u64,
+}
+
+struct RequestPlace {
+    waker: Waker,
+    request: Option<RequestFuture>,
 }
 
 impl ConnectionTask {
@@ -159,7 +164,7 @@ impl ConnectionTask {
             let place = woken.trailing_zeros();
             woken &= woken - 1;
             // A waker can be used after its request has ended.
-            let (waker, request) = &mut self.requests[place as usize];
+            let RequestPlace { waker, request } = &mut self.requests[place as usize];
             let Some(future) = request else { continue };
             let poll = || future.as_mut().poll(&mut Context::from_waker(waker));
             // A panic ends only its request, as in a task of its own.
@@ -179,9 +184,9 @@ impl ConnectionTask {
                 continue;
             }
             if place as usize == self.requests.len() {
-                self.requests.push((waker(1 << place, &self.woken), None));
+                self.requests.push(RequestPlace { waker: waker(1 << place, &self.woken), request: None });
             }
-            self.requests[place as usize].1 = Some(request);
+            self.requests[place as usize].request = Some(request);
             self.busy |= 1 << place;
             self.woken.parts.fetch_or(1 << place, Ordering::AcqRel);
         }

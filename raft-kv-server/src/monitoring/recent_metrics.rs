@@ -120,7 +120,8 @@ fn percentile(buckets: &Buckets, percent: u64) -> Option<f64> {
         counted += count;
         counted > 0 && counted * 100 >= all * percent
     })?;
-    Some(buckets[position.min(buckets.len() - 2)].0)
+    let (limit, _) = buckets[position.min(buckets.len() - 2)];
+    Some(limit)
 }
 
 #[cfg(test)]

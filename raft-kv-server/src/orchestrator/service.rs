@@ -99,12 +99,12 @@ pub fn fence_name(given: &str) -> &str {
     if given.is_empty() { "default" } else { given }
 }
 
-async fn fence_of(own: &Client, given: (&str, u64)) -> Result<Option<Fence>, Error> {
-    if given == ("", 0) {
+async fn fence_of(own: &Client, (name, term): (&str, u64)) -> Result<Option<Fence>, Error> {
+    if name.is_empty() && term == 0 {
         return Ok(None);
     }
     // A change never acquires a fence: after a restore, its term may be one of the past that was lost.
-    Fence::held_by(own, fence_name(given.0), given.1).await.map(Some)
+    Fence::held_by(own, fence_name(name), term).await.map(Some)
 }
 
 /// The requested page.

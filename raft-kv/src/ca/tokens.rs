@@ -17,7 +17,6 @@ use raft_kv_types::{
 
 use super::issue::{Ca, TOKEN_SECRET};
 use super::join_rate_limit::JoinFailure;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::clock::now_seconds;
 use crate::member::context::random;
 
@@ -110,7 +109,7 @@ impl Ca {
         };
         self.admit(from, &secret)?;
         // Rejects a token that was rotated before this request.
-        self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+        self.member.barrier(self.member.runtime.request_timeout()).await?;
         // Other requests from this address may have failed in the meantime.
         self.admit(from, &secret)?;
         let Some((id, record)) = self.find_token(|own| *own == secret)? else {
@@ -165,7 +164,7 @@ impl Ca {
         if found.is_none() {
             self.join_limiter.admit(from, Instant::now())?;
             // The token may be newer than the state of this member.
-            self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+            self.member.barrier(self.member.runtime.request_timeout()).await?;
             found = find()?;
         }
         let failed = |why, error| {

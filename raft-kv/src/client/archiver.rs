@@ -48,9 +48,15 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Revisions that are not in a file yet.
 #[derive(Default)]
 struct PendingChanges {
-    /// Each with its time and its block.
-    revisions: Vec<(Revision, i64, Bytes)>,
+    revisions: Vec<PendingRevision>,
     bytes: u64,
+}
+
+struct PendingRevision {
+    revision: Revision,
+    /// Its time, in milliseconds since 1970.
+    at: i64,
+    block: Bytes,
 }
 
 /// What an archiver has achieved. It outlasts failures.
@@ -366,14 +372,18 @@ struct ArchiveSession<'a, F> {
 }
 
 impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
-    /// The last revision that has arrived, and the earliest time of the next one.
-    fn last(&self) -> (Revision, i64) {
-        let archived = (self.tail.entry.to.revision, self.archive.dated);
-        self.waiting.revisions.last().map_or(archived, |(revision, at, _)| (*revision, *at))
+    /// The last revision that has arrived.
+    fn last_revision(&self) -> Revision {
+        self.waiting.revisions.last().map_or(self.tail.entry.to.revision, |last| last.revision)
+    }
+
+    /// The earliest time that the next revision can have.
+    fn earliest_time(&self) -> i64 {
+        self.waiting.revisions.last().map_or(self.archive.dated, |last| last.at)
     }
 
     fn has_reached_target(&self) -> bool {
-        self.target.as_ref().is_some_and(|target| target.position.revision == self.last().0)
+        self.target.as_ref().is_some_and(|target| target.position.revision == self.last_revision())
     }
 
     /// Takes the target. If there is none, it is the current state of the cluster.
@@ -384,7 +394,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         let mut target =
             self.client.target(self.cluster, self.tail.entry.to, self.plan.key.is_some()).await?;
         self.archive.set_clock(target.time)?;
-        target.time = target.time.max(self.last().1);
+        target.time = target.time.max(self.earliest_time());
         Ok(target)
     }
 
@@ -412,13 +422,14 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     /// only records that the archiver is alive.
     async fn close(&mut self) -> Result<(), StartError> {
         let mut target = self.take_target().await?;
-        let (revision, at) = self.last();
+        let revision = self.last_revision();
+        let at = self.earliest_time();
         let since = self.tail.entry.to;
         let key = self.plan.key.as_ref();
         let revisions = std::mem::take(&mut self.waiting).revisions;
         let has_changes = !revisions.is_empty() || target.has_records();
         let mut blocks = Vec::from_iter(target.keys());
-        for (revision, at, block) in revisions {
+        for PendingRevision { revision, at, block } in revisions {
             blocks.extend(target.records_before(revision, at));
             blocks.push(block);
         }
@@ -466,14 +477,14 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         for (events, time) in changes {
             let revision = events.revision;
             let latest = self.target.as_ref().map_or(i64::MAX, |it| it.time);
-            let at = time.min(latest).min(self.archive.now()).max(self.last().1);
+            let at = time.min(latest).min(self.archive.now()).max(self.earliest_time());
             if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
                 self.has_reported_clock = true;
                 (self.on_event)(&ArchiveEvent::Failed { why });
             }
             let block = StoredChange::Revision { at, events }.block();
             self.waiting.bytes += block.len() as u64;
-            self.waiting.revisions.push((revision, at, block));
+            self.waiting.revisions.push(PendingRevision { revision, at, block });
             if self.has_reached_target() || self.waiting.bytes >= self.plan.every_bytes {
                 self.close().await?;
             }
@@ -484,7 +495,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     /// Reports the progress and removes obsolete files.
     async fn report(&mut self) {
         self.progress.revision =
-            self.target.as_ref().map_or(self.last().0, |target| target.position.revision);
+            self.target.as_ref().map_or(self.last_revision(), |target| target.position.revision);
         self.progress.archived = self.tail.entry.to.revision;
         (self.on_event)(&self.progress.status());
         self.archive.prune(self.plan, self.on_event).await;

@@ -67,7 +67,7 @@ pub struct Config {
     /// The token and the endpoints of the cluster that the member joins; see [`join`](Self::join).
     /// When the member is started again, they are used like [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
-    pub join: Option<(SecretString, Vec<String>)>,
+    pub join: Option<ClusterToJoin>,
     /// Lets members join without a token, as in etcd. Not stored: set it at each start.
     pub peers: Option<Peers>,
     /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster exists: a member
@@ -141,7 +141,8 @@ impl Config {
         token: impl Into<String>,
         endpoints: impl IntoIterator<Item = impl Into<String>>,
     ) -> Self {
-        self.join = Some((SecretString(token.into()), endpoints.into_iter().map(Into::into).collect()));
+        let endpoints = endpoints.into_iter().map(Into::into).collect();
+        self.join = Some(ClusterToJoin { token: SecretString(token.into()), endpoints });
         self
     }
 }
@@ -376,6 +377,16 @@ pub struct Peers {
     pub members: Vec<String>,
     /// The certificates that members also need. The files are read again for each new member.
     pub certificates: Option<PeerCertificates>,
+}
+
+/// The arguments of [`Config::join`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClusterToJoin {
+    /// A join token for managers, or the cluster token.
+    pub token: SecretString,
+    /// The addresses (`host:port`) of members.
+    pub endpoints: Vec<String>,
 }
 
 /// How a member whose certificate is no longer trusted gets a new one.

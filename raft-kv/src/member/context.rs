@@ -24,7 +24,6 @@ use super::disk_monitor::DiskMonitor;
 use super::freshness::Freshness;
 use super::keystore::Keystore;
 use super::other_members::OtherMembers;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
@@ -131,7 +130,7 @@ impl MemberContext {
     /// Whether this member gets an up-to-date state within the timeout of a request. It is no error if it
     /// does not: it may have no quorum, or receive a large snapshot.
     pub(crate) async fn catches_up(&self) -> bool {
-        self.barrier(DEFAULT_REQUEST_TIMEOUT).await.is_ok() && self.now().is_ok()
+        self.barrier(self.runtime.request_timeout()).await.is_ok() && self.now().is_ok()
     }
 
     /// Waits until this member's state includes every write that was acknowledged before the call.

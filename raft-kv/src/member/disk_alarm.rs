@@ -18,7 +18,7 @@ use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
 use super::disk_monitor::DiskStatus;
 use super::task_health::TaskError;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL};
+use crate::limits::{DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL};
 
 /// The background task that monitors this member's disk and, on the leader, the alarms of members that are
 /// down.
@@ -63,7 +63,7 @@ impl MemberContext {
     }
 
     async fn change_disk_alarm(&self, request: AlarmRequest) -> Result<(), Error> {
-        self.apply(Command::Alarm(request), DEFAULT_REQUEST_TIMEOUT).await.map(drop)
+        self.apply(Command::Alarm(request), self.runtime.request_timeout()).await.map(drop)
     }
 
     /// Raises or clears this member's alarm if its state has changed.

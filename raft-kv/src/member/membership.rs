@@ -21,7 +21,6 @@ use super::context::{CATCH_UP_PAUSE, MemberContext};
 use super::data_dir::write_config_in;
 use super::task_health::TaskError;
 use super::transport::{MemberTransport, removed_message};
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv_remote::outgoing::send_request;
 
 /// A member that needs longer for a response counts as down, and can be removed without force.
@@ -149,7 +148,7 @@ impl MemberContext {
             // This is repeated, and a rejection here adds nothing to the log.
             self.read(|view| raft_kv_store::read::admit_update(view, &record))??;
             tracing::info!(addr = record.addr, client_url = record.client_url, "announcing new addresses");
-            self.apply(Command::MemberUpdate(record), DEFAULT_REQUEST_TIMEOUT).await?;
+            self.apply(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
         }
         self.announced.store(true, Ordering::Release);
         Ok(())
@@ -163,7 +162,7 @@ impl MemberContext {
         let recorded = self.read(raft_kv_store::read::placements)?.remove(&self.me).unwrap_or_default();
         if recorded.labels != *labels {
             let command = Command::MemberLabels { id: self.me, labels: labels.clone() };
-            self.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;
+            self.apply(command, self.runtime.request_timeout()).await?;
         }
         Ok(NextRound::never())
     }

@@ -339,9 +339,9 @@ impl ApplyStage {
         if !Arc::ptr_eq(&self.tenants.load(), &report.tenants) {
             self.tenants.store(report.tenants.clone());
         }
-        if let Some((revision, enabled)) = report.auth {
-            self.auth_enabled.store(enabled, Ordering::Release);
-            self.auth.send_replace(revision);
+        if let Some(auth) = report.auth {
+            self.auth_enabled.store(auth.enabled, Ordering::Release);
+            self.auth.send_replace(auth.revision);
         }
         if report.trust || report.members.is_some() {
             self.trust.send_modify(|count| *count += 1);

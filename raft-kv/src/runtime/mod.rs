@@ -140,9 +140,9 @@ impl NodeRuntime {
             transport.members(members);
         }
         let watches = Arc::new(WatchRegistry::new(start.revision));
-        let (auth_revision, auth_enabled) = start.auth.unwrap_or_default();
-        let (auth_sender, auth) = watch::channel(auth_revision);
-        let auth_enabled = Arc::new(AtomicBool::new(auth_enabled));
+        let first_auth = start.auth.unwrap_or_default();
+        let (auth_sender, auth) = watch::channel(first_auth.revision);
+        let auth_enabled = Arc::new(AtomicBool::new(first_auth.enabled));
         let (trust_sender, trust) = watch::channel(0);
         let space = Arc::new(Mutex::new(start.space));
         let own_kind = Arc::new(OwnKind::new(identity.me));

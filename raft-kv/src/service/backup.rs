@@ -19,7 +19,6 @@ use super::connection::{origin, send_response};
 use super::context::Service;
 use super::origin::RequestOrigin;
 use crate::backup::state_copy::{StateCopy, all_keys};
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::read_limiter::read_large;
 
 /// Size of a response in bytes.
@@ -35,13 +34,14 @@ pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
 impl Service {
     /// Starts a backup. The caller must be an administrator.
     pub(crate) async fn backup(&self, origin: &RequestOrigin, keys: bool) -> Result<StartedBackup, Error> {
-        let origin = self.access.resolve_origin(origin, DEFAULT_REQUEST_TIMEOUT).await?;
+        let timeout = self.member.runtime.request_timeout();
+        let origin = self.access.resolve_origin(origin, timeout).await?;
         let request = Request::Backup { keys };
         let mut audit = self.audit.begin(&origin, &request);
         let started = async {
-            self.access.admit(&origin, &request, DEFAULT_REQUEST_TIMEOUT).await?;
+            self.access.admit(&origin, &request, timeout).await?;
             audit.authorized();
-            self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+            self.member.barrier(timeout).await?;
             let copy = self.state_copies.copy(&self.member, origin.node, keys).await?;
             let info = copy.info.clone();
             let (blocks, sent) = mpsc::channel(AHEAD);

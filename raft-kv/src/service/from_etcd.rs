@@ -82,7 +82,7 @@ pub async fn continue_from_etcd(
     config: Config,
     database: EtcdSnapshot,
 ) -> Result<ClusterFromEtcd, StartError> {
-    let token = config.join.as_ref().map(|(token, _)| token.0.parse::<ClusterToken>()).transpose()?;
+    let token = config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
     let new = NewMember::prepare(config.no_create(false))?;
     let revision = database.summary().revision;
     let source = Source { snapshot: database, revision, is_restore: false, keeps_passwords: true };

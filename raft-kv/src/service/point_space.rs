@@ -10,7 +10,6 @@ use raft_kv_store::read::{self, PointSpace};
 use raft_kv_types::PointChange;
 use raft_kv_types::error::Error;
 
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 
@@ -24,8 +23,15 @@ pub(super) struct PointSpaceTask {
     member: Arc<MemberContext>,
     /// The state at the beginning of the last scan.
     measured: PointSpace,
-    /// The bytes that a scan has found so far, and where it continues.
-    scan: Option<(u64, Bytes)>,
+    scan: Option<Scan>,
+}
+
+#[derive(Clone, Default)]
+struct Scan {
+    /// The bytes that it has found so far.
+    kept: u64,
+    /// Where it continues.
+    next: Bytes,
 }
 
 impl PointSpaceTask {
@@ -49,18 +55,18 @@ impl PointSpaceTask {
         let is_outdated = is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
         if has_lost_points || (self.scan.is_none() && is_outdated) {
             self.measured = space;
-            self.scan = Some((0, Bytes::new()));
+            self.scan = Some(Scan::default());
         }
-        let Some((before, from)) = self.scan.clone() else { return Ok(NextRound::after(CHECK_INTERVAL)) };
-        let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &from))?;
-        let kept = before + bytes;
+        let Some(scan) = self.scan.clone() else { return Ok(NextRound::after(CHECK_INTERVAL)) };
+        let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &scan.next))?;
+        let kept = scan.kept + bytes;
         if next.is_none() {
             *self.member.points_near_limit.lock() = (kept > near).then_some(limit);
             if kept > limit {
                 self.remove_oldest(kept, limit).await?;
             }
         }
-        self.scan = next.map(|next| (kept, next));
+        self.scan = next.map(|next| Scan { kept, next });
         Ok(NextRound::after(SCAN_PAUSE))
     }
 
@@ -77,7 +83,7 @@ impl PointSpaceTask {
             "rollback points exceed their limit; removing the oldest one"
         );
         self.member
-            .apply(Command::Point(PointChange::Remove { name }), DEFAULT_REQUEST_TIMEOUT)
+            .apply(Command::Point(PointChange::Remove { name }), self.member.runtime.request_timeout())
             .await
             .map(drop)
     }

@@ -20,9 +20,7 @@ use super::auth::read_authorized;
 use super::context::Service;
 use super::origin::RequestOrigin;
 use super::rate_limits::BURST;
-use crate::limits::{
-    DEFAULT_REQUEST_TIMEOUT, MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
-};
+use crate::limits::{MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS};
 use crate::member::read_limiter::{read_large, read_state};
 use crate::runtime::stages::StageInProgress;
 
@@ -130,7 +128,7 @@ impl LocalRange {
             move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
         let runtime = &self.service.member.runtime;
         let node = self.origin.node;
-        let (_, kvs, more) = read_state(runtime, node, DEFAULT_REQUEST_TIMEOUT, read).await?;
+        let (_, kvs, more) = read_state(runtime, node, runtime.request_timeout(), read).await?;
         Ok((kvs, more))
     }
 
@@ -138,7 +136,8 @@ impl LocalRange {
     pub(crate) async fn count(&self, request: RangeRequest) -> Result<i64, Error> {
         self.service.access.still_may_read(&self.origin.caller, &self.range)?;
         let origin = RequestOrigin { caller: Caller::Internal, ..self.origin.clone() };
-        let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, DEFAULT_REQUEST_TIMEOUT);
+        let timeout = self.service.member.runtime.request_timeout();
+        let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, timeout);
         Ok(counted.await?.1.count)
     }
 }

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use super::context::Service;
 use super::worker_access::filter_response;
 use crate::ca::issue::Ca;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CA_WATCHES_PER_CONNECTION};
+use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
@@ -50,7 +50,7 @@ pub(super) async fn renew(
         return Err(Rejection::NotAllowed { role: "missing".into() }.into());
     };
     pki::request_public_key(request)?;
-    ca.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+    ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     let (member, record) = ca.member.node_records(identity.node)?;
     if member.is_some() && identity.role != Role::Witness {
         return rejected("a member renews its own certificate while it is running");
@@ -103,7 +103,7 @@ pub(crate) async fn follow(
     let begun = async {
         permit.as_ref().map_err(|_| Error::NotDone(NotDone::Busy))?;
         // Start with an up-to-date state, so that the client does not return to outdated roots.
-        service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await
+        service.member.barrier(service.member.runtime.request_timeout()).await
     };
     let mut begun = begun.await;
     let mut last = None;
@@ -139,7 +139,7 @@ pub(crate) async fn follow(
         }
         if last_one {
             stream.finish();
-            let _ = tokio::time::timeout(DEFAULT_REQUEST_TIMEOUT, stopped).await;
+            let _ = tokio::time::timeout(service.member.runtime.request_timeout(), stopped).await;
             return;
         }
     }

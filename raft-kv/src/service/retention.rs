@@ -13,7 +13,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, Retention, Term};
 
 use super::origin::RequestOrigin;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_AUTO_HISTORY_BYTES};
+use crate::limits::MAX_AUTO_HISTORY_BYTES;
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 
@@ -47,7 +47,7 @@ impl RetentionTask {
 }
 
 async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {
-    member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+    member.barrier(member.runtime.request_timeout()).await?;
     if member.runtime.is_witness() == Some(true) {
         return Ok(());
     }
@@ -55,7 +55,7 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     let before = member.read(RetentionRecord::load)?;
     if before.options.get(&name) != Some(&retention) {
         let change = RetentionChange::Options { member: name, retention };
-        member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await?;
+        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
     let now = member.read(RetentionRecord::load)?.retention;
     if now != retention {
@@ -81,7 +81,8 @@ async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
     let share = if stops_writes || disk.is_short() { 0 } else { rounded };
     let share = Some(share).filter(|share| *share < MAX_AUTO_HISTORY_BYTES);
     if share != stored {
-        member.apply(Command::Retention(RetentionChange::DiskShare(share)), DEFAULT_REQUEST_TIMEOUT).await?;
+        let change = RetentionChange::DiskShare(share);
+        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
     }
     Ok(())
 }
@@ -105,7 +106,7 @@ async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Ins
         return Ok(());
     }
     let change = RetentionChange::Enforce { term, elapsed };
-    let applied = member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await;
+    let applied = member.apply(Command::Retention(change), member.runtime.request_timeout()).await;
     // If the outcome is unknown, the time may have been counted.
     if !matches!(applied, Err(Error::Rejected(_) | Error::NotDone(_))) {
         *last_report = Some((term, Instant::now()));

@@ -8,7 +8,7 @@ use raft_kv_store::Command;
 use raft_kv_store::read::{PointsDue, points_due};
 use raft_kv_types::{PointChange, PointList};
 
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_POINTS};
+use crate::limits::MAX_POINTS;
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
@@ -24,7 +24,7 @@ pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
         let now = now_millis();
         let PointsDue { needs_tidy, blocked } = member.read(|view| points_due(view, now))?;
         if needs_tidy {
-            member.apply(Command::Point(PointChange::Tidy { now }), DEFAULT_REQUEST_TIMEOUT).await?;
+            member.apply(Command::Point(PointChange::Tidy { now }), member.runtime.request_timeout()).await?;
         }
         if !blocked.is_empty() {
             return Err(TaskError::Other(format!(

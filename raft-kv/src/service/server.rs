@@ -22,7 +22,7 @@ use super::origin::RequestOrigin;
 use super::peers::prove_to_peer;
 use super::renewals::{ConnectionLimits, follow, renew};
 use super::{backup, worker_access};
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
+use crate::limits::MAX_CONCURRENT_REQUESTS;
 use crate::member::receive_snapshot::receive_snapshot;
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
@@ -32,17 +32,23 @@ struct RequestTurns {
     workers: FairQueue<Option<NodeId>>,
 }
 
+/// Counts a request as served until it is dropped.
+struct RequestTurn {
+    _among_workers: Option<Turn>,
+    _among_all: Turn,
+}
+
 impl RequestTurns {
     fn new(all: Arc<FairQueue<Option<NodeId>>>) -> Self {
         Self { all, workers: FairQueue::new(MAX_CONCURRENT_REQUESTS / 4, MAX_CONCURRENT_REQUESTS / 8) }
     }
 
     /// Waits for the turn of a request from this node. Cancel safe.
-    async fn next(&self, from: Option<Identity>) -> (Option<Turn>, Turn) {
+    async fn next(&self, from: Option<Identity>) -> RequestTurn {
         let node = from.map(|peer| peer.node);
         let of_workers =
             if worker_access::is_worker(from) { Some(self.workers.turn(node, 1).await) } else { None };
-        (of_workers, self.all.turn(node, 1).await)
+        RequestTurn { _among_workers: of_workers, _among_all: self.all.turn(node, 1).await }
     }
 }
 
@@ -88,7 +94,7 @@ async fn serve_request(
     service: Arc<Service>,
     mut stream: RequestStream,
     connection_limits: Arc<ConnectionLimits>,
-    served: (Option<Turn>, Turn),
+    served: RequestTurn,
 ) {
     let call = match stream.recv().await {
         Ok(Some(frame)) => Request::from_bytes(frame)
@@ -195,7 +201,8 @@ async fn serve_watch(
         // Read the header before the watch starts. Continuing after its revision then misses no
         // event.
         let header = service.member.now()?;
-        Ok((header, service.watch_as(&origin, request, authors, DEFAULT_REQUEST_TIMEOUT).await?))
+        let timeout = service.member.runtime.request_timeout();
+        Ok((header, service.watch_as(&origin, request, authors, timeout).await?))
     };
     let (header, mut watch) = match begun.await {
         Ok(begun) => begun,
@@ -287,7 +294,7 @@ async fn serve_join_request(
     *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
         // Only members of the list count as voters of a new cluster.
-        wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
+        wait_for_voters(&service.member, service.member.runtime.request_timeout()).await?;
     }
     match call {
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,

@@ -121,7 +121,7 @@ impl Node {
                 let why = format!("it holds the member {}, not {}", stored.name, config.name);
                 return Err(StartError::data_dir(&config.data_dir, why));
             }
-            let (token, endpoints) = config.join.unzip();
+            let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
             let overrides = Overrides {
                 listen_addr: Some(config.listen_addr),
                 advertise_addr: config.advertise_addr,
@@ -139,7 +139,7 @@ impl Node {
             return Self::open(&config.data_dir, overrides, config.tuning).await;
         }
         match config.join.take() {
-            Some((token, endpoints)) => Self::join_or_create(config, &token.0, &endpoints).await,
+            Some(join) => Self::join_or_create(config, &join.token.0, &join.endpoints).await,
             None => match config.peers.clone() {
                 Some(peers) => Self::start_with_peers(config, peers).await,
                 None => Self::create(config).await,

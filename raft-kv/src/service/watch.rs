@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::context::Service;
 use super::origin::RequestOrigin;
 use super::watch_set::WatchSet;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_FEED_BATCH_EVENTS};
+use crate::limits::MAX_FEED_BATCH_EVENTS;
 use crate::member::read_limiter::read_state;
 use crate::runtime::NodeRuntime;
 
@@ -79,7 +79,7 @@ impl AuthorLookup {
             Ok(Ok((read::compacted(view)?, read::attributions(view, &revisions)?)))
         };
         let (compacted, authors) =
-            read_state(&self.runtime, self.caller, DEFAULT_REQUEST_TIMEOUT, read).await?;
+            read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
         // The changes were read before a compaction, which may have removed their authors.
         if self.is_required && first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
             return Ok(Some(WatchBatch::Compacted(compacted).into()));

@@ -54,10 +54,15 @@ struct HistoryReader {
     wanted: BTreeMap<i64, HistoryRange>,
     /// The running read.
     reading: Option<oneshot::Receiver<Result<HistoryChunk, Error>>>,
-    /// The last read, and the watchers that have not received their part yet.
-    read: Option<(HistoryChunk, VecDeque<i64>)>,
+    read: Option<FinishedRead>,
     /// Whether the watchers that need the disk are served next. They alternate with the others.
     served_first: bool,
+}
+
+struct FinishedRead {
+    history: HistoryChunk,
+    /// The watchers that have not received their part yet.
+    left: VecDeque<i64>,
 }
 
 impl Service {
@@ -146,7 +151,7 @@ impl WatchSet {
         self.ready.forget(id);
         self.history.queue.forget(id);
         self.history.wanted.remove(&id);
-        if let Some((_, left)) = &mut self.history.read {
+        if let Some(FinishedRead { left, .. }) = &mut self.history.read {
             left.retain(|waiting| *waiting != id);
         }
         true
@@ -241,7 +246,7 @@ impl WatchSet {
     /// read soon. The events are read again later.
     pub fn let_go(&mut self) {
         self.history.reading = None;
-        if let Some((_, left)) = self.history.read.take() {
+        if let Some(FinishedRead { left, .. }) = self.history.read.take() {
             left.into_iter().for_each(|id| self.ready.wake(id));
         }
     }
@@ -274,7 +279,7 @@ impl WatchSet {
 
     /// Gives one watcher its part of the last read.
     fn supply(&mut self) -> Option<(i64, WatchBatch)> {
-        let (history, left) = self.history.read.as_mut()?;
+        let FinishedRead { history, left } = self.history.read.as_mut()?;
         let Some(id) = left.pop_front() else {
             self.history.read = None;
             return None;
@@ -343,7 +348,7 @@ impl WatchSet {
 
 impl HistoryReader {
     fn is_idle(&self) -> bool {
-        self.wanted.is_empty() && self.read.as_ref().is_none_or(|(_, left)| left.is_empty())
+        self.wanted.is_empty() && self.read.as_ref().is_none_or(|read| read.left.is_empty())
     }
 
     /// A read has ended: every watcher that it serves receives its part, one after the other.
@@ -358,7 +363,7 @@ impl HistoryReader {
             self.wanted.remove(id);
             self.queue.forget(*id);
         }
-        self.read = Some((history, served));
+        self.read = Some(FinishedRead { history, left: served });
         Ok(())
     }
 }

@@ -14,7 +14,6 @@ use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
 
 use super::ca_requests::status_without_nodes;
 use crate::ca::issue::Ca;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// Whether the request comes from a worker.
 pub(crate) fn is_worker(identity: Option<Identity>) -> bool {
@@ -63,7 +62,7 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
 /// The certificate authority's record of the requesting node, and of no other.
 pub(super) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult {
     let node = stream.identity.ok_or_else(not_allowed)?.node;
-    ca.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+    ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     let (trusted, record) = ca
         .member
         .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;

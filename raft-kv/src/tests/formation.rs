@@ -21,7 +21,7 @@ use super::support::{
 };
 use crate::backups::{RestorePlan, restore_backup};
 use crate::certificates::{ClusterToken, NodeKey, credentials_of, readmit};
-use crate::config::{FreeSpace, holds_member};
+use crate::config::{ClusterToJoin, FreeSpace, holds_member};
 use crate::{Client, Config, Credentials, Error, Node, NodeId, Rejection, Role, StartError, enroll};
 
 /// The configurations of members that form a cluster.
@@ -183,7 +183,7 @@ async fn announce_on(
     position: u64,
     endpoints: &[String],
 ) -> Result<Response, Error> {
-    let secret = config.join.as_ref().unwrap().0.0.parse::<ClusterToken>().unwrap().secret();
+    let secret = config.join.as_ref().unwrap().token.0.parse::<ClusterToken>().unwrap().secret();
     let session = connection.session_id();
     let endpoints = secret.prove(TokenClaim::Endpoints(endpoints), &session);
     let proof = secret.prove(TokenClaim::Node, &session);
@@ -199,7 +199,7 @@ async fn announce_on(
 async fn the_first_member_creates_no_cluster_without_the_others() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
-    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().endpoints);
     let other_list: Vec<String> = list.iter().rev().cloned().collect();
     let mut starting = pin!(Node::start(first.clone()));
     let announced = async {
@@ -252,7 +252,7 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
 async fn the_first_member_stops_just_after_it_created_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
-    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().endpoints);
     let created = async {
         announce_others(first, &list).await;
         until("the cluster is created", async || holds_member(&first.data_dir)).await;
@@ -272,7 +272,7 @@ async fn the_first_member_stops_just_after_it_created_the_cluster() {
 async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
-    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().endpoints);
     let joined = async {
         announce_others(first, &list).await;
         // Its disk has no space for the data.
@@ -301,7 +301,8 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
 async fn members_of_a_new_cluster_get_other_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), &["a", "b", "c"]);
-    let (first, (token, list)) = (&configs[0], configs[0].join.clone().unwrap());
+    let first = &configs[0];
+    let ClusterToJoin { token, endpoints: list } = first.join.clone().unwrap();
     let (key, secret) = (NodeKey::generate(), token.0.parse::<ClusterToken>().unwrap().secret());
     let join = || async {
         let connection = MemberConnection::unverified(&list[0]).await.ok()?;
@@ -330,7 +331,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     // A list with one entry: the member is the whole cluster.
     let one = configs(dir.path(), &["a"]).remove(0);
-    let (token, list) = one.join.clone().unwrap();
+    let ClusterToJoin { token, endpoints: list } = one.join.clone().unwrap();
     let a = started(&one).await;
     wait_for_leader(&a).await;
     let two = config(dir.path(), "b");
@@ -353,7 +354,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
 async fn the_cluster_token_enrolls_administrators() {
     let dir = tempfile::tempdir().unwrap();
     let one = configs(dir.path(), &["a"]).remove(0);
-    let (token, endpoints) = one.join.clone().unwrap();
+    let ClusterToJoin { token, endpoints } = one.join.clone().unwrap();
     let a = started(&one).await;
     wait_for_leader(&a).await;
     let client = Client::connect(&endpoints, enroll(&token.0, &endpoints, "x").await.unwrap()).await.unwrap();
@@ -372,7 +373,7 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
     let one = configs(dir.path(), &["a"]).remove(0);
     let a = started(&one).await;
     wait_for_leader(&a).await;
-    let secret = one.join.unwrap().0.0.parse::<ClusterToken>().unwrap().secret();
+    let secret = one.join.unwrap().token.0.parse::<ClusterToken>().unwrap().secret();
     let addr = free_addr().unwrap().to_string();
     let join = || async {
         let request = join_request(&secret, &NodeKey::generate(), &addr);
@@ -486,7 +487,7 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
     shut_down([old]).await;
 
     let configs = configs(dir.path(), &["a", "b", "c"]);
-    let token: ClusterToken = configs[1].join.as_ref().unwrap().0.0.parse().unwrap();
+    let token: ClusterToken = configs[1].join.as_ref().unwrap().token.0.parse().unwrap();
     // Not the first member of the list, which would create a cluster if the others had no data.
     let plan = RestorePlan::default().cluster_token(token);
     restore_backup(configs[1].clone(), &file, &plan).await.unwrap();
@@ -506,7 +507,7 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     shut_down([old]).await;
     let configs =
         Vec::from_iter(configs(dir.path(), &["a", "b", "c"]).into_iter().map(|it| it.no_create(true)));
-    let token: ClusterToken = configs[0].join.as_ref().unwrap().0.0.parse().unwrap();
+    let token: ClusterToken = configs[0].join.as_ref().unwrap().token.0.parse().unwrap();
     let plan = RestorePlan::default().cluster_token(token);
     for config in &configs {
         restore_backup(config.clone(), &file, &plan).await.unwrap();

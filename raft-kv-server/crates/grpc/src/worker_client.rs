@@ -120,7 +120,14 @@ struct SessionConnection {
     beat: Duration,
     beat_at: Instant,
     last_message: Instant,
-    unacknowledged: Option<(u64, Vec<(String, TaskStatus)>)>,
+    unacknowledged: Option<SentReport>,
+}
+
+#[derive(Debug)]
+struct SentReport {
+    number: u64,
+    /// By the ID of the task.
+    statuses: Vec<(String, TaskStatus)>,
 }
 
 enum SessionEvent {
@@ -244,12 +251,11 @@ impl WorkerClient {
     }
 
     fn disconnect(&mut self) {
-        let Some(SessionConnection { unacknowledged: Some((_, statuses)), .. }) = self.connection.take()
-        else {
+        let Some(report) = self.connection.take().and_then(|connection| connection.unacknowledged) else {
             return;
         };
         let mut waiting = self.reporter.0.statuses.lock();
-        for (id, status) in statuses {
+        for (id, status) in report.statuses {
             waiting.entry(id).or_insert(status);
         }
     }
@@ -333,7 +339,7 @@ impl WorkerClient {
                 if connection
                     .unacknowledged
                     .as_ref()
-                    .is_some_and(|(number, _)| *number == acknowledged.number)
+                    .is_some_and(|report| report.number == acknowledged.number)
                 {
                     connection.unacknowledged = None;
                 }
@@ -400,7 +406,7 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
     let sent =
         statuses.iter().map(|(id, status)| worker_messages::status(id.clone(), status.clone())).collect();
     let report = WorkerReport { number: *number, statuses: sent };
-    connection.unacknowledged = Some((*number, statuses));
+    connection.unacknowledged = Some(SentReport { number: *number, statuses });
     connection.outgoing.try_send(WorkerSays { says: Some(Says::Report(report)) }).is_ok()
 }
 

@@ -238,9 +238,15 @@ impl Endpoint {
 pub struct MemberConnection {
     connection: Arc<RegisteredConnection>,
     endpoint: String,
-    /// The number of packets received at the last check, and when it had changed.
-    received: Mutex<(u64, Instant)>,
+    received: Mutex<ReceivedPackets>,
     _registry: Arc<Mutex<ConnectionRegistry>>,
+}
+
+/// The number of packets at the last check, and when it had changed.
+#[derive(Debug)]
+struct ReceivedPackets {
+    count: u64,
+    changed: Instant,
 }
 
 impl MemberConnection {
@@ -249,7 +255,7 @@ impl MemberConnection {
         endpoint: &str,
         registry: &Arc<Mutex<ConnectionRegistry>>,
     ) -> Self {
-        let received = Mutex::new((0, Instant::now()));
+        let received = Mutex::new(ReceivedPackets { count: 0, changed: Instant::now() });
         Self { connection, endpoint: endpoint.to_owned(), received, _registry: registry.clone() }
     }
 
@@ -371,12 +377,11 @@ impl MemberConnection {
 
     fn is_silent(&self) -> bool {
         let packets = self.connection.quic.stats().udp_rx.datagrams;
-        let (seen, changed) = &mut *self.received.lock();
-        if *seen != packets {
-            *seen = packets;
-            *changed = Instant::now();
+        let mut received = self.received.lock();
+        if received.count != packets {
+            *received = ReceivedPackets { count: packets, changed: Instant::now() };
         }
-        changed.elapsed() >= limits::SILENCE_TIMEOUT
+        received.changed.elapsed() >= limits::SILENCE_TIMEOUT
     }
 
     /// Whether the connection has ended, so that the next call would fail.

@@ -89,10 +89,18 @@ pub struct ChangeStream<S: KeyValueStore, C> {
     listing: Option<Page>,
     complete_to: Revision,
     watch: Option<S::Watch>,
-    /// Pending changes: their revision, whether more of the revision follows, and the IDs.
-    changed: Option<(Revision, bool, BTreeSet<String>)>,
+    changed: Option<PendingChanges>,
     /// The last step announced that more of its revision follows.
     revision_incomplete: bool,
+}
+
+/// Changes that the watch has reported, and that are not read yet.
+#[derive(Clone, Debug)]
+struct PendingChanges {
+    revision: Revision,
+    /// Whether more of the revision follows.
+    more: bool,
+    ids: BTreeSet<String>,
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
@@ -123,7 +131,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             return self.list(page).await;
         }
         loop {
-            if let Some((revision, more, ids)) = self.changed.clone() {
+            if let Some(PendingChanges { revision, more, ids }) = self.changed.clone() {
                 let complete_to = if more { self.complete_to } else { revision };
                 let followed = self.read(revision, complete_to, more, ids).await?;
                 self.changed = None;
@@ -182,7 +190,9 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             Ok(Some(WatchBatch::Part(change))) => (vec![change], true),
             Ok(Some(WatchBatch::Progress(revision))) => {
                 match self.revision_incomplete {
-                    true => self.changed = Some((revision, false, BTreeSet::new())),
+                    true => {
+                        self.changed = Some(PendingChanges { revision, more: false, ids: BTreeSet::new() })
+                    }
                     false => self.complete_to = self.complete_to.max(revision),
                 }
                 return Ok(());
@@ -206,7 +216,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         let Some(revision) = changes.last().map(|change| change.revision) else { return Ok(()) };
         let events = changes.iter().flat_map(|change| &change.events);
         let ids = events.filter_map(|event| self.subject.id_of(event)).collect();
-        self.changed = Some((revision, more, ids));
+        self.changed = Some(PendingChanges { revision, more, ids });
         Ok(())
     }
 

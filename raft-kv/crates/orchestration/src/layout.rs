@@ -70,12 +70,12 @@ fn unescape(part: &str) -> Option<String> {
 }
 
 /// Builds the prefix for a label. It is already escaped, so it can't be built with [`key`].
-fn labelled(family: KeyFamily, parts: &[&str], label: &(String, String)) -> String {
+fn labelled(family: KeyFamily, parts: &[&str], (name, value): &(String, String)) -> String {
     let mut out = String::from_utf8_lossy(&key(family, parts)).into_owned();
     out.push('/');
-    escape(&label.0, &mut out);
+    escape(name, &mut out);
     out.push('=');
-    escape(&label.1, &mut out);
+    escape(value, &mut out);
     out.push('/');
     out
 }

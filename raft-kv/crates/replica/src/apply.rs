@@ -26,6 +26,15 @@ pub enum ApplyWork {
     Install(SnapshotMeta),
 }
 
+/// What a member must know about authentication without reading its state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AuthSummary {
+    /// The revision of users and roles.
+    pub revision: u64,
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+}
+
 /// What the apply stage reports to the loop.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ApplyReport {
@@ -57,9 +66,8 @@ pub struct ApplyReport {
     pub stranded: Option<raft_kv_store::read::StrandedMembers>,
     /// The newest run seen of each member, if it changed or the whole state is new.
     pub runs: Option<Vec<(NodeId, MemberRun)>>,
-    /// The revision of users and roles and whether authentication is enabled, if they changed or
-    /// the whole state is new.
-    pub auth: Option<(u64, bool)>,
+    /// Set if users, roles or authentication changed, or the whole state is new.
+    pub auth: Option<AuthSummary>,
     /// Whether trust data (roots, nodes, tokens) changed, or the whole state is new.
     pub trust: bool,
     /// The log must be erased up to this entry: see [`raft_kv_store::read::erase_to`]. 0 if this
@@ -171,9 +179,9 @@ impl<S: StateStore> Applier<S> {
         SpaceStatus { usage: machine.usage(), space_low: self.space_low }
     }
 
-    fn auth(&self) -> Result<(u64, bool), StorageFailure> {
+    fn auth(&self) -> Result<AuthSummary, StorageFailure> {
         let status = self.store.view(raft_kv_store::auth::status)?;
-        Ok((status.revision, status.enabled))
+        Ok(AuthSummary { revision: status.revision, enabled: status.enabled })
     }
 
     /// Applies committed entries. Returns the report and the changes for watchers.

@@ -14,14 +14,21 @@ use crate::{limits, mutation};
 /// How long a report counts.
 const REPORT_LIFETIME: Duration = limits::TICK.saturating_mul(50);
 
+/// A member's report of the highest version that it supports.
+pub(crate) struct VersionReport {
+    pub(crate) run: MemberRun,
+    pub(crate) version: ClusterVersion,
+    pub(crate) received: Duration,
+}
+
 /// The versions that the members support, as far as this member knows.
 pub(crate) struct SupportedVersions {
     /// The highest version that this build supports.
     pub(crate) own: ClusterVersion,
     /// The cluster version, as applied here.
     pub(crate) cluster: ClusterVersion,
-    /// The last report of each other member: its run, the version, and the time.
-    pub(crate) reports: BTreeMap<NodeId, (MemberRun, ClusterVersion, Duration)>,
+    /// The last report of each other member.
+    pub(crate) reports: BTreeMap<NodeId, VersionReport>,
     /// When this member last reported or proposed.
     pub(crate) last: Option<Duration>,
     pub(crate) due: bool,
@@ -36,17 +43,17 @@ impl SupportedVersions {
     pub(crate) fn common(
         &mut self,
         now: Duration,
-        me: (NodeId, MemberRun),
+        (me, own_run): (NodeId, MemberRun),
         members: impl Iterator<Item = (NodeId, MemberRun)>,
     ) -> Option<(ClusterVersion, Vec<(NodeId, MemberRun)>)> {
-        self.reports.retain(|_, (_, _, at)| now.saturating_sub(*at) < REPORT_LIFETIME);
+        self.reports.retain(|_, report| now.saturating_sub(report.received) < REPORT_LIFETIME);
         let mut to = self.own;
-        let mut counted = vec![me];
-        for (id, newest) in members.filter(|(id, _)| *id != me.0) {
-            match self.reports.get(&id).filter(|(run, ..)| run.number >= newest.number) {
-                Some((run, version, _)) => {
-                    to = to.min(*version);
-                    counted.push((id, *run));
+        let mut counted = vec![(me, own_run)];
+        for (id, newest) in members.filter(|(id, _)| *id != me) {
+            match self.reports.get(&id).filter(|report| report.run.number >= newest.number) {
+                Some(report) => {
+                    to = to.min(report.version);
+                    counted.push((id, report.run));
                 }
                 None if mutation!(RaiseClusterVersionEarly) => {}
                 None => return None,
@@ -72,9 +79,9 @@ mod tests {
         let now = Duration::from_secs(60);
         let mut supported_versions = SupportedVersions { own: 8, ..SupportedVersions::new(6) };
         for (id, number, version, ago) in reports {
-            supported_versions
-                .reports
-                .insert(NodeId(*id), (run(*number), *version, now - Duration::from_millis(*ago)));
+            let received = now - Duration::from_millis(*ago);
+            let report = VersionReport { run: run(*number), version: *version, received };
+            supported_versions.reports.insert(NodeId(*id), report);
         }
         let members = [ME, (NodeId(2), run(newest[0])), (NodeId(3), run(newest[1]))];
         let common = supported_versions.common(now, ME, members.into_iter());

@@ -62,7 +62,8 @@ impl FlowControl {
         }
         follower.reports.retain(|(at, _)| now < *at + SPAN);
         follower.reports.push_back((now, applied));
-        let per_second = applied.saturating_sub(follower.reports[0].1) / SPAN.as_secs();
+        let (_, oldest) = follower.reports[0];
+        let per_second = applied.saturating_sub(oldest) / SPAN.as_secs();
         let at_half_speed = follower.allowed.min(last_index) + (applied / 2).saturating_sub(before / 2);
         follower.allowed = at_half_speed.max(applied + per_second.max(MIN_BACKLOG));
     }

@@ -34,11 +34,18 @@ struct LeaseDeadlines {
     looked_at: usize,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    /// The time to live, in seconds.
+    ttl: i64,
+    /// The node whose client requested the lease.
+    node: Option<NodeId>,
+}
+
 /// All leases, and their timers while this member leads.
 #[derive(Debug, Default)]
 pub struct LeaseTimers {
-    /// The time to live granted to each lease, in seconds, and the node whose client requested it.
-    granted: BTreeMap<LeaseId, (i64, Option<NodeId>)>,
+    granted: BTreeMap<LeaseId, Grant>,
     /// The number of leases that clients of each node requested.
     by_node: BTreeMap<Option<NodeId>, usize>,
     deadlines: Option<LeaseDeadlines>,
@@ -87,12 +94,12 @@ impl LeaseTimers {
         for change in changes {
             match *change {
                 LeaseChange::Granted { id, ttl, node } => {
-                    self.granted.insert(id, (ttl, node));
+                    self.granted.insert(id, Grant { ttl, node });
                     *self.by_node.entry(node).or_default() += 1;
                     self.set(id, now + time_of(ttl));
                 }
                 LeaseChange::Ended { id } => {
-                    if let Some((_, node)) = self.granted.remove(&id)
+                    if let Some(Grant { node, .. }) = self.granted.remove(&id)
                         && let Entry::Occupied(mut held) = self.by_node.entry(node)
                     {
                         *held.get_mut() -= 1;
@@ -125,7 +132,7 @@ impl LeaseTimers {
     /// This member became the leader: every lease gets its full time to live.
     pub fn start_leading(&mut self, now: Duration) {
         self.deadlines = Some(LeaseDeadlines::default());
-        for (id, (ttl, _)) in self.granted.clone() {
+        for (id, Grant { ttl, .. }) in self.granted.clone() {
             let time = if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
             self.set(id, now + time);
         }
@@ -161,7 +168,7 @@ impl LeaseTimers {
     /// Renews a lease or returns its remaining time. Only for a leader that a quorum has confirmed
     /// since the request arrived.
     pub fn lookup(&mut self, id: LeaseId, renew: bool, now: Duration) -> LeaseLookup {
-        let Some(&(ttl, _)) = self.granted.get(&id) else {
+        let Some(&Grant { ttl, .. }) = self.granted.get(&id) else {
             return LeaseLookup::NotFound;
         };
         let Some(deadlines) = &self.deadlines else {

@@ -8,6 +8,7 @@ use raft_kv_consensus::raft::LogView;
 use raft_kv_store::{Command, Proposal};
 use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
 
+use crate::cluster_version::VersionReport;
 use crate::limits;
 use crate::replica::{Replica, ReplicaOutput};
 use crate::wire::PeerFrame;
@@ -44,7 +45,7 @@ impl<L: LogView> Replica<L> {
         run: MemberRun,
         version: ClusterVersion,
     ) {
-        self.supported_versions.reports.insert(from, (run, version, now));
+        self.supported_versions.reports.insert(from, VersionReport { run, version, received: now });
     }
 
     /// The leader's proposal to raise the cluster version, if all members support a higher one.

@@ -257,7 +257,8 @@ pub fn help() -> String {
             NoEffect(why) => (1, why.to_string()),
             Rejected(_, why) => (2, why.to_string()),
         };
-        groups[group].1.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
+        let (_, text) = &mut groups[group];
+        text.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
     }
     let introduction = wrap(
         "Environment variables such as ETCD_DATA_DIR, and --config-file, work as with etcd. Settings of \

@@ -148,21 +148,28 @@ struct DiffPages<'a> {
     /// The request for the next page; `None` after the last one.
     request: Option<DiffRequest>,
     counts: DiffCounts,
-    /// The first and the last revision of the comparison.
-    revisions: (i64, i64),
+    point_revision: i64,
+    current_revision: i64,
 }
 
 impl<'a> DiffPages<'a> {
     fn new(client: &'a Client, point: &str, prefix: Option<Bytes>, count_only: bool) -> Self {
         let request = DiffRequest::since_point(point, prefix).count_only(count_only);
-        Self { client, request: Some(request), counts: DiffCounts::default(), revisions: (0, 0) }
+        Self {
+            client,
+            request: Some(request),
+            counts: DiffCounts::default(),
+            point_revision: 0,
+            current_revision: 0,
+        }
     }
 
     async fn next(&mut self) -> Result<Option<DiffPage>, Failure> {
         let Some(request) = self.request.take() else { return Ok(None) };
         let (_, mut page) = self.client.diff(request.clone()).await?;
         self.counts = self.counts.plus(page.counts);
-        self.revisions = (page.from, page.to);
+        self.point_revision = page.from;
+        self.current_revision = page.to;
         self.request = page.next.take().map(|next| request.page(next));
         Ok(Some(page))
     }
@@ -189,7 +196,8 @@ async fn preview(
             output.print(|| kept_json(kept), || kept_text(kept))?;
         }
     }
-    let (to, from) = pages.revisions;
+    let from = pages.current_revision;
+    let to = pages.point_revision;
     let DiffCounts { created, changed, deleted, kept, .. } = pages.counts;
     output.print(
         || PreviewJson {

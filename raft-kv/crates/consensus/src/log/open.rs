@@ -209,7 +209,7 @@ impl<F: Files> RaftLog<F> {
         log.slots = found.slots;
         log.tail = tail;
         log.oldest = log.needed();
-        log.begun = found.begun.into_iter().filter(|(sequence, _)| *sequence >= log.oldest).collect();
+        log.begun = found.begun.into_iter().filter(|segment| segment.sequence >= log.oldest).collect();
         log.keep(found.entries.into_iter());
         log
     }

@@ -18,7 +18,7 @@ use super::format::{
 };
 use super::sectors::SectorTag;
 use super::segments::{MARKER, header, other, segment_name, segment_sequence};
-use super::view::{EntrySlot, LogTail, detach};
+use super::view::{BegunSegment, EntrySlot, LogTail, detach};
 use super::{LogOptions, path, sectors};
 use crate::files::{File, Files};
 use crate::limits::MAX_RAFT_NUMBER;
@@ -34,8 +34,7 @@ pub struct ReplayedLog {
     pub slots: VecDeque<EntrySlot>,
     /// The newest entries.
     pub entries: VecDeque<Entry>,
-    /// The segments, and the boundary when each was begun.
-    pub begun: VecDeque<(u64, Index)>,
+    pub begun: VecDeque<BegunSegment>,
     /// The position of the next record. `None` if there was no segment.
     pub tail: Option<LogTail>,
     /// Whether the chain reaches the marker.
@@ -209,7 +208,7 @@ struct ReplayState {
     entries: VecDeque<Entry>,
     entries_bytes: usize,
     cache_bytes: usize,
-    begun: VecDeque<(u64, Index)>,
+    begun: VecDeque<BegunSegment>,
     chain: u32,
     tail: Option<LogTail>,
 }
@@ -291,7 +290,7 @@ impl ReplayState {
         match record.kind {
             RecordKind::Start => {
                 let start = SegmentStart::from_bytes(payload).map_err(bad)?;
-                self.begun.push_back((sequence, start.boundary.index));
+                self.begun.push_back(BegunSegment { sequence, boundary: start.boundary.index });
                 self.start(start)?;
             }
             RecordKind::Entry => {

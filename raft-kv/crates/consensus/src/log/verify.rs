@@ -166,16 +166,22 @@ fn marker(dir: &Path, live: bool, problems: &mut Vec<Problem>) -> Result<Option<
     Ok(Some(best))
 }
 
-/// Follows the records of one segment. `before` is the offset at which the previous segment ended
-/// and its last checksum, if known. Returns the same for this segment.
+/// Where the records of a segment end in its file, and the checksum of the last one.
+#[derive(Clone, Copy)]
+struct SegmentEnd {
+    offset: u64,
+    checksum: u32,
+}
+
+/// Follows the records of one segment to their end. `before` is the end of the previous segment, if known.
 fn follow(
     dir: &Path,
     sequence: u64,
     bytes: BytesMut,
     marker: &Marker,
-    before: Option<(u64, u32)>,
+    before: Option<SegmentEnd>,
     problems: &mut Vec<Problem>,
-) -> Option<(u64, u32)> {
+) -> Option<SegmentEnd> {
     let path = dir.join(segment_name(sequence));
     let mut damaged = |file: &Path, offset: u64, description: &str| {
         problems.push(Problem::damage(file, offset, description));
@@ -204,9 +210,9 @@ fn follow(
         }
         match (chain, before) {
             (Some(chain), _) if record.previous != chain => break,
-            (None, Some((end, chain))) if record.previous != chain => {
+            (None, Some(before)) if record.previous != before.checksum => {
                 let file = dir.join(segment_name(sequence - 1));
-                damaged(&file, end, "the record that begins here is damaged or missing");
+                damaged(&file, before.offset, "the record that begins here is damaged or missing");
             }
             _ => {}
         }
@@ -229,7 +235,7 @@ fn follow(
     if last && (at as u64, chain) != (marker.offset, marker.chain) {
         return damaged(&path, end, "the record that begins here is damaged or missing");
     }
-    Some((end, chain))
+    Some(SegmentEnd { offset: end, checksum: chain })
 }
 
 /// Reports files that are not needed.

@@ -50,6 +50,13 @@ impl EntrySlot {
     }
 }
 
+/// A segment, and the boundary of the log when it was begun.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BegunSegment {
+    pub sequence: u64,
+    pub boundary: Index,
+}
+
 /// The position of the next record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogTail {
@@ -84,8 +91,8 @@ pub struct RaftLog<F: Files> {
     pub(super) tail: LogTail,
     /// The oldest segment that was not released.
     pub(super) oldest: u64,
-    /// The segments from there on, and the boundary when each was begun.
-    pub(super) begun: VecDeque<(u64, Index)>,
+    /// The segments from there on.
+    pub(super) begun: VecDeque<BegunSegment>,
     pub(super) readers: Mutex<BTreeMap<u64, Arc<SegmentReader<F::File>>>>,
 }
 
@@ -171,7 +178,7 @@ impl<F: Files> RaftLog<F> {
             chain: self.tail.chain,
         };
         assert!(self.tail.length < u32::MAX as u64, "offsets within a segment have 32 bits");
-        self.begun.push_back((sequence, self.boundary.index));
+        self.begun.push_back(BegunSegment { sequence, boundary: self.boundary.index });
         self.append(chunks, RecordKind::Start, (last.term, last.index), &[&payload]);
     }
 
@@ -421,7 +428,7 @@ impl<F: Files> LogView for RaftLog<F> {
     }
 
     fn erased_to(&self) -> Index {
-        self.begun.front().map_or(0, |(_, boundary)| *boundary)
+        self.begun.front().map_or(0, |segment| segment.boundary)
     }
 
     fn stage_erase(&mut self, number: u64, meta: &SnapshotMeta) -> LogWrite {
@@ -459,7 +466,7 @@ impl<F: Files> RaftLog<F> {
     fn release(&mut self) -> Range<u64> {
         let free = self.oldest..self.needed();
         self.oldest = free.end;
-        self.begun.retain(|(sequence, _)| *sequence >= free.end);
+        self.begun.retain(|segment| segment.sequence >= free.end);
         self.readers.lock().retain(|sequence, _| *sequence >= free.end);
         free
     }

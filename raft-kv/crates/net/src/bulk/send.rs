@@ -44,7 +44,7 @@ impl Endpoint {
     ) -> Result<(), BulkError> {
         let folder = dir.to_owned();
         let files = blocking(move || list(&folder)).await?;
-        let bytes = files.iter().map(|(_, _, len)| len).sum();
+        let bytes = files.iter().map(|file| file.len).sum();
         transfer.set_total(bytes);
         let connection = self.dial(ConnectionPurpose::Bulk, addr, Some(to)).await?;
         let (mut send, recv) = connection.quic.open_bi().await.map_err(|_| connection_lost())?;
@@ -90,8 +90,14 @@ async fn offered(messages: &mut FrameReader) -> Result<Option<HashMap<String, Ex
     }
 }
 
-/// The files of the directory with their lengths, sorted by name.
-fn list(dir: &Path) -> Result<Vec<(PathBuf, String, u64)>, StorageFailure> {
+struct ListedFile {
+    path: PathBuf,
+    name: String,
+    len: u64,
+}
+
+/// The files of the directory, sorted by name.
+fn list(dir: &Path) -> Result<Vec<ListedFile>, StorageFailure> {
     let fail = |error| storage_error(dir, "listing it", &error);
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(fail)? {
@@ -99,28 +105,27 @@ fn list(dir: &Path) -> Result<Vec<(PathBuf, String, u64)>, StorageFailure> {
         let meta = entry.metadata().map_err(fail)?;
         let name = entry.file_name().into_string().ok();
         match name.filter(|name| meta.is_file() && is_plain_name(name)) {
-            Some(name) => files.push((entry.path(), name, meta.len())),
+            Some(name) => files.push(ListedFile { path: entry.path(), name, len: meta.len() }),
             None => {
                 let file = entry.path().display().to_string();
                 return Err(StorageFailure::damaged(file, "a snapshot may contain only plain files"));
             }
         }
     }
-    files.sort_by(|a, b| a.1.cmp(&b.1));
+    files.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(files)
 }
 
 async fn send_all(
     send: &mut SendStream,
-    files: Vec<(PathBuf, String, u64)>,
+    files: Vec<ListedFile>,
     parts: &mut HashMap<String, ExistingPart>,
     (pace, transfer): (&TransferRateLimit, &SnapshotTransfer),
 ) -> Result<(), BulkError> {
-    for (number, (path, name, len)) in (0u32..).zip(files) {
+    for (number, ListedFile { path, name, len }) in (0u32..).zip(files) {
         let part = parts.remove(&name);
         let trusting = crate::mutation!(ResumeWithoutCheck);
-        let opening = path.clone();
-        let opened = blocking(move || FileSource::open(opening, len, part, trusting)).await;
+        let opened = blocking(move || FileSource::open(path, len, part, trusting)).await;
         let mut reading = opened?;
         let mut offset = reading.from;
         transfer.add_reused(offset);

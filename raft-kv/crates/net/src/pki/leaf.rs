@@ -225,12 +225,12 @@ fn check_usage(cert: &X509Certificate<'_>, role: Role) -> Result<(), Rejection> 
             "its extendedKeyUsage must contain only clientAuth, and for a manager also serverAuth",
         ));
     }
-    let unknown = |ext: &&X509Extension<'_>| {
+    let unknown = |ext: &X509Extension<'_>| {
         // Basic constraints, key usage, extended key usage, subject alternative names.
         let known = ["2.5.29.19", "2.5.29.15", "2.5.29.37", "2.5.29.17"];
         ext.critical && !known.contains(&ext.oid.to_id_string().as_str())
     };
-    if cert.extensions().iter().find(unknown).is_some() {
+    if cert.extensions().iter().any(unknown) {
         return Err(bad("it has a critical extension that was not requested"));
     }
     Ok(())

@@ -323,10 +323,10 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
             let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
             if admitted.is_ok() { waiting.take() } else { None }
         };
-        let Some(newest) = newest else { return Ok(()) };
-        let stored = inner.orchestrator.describe_worker(*node, newest.0.clone(), newest.1.clone()).await;
+        let Some((name, text)) = newest else { return Ok(()) };
+        let stored = inner.orchestrator.describe_worker(*node, name.clone(), text.clone()).await;
         if stored.is_err() {
-            description.lock().get_or_insert(newest);
+            description.lock().get_or_insert((name, text));
         }
         stored.map(drop)
     }

@@ -105,8 +105,8 @@ pub fn hidden_work(view: &dyn StateView, caller: &Caller, command: &Command) -> 
         let mut bytes = keys * VALUE_READ_BYTES as u64;
         for key in copied_keys(command) {
             let request = RangeRequest::key(key.clone());
-            let found = crate::read::range(view, &request)??;
-            bytes += found.1.kvs.first().map_or(0, |kv| kv.value.len() as u64);
+            let (_, found) = crate::read::range(view, &request)??;
+            bytes += found.kvs.first().map_or(0, |kv| kv.value.len() as u64);
         }
         Ok(bytes)
     })())

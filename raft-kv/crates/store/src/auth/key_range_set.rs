@@ -29,15 +29,13 @@ impl KeyRangeSet {
     pub fn of<'a>(ranges: impl Iterator<Item = &'a KeyRange>) -> Self {
         let mut all: Vec<_> =
             ranges.map(bounds).filter(|(lower, upper)| !is_empty(lower, upper.as_ref())).collect();
-        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all.sort_by(|(one, _), (other, _)| one.cmp(other));
         let mut merged: Vec<(Bytes, Option<Bytes>)> = Vec::with_capacity(all.len());
         for (lower, upper) in all {
             match merged.last_mut() {
-                Some((_, None)) => break,
-                Some((_, Some(end))) if lower <= *end => match upper {
-                    Some(upper) if upper <= *end => {}
-                    upper => merged.last_mut().expect("just seen").1 = upper,
-                },
+                Some((_, end)) if end.as_ref().is_none_or(|end| lower <= *end) => {
+                    *end = end.take().zip(upper).map(|(end, upper)| end.max(upper));
+                }
                 _ => merged.push((lower, upper)),
             }
         }

@@ -219,11 +219,11 @@ impl Iterator for PastVersions<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let pair = match self.pairs.next()? {
+            let (key, value) = match self.pairs.next()? {
                 Ok(pair) => pair,
                 Err(failed) => return Some(Err(failed)),
             };
-            if let Some(found) = self.step(&pair.0, pair.1).transpose() {
+            if let Some(found) = self.step(&key, value).transpose() {
                 return Some(found);
             }
         }

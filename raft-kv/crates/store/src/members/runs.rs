@@ -4,6 +4,8 @@
 //! leader records the new number here. The recorded number never decreases. It is removed together
 //! with the member.
 
+use std::collections::BTreeMap;
+
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{MemberRecord, MemberRun, NodeId};
 
@@ -22,10 +24,11 @@ pub fn runs(view: &dyn StateView) -> Result<Vec<(NodeId, MemberRun)>, StorageFai
     Ok(load(view, Table::Members, KEY)?.unwrap_or_default())
 }
 
-fn store(batch: &mut ApplyBatch, runs: &[(NodeId, MemberRun)]) {
-    match runs {
-        [] => batch.overlay.remove(Table::Members, KEY),
-        some => batch.overlay.put(Table::Members, KEY, &some.to_vec()),
+fn store(batch: &mut ApplyBatch, runs: &BTreeMap<NodeId, MemberRun>) {
+    if runs.is_empty() {
+        batch.overlay.remove(Table::Members, KEY);
+    } else {
+        batch.overlay.put(Table::Members, KEY, runs);
     }
     batch.output.runs_changed = true;
 }
@@ -35,22 +38,18 @@ pub fn record(batch: &mut ApplyBatch, id: NodeId, run: MemberRun) -> Result<Comm
     if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
         return Err(Rejection::MemberNotFound { id }.into());
     }
-    let mut runs = runs(batch.view())?;
-    match runs.binary_search_by_key(&id, |(id, _)| *id) {
-        Ok(at) if runs[at].1.number >= run.number => return Ok(CommandResponse::Done),
-        Ok(at) => runs[at].1 = run,
-        Err(at) => runs.insert(at, (id, run)),
+    let mut runs = BTreeMap::from_iter(runs(batch.view())?);
+    if runs.get(&id).is_none_or(|recorded| recorded.number < run.number) {
+        runs.insert(id, run);
+        store(batch, &runs);
     }
-    store(batch, &runs);
     Ok(CommandResponse::Done)
 }
 
 /// Removes the record of a removed member.
 pub fn forget(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
-    let mut runs = runs(batch.view())?;
-    let before = runs.len();
-    runs.retain(|(member, _)| *member != id);
-    if runs.len() != before {
+    let mut runs = BTreeMap::from_iter(runs(batch.view())?);
+    if runs.remove(&id).is_some() {
         store(batch, &runs);
     }
     Ok(())

@@ -41,6 +41,11 @@ pub struct Tenants {
 wire_struct!(Tenants { added, all });
 
 impl Tenants {
+    fn id_at(&self, position: usize) -> TenantId {
+        let (_, record) = &self.all[position];
+        record.id
+    }
+
     /// Reads them from the store.
     pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
         let tenants: Self = load(view, Table::Meta, meta::TENANTS)?.unwrap_or_default();
@@ -150,7 +155,7 @@ impl PrefixUsage {
             return Ok(());
         }
         let Some(at) = tenants.position_of_key(key) else { return Ok(()) };
-        let id = tenants.all[at].1.id;
+        let id = tenants.id_at(at);
         let used = match self.current.entry(id) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(usage(view, id)?),
@@ -174,10 +179,7 @@ impl PrefixUsage {
         &'a self,
         tenants: &'a Tenants,
     ) -> impl Iterator<Item = (&'a (Tenant, TenantRecord), &'a TenantUsage, &'a TenantUsage)> {
-        self.before.iter().map(|(at, before)| {
-            let tenant = &tenants.all[*at];
-            (tenant, before, &self.current[&tenant.1.id])
-        })
+        self.before.iter().map(|(at, before)| (&tenants.all[*at], before, &self.current[&tenants.id_at(*at)]))
     }
 
     /// Keeps the changes of the current command.
@@ -187,7 +189,7 @@ impl PrefixUsage {
 
     /// Reverts the changes of the current command.
     pub fn revert(&mut self, tenants: &Tenants) {
-        self.current.extend(self.before.drain(..).map(|(at, before)| (tenants.all[at].1.id, before)));
+        self.current.extend(self.before.drain(..).map(|(at, before)| (tenants.id_at(at), before)));
     }
 
     /// Adds the numbers to the writes of the batch.

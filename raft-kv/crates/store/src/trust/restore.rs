@@ -106,12 +106,15 @@ fn reject(
         nodes::revoke_member(batch, *id, "")?;
     }
     if mutation!(RestoreForgetsRevocations) {
-        let all: Vec<Bytes> = batch
-            .view()
-            .scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED)))
-            .map(|pair| pair.map(|(key, _)| key))
-            .collect::<Result<_, StorageFailure>>()?;
-        all.into_iter().for_each(|key| batch.overlay.remove(Table::Trust, key));
+        forget_revocations(batch)?;
     }
+    Ok(())
+}
+
+/// Only for the mutation `RestoreForgetsRevocations`.
+fn forget_revocations(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let all: Vec<(Bytes, Bytes)> =
+        batch.view().scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED))).collect::<Result<_, _>>()?;
+    all.into_iter().for_each(|(key, _)| batch.overlay.remove(Table::Trust, key));
     Ok(())
 }

@@ -188,6 +188,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         ),
         (AuthRejection::NotAdministrator, PermissionDenied, "[this request needs an administrator"),
         (AuthRejection::ReservedKeys, PermissionDenied, "[this request also covers the keys"),
+        (AuthRejection::NotOrchestrator, PermissionDenied, "[only managers can change tasks"),
     ];
     let not_done = [
         (NotDone::NoLeader, Unavailable, "etcdserver: no leader"),
@@ -294,9 +295,9 @@ fn table_contains_every_error() {
     let rejections =
         (1..=33).chain([40, 41]).chain(45..=59).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
-        .chain((1..=21).map(|tag| vec![1, auth, tag]))
+        .chain((1..=22).map(|tag| vec![1, auth, tag]))
         .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))
-        .chain((1..=6).map(|tag| vec![3, tag]))
+        .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());
 }

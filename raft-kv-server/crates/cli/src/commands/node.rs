@@ -298,19 +298,23 @@ mod tests {
 
     #[test]
     fn node_is_found_by_id_prefix_or_name() {
+        let mut twice = nodes();
+        twice.nodes.extend(nodes().nodes);
+        assert_eq!(twice.find("a10000").err().map(|failure| failure.kind), Some(Kind::Usage));
+
         let nodes = nodes();
         let check = |given: &str, expect: Result<&str, Kind>| {
             let found = nodes.find(given);
             assert_eq!(found.map(NodeView::name).map_err(|failure| failure.kind), expect, "{given:?}");
         };
-        check("a1", Ok("one"));
+        check("a10000", Ok("one"));
         check("A1000000", Ok("one"));
         check("one", Ok("one"));
         check("old name", Err(Kind::NotFound));
         check("deploy", Ok("deploy"));
         check("000000000000b200", Ok("rack7"));
-        check("0", Ok("rack7"));
-        check("a", Err(Kind::Usage));
+        check("000000", Ok("rack7"));
+        check("a1", Err(Kind::NotFound));
         check("b200", Err(Kind::NotFound));
         check("", Err(Kind::NotFound));
     }

@@ -135,7 +135,7 @@ fn a_rejected_purge_changes_nothing() {
         (purge.clone().remove(names(&["n10"])), "n10"),
         (purge.clone().remove(names(&["client21"])), "to be kept"),
         (purge.clone().remove(vec![VOTER.to_string()]), "used for this command"),
-        (purge.clone().keep(names(&["0000"])), "several nodes"),
+        (purge.clone().keep(names(&["000000"])), "several nodes"),
         (purge.clone().keep(names(&["client30"])), "give its ID"),
         (purge.clone().keep_users(names(&["nobody"])), "nobody"),
     ] {

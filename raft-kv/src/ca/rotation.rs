@@ -36,10 +36,43 @@ impl Ca {
             let why = format!("{deadline} s exceeds the maximum of {MAX_DEADLINE} s");
             return Err(Rejection::invalid("deadline", why).into());
         }
-        let trusted = self.member.read(raft_kv_store::read::trusted)?;
+        self.rotate_from(self.member.read(raft_kv_store::read::trusted)?, new, deadline, stolen).await
+    }
+
+    /// Starts a rotation that was requested in the state `trusted`. Every change of that state voids the proposal.
+    /// If it was only a step of an earlier rotation, which has few, the proposal is made again.
+    pub(crate) async fn rotate_from(
+        &self,
+        mut trusted: TrustState,
+        new: Option<CustomRoot>,
+        deadline: u64,
+        stolen: bool,
+    ) -> Result<(), Error> {
+        loop {
+            let rejection = match self.propose_rotation(&trusted, new.clone(), deadline, stolen).await {
+                Err(Error::Rejected(rejection)) => rejection,
+                other => return other,
+            };
+            let now = self.member.read(raft_kv_store::read::trusted)?;
+            let is_known =
+                |root: &CertificateAuthority| trusted.roots.iter().any(|old| old.digest == root.digest);
+            if now.trust_revision == trusted.trust_revision || !now.roots.iter().all(is_known) {
+                return Err(rejection.into());
+            }
+            trusted = now;
+        }
+    }
+
+    async fn propose_rotation(
+        &self,
+        trusted: &TrustState,
+        new: Option<CustomRoot>,
+        deadline: u64,
+        stolen: bool,
+    ) -> Result<(), Error> {
         let authority = match new {
-            Some(own) => self.custom_authority(&trusted, own).await?,
-            None => self.new_authority(&trusted).await?,
+            Some(own) => self.custom_authority(trusted, own).await?,
+            None => self.new_authority(trusted).await?,
         };
         let id = trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
         let id = id.max(trusted.trust_revision + 1);

@@ -33,6 +33,28 @@ async fn start_load(nodes: &[Node]) -> Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_new_rotation_overtakes_a_request_for_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    let ca = &nodes[0].service().ca;
+    let trusted = || ca.member.read(raft_kv_store::read::trusted).unwrap();
+    // The rotation waits for this client until its deadline.
+    issued(&nodes[0], "idle", IssuedFor::Anyone).await;
+    let old = client.ca_status().await.unwrap();
+    let before = trusted();
+    rotate(&client, 3, false).await;
+    let during = trusted();
+    settled(&client, &old).await;
+
+    let overtaken = ca.rotate_from(before, None, 3, false).await.unwrap_err();
+    assert!(overtaken.to_string().contains("another rotation was started"), "{overtaken}");
+    assert!(during.trust_revision < trusted().trust_revision);
+    ca.rotate_from(during, None, 3, false).await.unwrap();
+    shut_down(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_root_is_replaced_under_load_and_nothing_fails() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;

@@ -194,7 +194,8 @@ impl RecordingClient {
     pub async fn connection(&mut self) -> Option<Client> {
         if self.connection.is_none() {
             let members = if self.only { vec![self.home] } else { self.state.directory.all_from(self.home) };
-            let connected = timeout(self.timeout, self.state.directory.connect(&members)).await;
+            // While all clients renew their certificates, a handshake can take longer than a short operation.
+            let connected = timeout(self.timeout.max(TIMEOUT), self.state.directory.connect(&members)).await;
             self.connection = connected.ok()?.ok().map(|connection| connection.with_timeout(self.timeout));
         }
         self.connection.clone()

@@ -78,7 +78,7 @@ fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
 }
 
 /// The longest time without a write through any one member while only faults from `FAULTS` are
-/// active.
+/// active. After another fault, it counts from a member's first write: `recovery` limits the time until then.
 fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
     let probes = |event: &&Event| event.f == Function::Probe && event.kind == Kind::Ok;
     let nodes: BTreeSet<&str> =
@@ -114,7 +114,10 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
                 } else if let Some(at) = open.iter().position(|fault| *fault == name) {
                     open.remove(at);
                 }
-                last = nodes.iter().map(|node| (*node, event.time)).collect();
+                last.clear();
+                if FAULTS.contains(&name) {
+                    last.extend(nodes.iter().map(|node| (*node, event.time)));
+                }
             }
             _ => {}
         }
@@ -181,5 +184,21 @@ mod tests {
         expect(check, &run("rotate-ca", 7.0), Some("n1 accepted no write for 6.0 s"));
         expect(check, &run("rotate-ca", 1.5), Some("6.5 s"));
         expect(check, &run("kill", 7.0), None);
+    }
+
+    #[test]
+    fn a_restart_during_a_ca_rotation_counts_from_the_first_write() {
+        let run = |end: f64| {
+            vec![
+                line(-1, "info", "break", 1.0, r#","value":"rotate-ca""#),
+                line(-1, "info", "break", 1.5, r#","value":"kill""#),
+                line(-1, "info", "heal", 2.0, r#","value":"kill""#),
+                line(1, "invoke", "probe", 8.0, r#","node":"n1""#),
+                line(1, "ok", "probe", 8.0, r#","node":"n1""#),
+                line(-1, "info", "heal", end, r#","value":"rotate-ca""#),
+            ]
+        };
+        expect(check, &run(9.0), None);
+        expect(check, &run(14.0), Some("n1 accepted no write for 6.0 s"));
     }
 }

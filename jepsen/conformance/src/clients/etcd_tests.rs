@@ -16,9 +16,11 @@ const MODULE: &str = "go.etcd.io/etcd/tests/v3";
 const AT_ONCE: usize = 3;
 const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
 
-/// The tests that can't pass, and what their output must contain. `etcd-differences.md` gives the reasons.
+/// The tests that can't pass, and what their output must contain, with `|` between alternatives.
+/// `etcd-differences.md` gives the reasons.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("TestAlarm", "database space exceeded"),
+    // It overwrites one key until its time is over, and either of two goroutines reports that.
+    ("TestAlarm", "database space exceeded|test timed out"),
     ("TestAuthAlarm", "expect to find alarm"),
     ("TestAuthJWTExpire", NO_JWT),
     ("TestAuthJWTOnly", NO_JWT),
@@ -97,7 +99,7 @@ fn check(folder: &Path, name: &str) -> Result<(), String> {
     match EXCEPTIONS.iter().find(|(exception, _)| *exception == name) {
         None if has_passed => Ok(()),
         Some(_) if has_passed => Err(format!("{name} passes; remove it from the exceptions")),
-        Some((_, expected)) if ended.stdout.contains(expected) => Ok(()),
+        Some((_, expected)) if expected.split('|').any(|text| ended.stdout.contains(text)) => Ok(()),
         _ => Err(format!("{name}:\n{}{}", ended.stdout, ended.stderr)),
     }
 }

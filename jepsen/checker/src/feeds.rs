@@ -38,7 +38,7 @@ fn check_consumer<'a>(
     event: &Event,
     missing: &mut Missing<'a>,
 ) -> Result<usize, String> {
-    let ConsumerDetail { after, changes } = event.detail()?;
+    let ConsumerDetail { after, goal, changes } = event.detail()?;
     missing.retain(|(revision, _)| *revision > after);
     let complete_before = |missing: &Missing, end: i64| match missing.first() {
         Some((revision, key)) if *revision < end => {
@@ -59,7 +59,7 @@ fn check_consumer<'a>(
             _ => return Err(format!("{key} did not become {value:?} in revision {last}")),
         };
     }
-    complete_before(missing, event.revision.unwrap_or(0) + 1)?;
+    complete_before(missing, goal.unwrap_or(0) + 1)?;
     Ok(changes.len())
 }
 
@@ -73,11 +73,9 @@ mod tests {
         let mut lines: Vec<String> = watched.iter().map(|(at, key)| observed(key, Some("v"), *at)).collect();
         for (number, changes) in consumers.iter().enumerate() {
             let changes: Vec<_> = changes.iter().map(|(revision, key)| (revision, key, "v")).collect();
-            let detail = serde_json::json!({"after": 2, "changes": changes});
-            let goal = if number + 1 == consumers.len() { "5" } else { "null" };
-            lines.push(format!(
-                r#""process":1,"type":"ok","f":"consume","revision":{goal},"detail":{detail}"#
-            ));
+            let goal = (number + 1 == consumers.len()).then_some(5);
+            let detail = serde_json::json!({"after": 2, "goal": goal, "changes": changes});
+            lines.push(format!(r#""process":1,"type":"ok","f":"consume","detail":{detail}"#));
         }
         expect(super::check, &lines, violation);
     }

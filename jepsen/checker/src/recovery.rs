@@ -7,7 +7,7 @@ use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
 
 /// The bound in seconds, for a machine that is also busy with other work.
-const BOUND: f64 = 20.0;
+pub(crate) const BOUND: f64 = 20.0;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {

@@ -145,8 +145,6 @@ impl<'a> RevisionOrder<'a> {
             let (revision, writes) = match (operation.done(), self.resolved.get(&number)) {
                 // An operation without a revision says nothing about the order.
                 (Some(Event { revision: None, .. }), _) => continue,
-                // The revision of a feed's consumer is its goal, which was read before it began.
-                (Some(Event { f: Function::Consume, .. }), _) => continue,
                 (Some(end), _) => (end.revision.unwrap_or(0), changed(end)),
                 (None, Some(revision)) => (*revision, true),
                 (None, None) => continue,
@@ -224,12 +222,6 @@ mod tests {
     fn a_read_sees_the_newest_write() {
         let good = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"x","found_at":2,"revision":2"#;
         after_w1(&[READ, good], None);
-    }
-
-    #[test]
-    fn the_goal_of_a_consumer_may_be_old() {
-        let begin = r#""process":2,"type":"invoke","f":"consume""#;
-        after_w1(&[begin, r#""process":2,"type":"ok","f":"consume","revision":1"#], None);
     }
 
     #[test]

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Verdict;
 use crate::history::{Event, Function, History, Kind, Operation};
+use crate::{Verdict, recovery};
 
 /// Maximum seconds between two writes through a member, for a machine that is also busy with other
 /// work.
@@ -77,23 +77,33 @@ fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
     tried[&true]
 }
 
+/// A time without a write through one member.
+#[derive(Clone, Copy)]
+struct Pause {
+    /// Its beginning, in nanoseconds.
+    since: u64,
+    /// How long it may last, in seconds.
+    bound: f64,
+}
+
 /// The longest time without a write through any one member while only faults from `FAULTS` are
-/// active. After another fault, it counts from a member's first write: `recovery` limits the time until then.
+/// active. The first write after another fault may take as long as any recovery.
 fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
     let probes = |event: &&Event| event.f == Function::Probe && event.kind == Kind::Ok;
     let nodes: BTreeSet<&str> =
         history.iter().filter(probes).filter_map(|event| event.node.as_deref()).collect();
-    let (mut open, mut last, mut longest): (Vec<&str>, BTreeMap<&str, u64>, f64) =
-        (Vec::new(), BTreeMap::new(), 0.0);
+    let mut open: Vec<&str> = Vec::new();
+    let mut pauses: BTreeMap<&str, Pause> = BTreeMap::new();
+    let mut longest: f64 = 0.0;
     for event in history {
         let name = event.value.as_deref().unwrap_or_default();
         let alone = !open.is_empty() && open.iter().all(|fault| FAULTS.contains(fault));
-        let mut served = |node: &str, last: u64| {
-            let pause = event.time.saturating_sub(last) as f64 / 1e9;
-            longest = longest.max(pause);
-            if pause > BOUND {
+        let mut end = |node: &str, pause: Pause| {
+            let seconds = event.time.saturating_sub(pause.since) as f64 / 1e9;
+            longest = longest.max(seconds);
+            if seconds > pause.bound {
                 violations.push(format!(
-                    "event {}: {node} accepted no write for {pause:.1} s during {open:?}",
+                    "event {}: {node} accepted no write for {seconds:.1} s during {open:?}",
                     event.index
                 ));
             }
@@ -101,23 +111,21 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
         match event.f {
             Function::Probe if event.kind == Kind::Ok && alone => {
                 let Some(node) = event.node.as_deref() else { continue };
-                if let Some(last) = last.insert(node, event.time) {
-                    served(node, last);
+                if let Some(pause) = pauses.insert(node, Pause { since: event.time, bound: BOUND }) {
+                    end(node, pause);
                 }
             }
             Function::Break | Function::Heal => {
                 if alone {
-                    last.iter().for_each(|(node, last)| served(node, *last));
+                    pauses.iter().for_each(|(node, pause)| end(node, *pause));
                 }
                 if event.f == Function::Break {
                     open.push(name);
                 } else if let Some(at) = open.iter().position(|fault| *fault == name) {
                     open.remove(at);
                 }
-                last.clear();
-                if FAULTS.contains(&name) {
-                    last.extend(nodes.iter().map(|node| (*node, event.time)));
-                }
+                let bound = if FAULTS.contains(&name) { BOUND } else { recovery::BOUND };
+                pauses = nodes.iter().map(|node| (*node, Pause { since: event.time, bound })).collect();
             }
             _ => {}
         }
@@ -200,5 +208,18 @@ mod tests {
         };
         expect(check, &run(9.0), None);
         expect(check, &run(14.0), Some("n1 accepted no write for 6.0 s"));
+    }
+
+    #[test]
+    fn a_restarted_member_does_not_wait_for_the_end_of_a_ca_rotation() {
+        let lines = [
+            line(-1, "info", "break", 1.0, r#","value":"rotate-ca""#),
+            line(-1, "info", "break", 1.5, r#","value":"kill""#),
+            line(-1, "info", "heal", 2.0, r#","value":"kill""#),
+            line(-1, "info", "heal", 23.0, r#","value":"rotate-ca""#),
+            line(1, "invoke", "probe", 24.0, r#","node":"n1""#),
+            line(1, "ok", "probe", 24.0, r#","node":"n1""#),
+        ];
+        expect(check, &lines, Some("n1 accepted no write for 21.0 s"));
     }
 }

@@ -101,6 +101,8 @@ pub type DeliveredChange = (i64, String, Option<String>);
 pub struct ConsumerDetail {
     /// The revision after which the feed was created.
     pub after: i64,
+    /// The revision that it had to reach. Only the last consumer has one.
+    pub goal: Option<i64>,
     /// The changes, in the order of their delivery.
     pub changes: Vec<DeliveredChange>,
 }

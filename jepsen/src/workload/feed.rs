@@ -1,7 +1,6 @@
 //! A feed of all keys, and `raft-kv feed read` as its consumer, which is killed again and again.
 //!
-//! Each `consume` is the life of one such process, with a [`ConsumerDetail`] at its end. The last one
-//! has the revision that it had to reach.
+//! Each `consume` is the life of one such process, with a [`ConsumerDetail`] at its end.
 
 use std::time::Duration;
 
@@ -86,8 +85,8 @@ fn kill(client: &RecordingClient, mut process: Process, after: i64, goal: Option
     let lines = std::iter::from_fn(|| process.stdout.next_line());
     let changes =
         lines.map(|line| change(&line).unwrap_or_else(|| panic!("the feed delivered {line}"))).collect();
-    let event = Event { revision: goal, ..Event::new(Function::Consume) };
-    client.state().record_done(event.with_detail(&ConsumerDetail { after, changes }));
+    let detail = ConsumerDetail { after, goal, changes };
+    client.state().record_done(Event::new(Function::Consume).with_detail(&detail));
 }
 
 /// Reads a line of `feed read`.

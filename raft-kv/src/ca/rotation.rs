@@ -56,7 +56,9 @@ impl Ca {
             let now = self.member.read(raft_kv_store::read::trusted)?;
             let is_known =
                 |root: &CertificateAuthority| trusted.roots.iter().any(|old| old.digest == root.digest);
-            if now.trust_revision == trusted.trust_revision || !now.roots.iter().all(is_known) {
+            let is_purged = now.rotation_requested && !trusted.rotation_requested;
+            let is_overtaken = is_purged || !now.roots.iter().all(is_known);
+            if is_overtaken || now.trust_revision == trusted.trust_revision {
                 return Err(rejection.into());
             }
             trusted = now;

@@ -17,6 +17,7 @@ use raft_kv_types::{
 
 use super::issue::{Ca, TOKEN_SECRET};
 use super::join_rate_limit::JoinFailure;
+use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::clock::now_seconds;
 use crate::member::context::random;
 
@@ -163,8 +164,8 @@ impl Ca {
         let mut found = find()?;
         if found.is_none() {
             self.join_limiter.admit(from, Instant::now())?;
-            // The token may be newer than the state of this member.
-            self.member.barrier(self.member.runtime.request_timeout()).await?;
+            // The token may be newer than the state of this member. The node waits only a little longer than this.
+            self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
             found = find()?;
         }
         let failed = |why, error| {

@@ -22,7 +22,7 @@ use super::origin::RequestOrigin;
 use super::peers::prove_to_peer;
 use super::renewals::{ConnectionLimits, follow, renew};
 use super::{backup, worker_access};
-use crate::limits::MAX_CONCURRENT_REQUESTS;
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
 use crate::member::receive_snapshot::receive_snapshot;
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
@@ -293,8 +293,9 @@ async fn serve_join_request(
     // With a join token or with --no-create, a node says nothing about a list.
     *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
-        // Only members of the list count as voters of a new cluster.
-        wait_for_voters(&service.member, service.member.runtime.request_timeout()).await?;
+        // Only members of the list count as voters of a new cluster. The node does not know the election timeout,
+        // and must learn the reason before it gives up.
+        wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft_kv_types::CaRequest;
+use raft_kv_types::{CaRequest, Purge, TrustState};
 
 use super::load::Load;
 use super::support::{
@@ -33,7 +33,7 @@ async fn start_load(nodes: &[Node]) -> Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_new_rotation_overtakes_a_request_for_one() {
+async fn a_request_for_a_rotation_is_overtaken_by_a_new_one_but_not_by_a_step() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
@@ -51,6 +51,30 @@ async fn only_a_new_rotation_overtakes_a_request_for_one() {
     assert!(overtaken.to_string().contains("another rotation was started"), "{overtaken}");
     assert!(during.trust_revision < trusted().trust_revision);
     ca.rotate_from(during, None, 3, false).await.unwrap();
+    shut_down(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_from_before_a_purge_does_not_take_the_place_of_the_custom_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let ca = &nodes[0].service().ca;
+    let trusted = || ca.member.read(raft_kv_store::read::trusted).unwrap();
+    let before = trusted();
+    let mut purge = Purge::default();
+    purge.has_custom_root = true;
+    nodes[0].client().purge(purge).await.unwrap();
+    eventually("the data key is replaced", async || {
+        let sealing = ca.member.read(raft_kv_store::read::sealing).unwrap();
+        (sealing.is_settled() && ca.member.keyring.active() == sealing.active).then_some(())
+    })
+    .await;
+
+    // The old data key is gone, so the request has the root's key as it is sealed now.
+    let before = TrustState { roots: trusted().roots, ..before };
+    let overtaken = ca.rotate_from(before, None, 3, false).await.unwrap_err();
+    assert!(overtaken.to_string().contains("another rotation was started"), "{overtaken}");
+    assert!(trusted().rotation_requested);
     shut_down(nodes).await;
 }
 

@@ -231,4 +231,9 @@ mod tests {
         check("C1728A", &["b"]);
         check("be8f000000000001", &["a"]);
     }
+
+    #[test]
+    fn an_empty_argument_does_not_select_the_nodes_without_a_name() {
+        assert!(NodeId::select("", &[NodeId(1)], |id| (*id, "")).is_empty());
+    }
 }

@@ -16,10 +16,12 @@ use crate::program::BoxError;
 
 /// The interval at which `--follow` looks for new output and new tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The characters of a task's ID that are shown. Fewer would too often be the name of a service, such as `db`.
+const SHORT_ID: usize = 6;
 
 #[derive(clap::Args, Debug)]
 pub struct LogsArgs {
-    /// A service, or the first characters of a task's ID
+    /// A service, or a task's ID; its first six characters are enough
     #[arg(value_name = "SERVICE|TASK")]
     name: String,
     /// Wait for more output
@@ -57,10 +59,11 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
     loop {
         let tasks: Vec<Task> = serde_json::from_value(control::send(data_dir, &ManagerCommand::Ps)?)?;
         for Task { id, service, slot, node, log } in tasks {
-            let Some(path) = log.filter(|_| service == args.name || id.starts_with(&args.name)) else {
+            let is_this_task = args.name.len() >= SHORT_ID && id.starts_with(&args.name);
+            let Some(path) = log.filter(|_| service == args.name || is_this_task) else {
                 continue;
             };
-            let name = format!("{service}.{slot}.{id:.6}@{}", node.unwrap_or_default());
+            let name = format!("{service}.{slot}.{id:.SHORT_ID$}@{}", node.unwrap_or_default());
             let log = logs.entry(id).or_insert_with(|| {
                 let log = LogReader::open(path, args.tail.unwrap_or(usize::MAX));
                 log.inspect_err(|error| eprintln!("{name} has no log on this machine: {error}")).ok()

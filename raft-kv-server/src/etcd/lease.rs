@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
-use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
@@ -66,7 +65,7 @@ impl Lease for EtcdApi {
         let client = move || etcd.client_for(&identity);
         if !needs_leader {
             return Ok(Response::new(
-                renewals(client, DEFAULT_REQUEST_TIMEOUT, request.into_inner()).boxed(),
+                renewals(client, self.own_client().timeout(), request.into_inner()).boxed(),
             ));
         }
         // The leases have little time. The timeout is for a member that hears its leader, but can't reach it.

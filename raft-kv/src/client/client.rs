@@ -175,7 +175,8 @@ impl Client {
     }
 
     /// The same client with another timeout for requests, at most [`limits::MAX_TIMEOUT`]. A
-    /// member elsewhere applies its own [`limits::DEFAULT_REQUEST_TIMEOUT`] as well.
+    /// member elsewhere applies its own as well: [`limits::DEFAULT_REQUEST_TIMEOUT`], or more
+    /// if it has a longer election timeout.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout.min(limits::MAX_TIMEOUT);
@@ -191,7 +192,8 @@ impl Client {
         self
     }
 
-    pub(crate) fn timeout(&self) -> Duration {
+    /// How long a request may take; see [`with_timeout`](Self::with_timeout).
+    pub fn timeout(&self) -> Duration {
         self.timeout
     }
 

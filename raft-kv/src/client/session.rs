@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_net::log_panic;
 use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Compare, LeaseId, RangeRequest, WatchBatch, WatchRequest};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, oneshot, watch};
@@ -186,6 +187,13 @@ impl Session {
     {
         loop {
             match self.while_alive(request()).await? {
+                // This will not pass by itself, but giving up could leave a key behind.
+                Err(error @ Error::Unknown(Unknown::UnreadableResponse)) => {
+                    static UNREADABLE: LogLimit = LogLimit::new();
+                    if let Some(omitted) = UNREADABLE.admit() {
+                        tracing::warn!(%error, omitted, "a request for a lock has failed; retrying");
+                    }
+                }
                 Err(Error::NotDone(_) | Error::Unknown(_)) => {}
                 known => return known,
             }

@@ -201,9 +201,7 @@ impl RemoteWatch {
                     }
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),
-                // Another member would send the same.
-                Err(error @ Error::Unknown(Unknown::UnreadableResponse)) => return Err(error),
-                Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => {
+                Err(error) if error.is_transient() => {
                     static LAGGING: LogLimit = LogLimit::new();
                     if let Error::NotDone(NotDone::Lagging { max_lag }) = error
                         && let Some(omitted) = LAGGING.admit()

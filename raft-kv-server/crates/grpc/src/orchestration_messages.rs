@@ -366,3 +366,24 @@ pub fn alert(alert: Alert) -> AlertRecord {
         ended: alert.ended.map_or(0, time),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::error::{NotDone, Unknown};
+
+    use super::*;
+
+    #[test]
+    fn an_error_of_a_newer_build_keeps_its_class() {
+        let with_new_reason = |known: Error| {
+            let mut encoded = known.to_bytes().to_vec();
+            *encoded.last_mut().unwrap() = u8::MAX;
+            let mut status = Status::unavailable("");
+            status.metadata_mut().insert_bin(ERROR, MetadataValue::from_bytes(&encoded));
+            to_error(&status).unwrap()
+        };
+        assert!(matches!(with_new_reason(Rejection::EmptyKey.into()), Error::Rejected(_)));
+        assert!(matches!(with_new_reason(Error::NotDone(NotDone::Busy)), Error::NotDone(_)));
+        assert!(matches!(with_new_reason(Error::Unknown(Unknown::Deadline)), Error::Unknown(_)));
+    }
+}

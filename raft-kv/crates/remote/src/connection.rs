@@ -406,8 +406,7 @@ impl RemoteConnection {
                         Err(error @ Error::NotDone(NotDone::Witness)) if self.endpoints.lock().len() == 1 => {
                             return Err(error);
                         }
-                        Err(error @ Error::Unknown(Unknown::UnreadableResponse)) => return Err(error),
-                        Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => {
+                        Err(error) if error.is_transient() => {
                             self.discard(&dialer);
                             error
                         }

@@ -39,6 +39,15 @@ impl Error {
         }
     }
 
+    /// Whether a read that has failed with this error may succeed later, or on another member. This does not
+    /// make it safe to repeat a write: see [`Error::Unknown`].
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Rejected(_) | Self::Unknown(Unknown::UnreadableResponse) => false,
+            Self::NotDone(_) | Self::Unknown(_) | Self::Stopped(_) => true,
+        }
+    }
+
     /// The same error as it is shown to a worker. Workers must not learn about members or about
     /// other clients' data, so such details are removed.
     #[must_use]
@@ -851,3 +860,17 @@ impl StorageFailure {
 const DAMAGED: &str = "the data of this member is damaged: restart it, and it gets its data from the \
     other members; if they reject it, remove it from the cluster (`raft-kv member rm`), empty its data \
     directory and let it join again";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_that_every_member_would_repeat_is_not_transient() {
+        assert!(!Error::Rejected(Rejection::EmptyKey).is_transient());
+        assert!(!Error::Unknown(Unknown::UnreadableResponse).is_transient());
+        assert!(Error::Unknown(Unknown::ConnectionLost).is_transient());
+        assert!(Error::NotDone(NotDone::NoLeader).is_transient());
+        assert!(Error::Stopped("the disk has failed".into()).is_transient());
+    }
+}

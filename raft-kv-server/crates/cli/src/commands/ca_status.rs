@@ -176,9 +176,9 @@ impl RotationProgress {
             ),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
-                let kept = list("still with an old certificate", &self.pending);
+                let kept = list("old certificates that stay valid until they expire", &self.pending);
                 let excluded = list("excluded", &self.excluded);
-                format!("{phase}    only root {root} is trusted{kept}{excluded}\n")
+                format!("{phase}    root {root}{kept}{excluded}\n")
             }
             phase => {
                 let ready = self.ready();
@@ -256,8 +256,8 @@ impl<'a> RotationFollower<'a> {
         loop {
             let failure: Failure = match self.client.ca_status().await {
                 Ok(status) => return Ok(status),
-                Err(error @ Error::Rejected(Rejection::CertificateRejected { .. }))
-                | Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => error.into(),
+                Err(error @ Error::Rejected(Rejection::CertificateRejected { .. })) => error.into(),
+                Err(error) if error.is_transient() => error.into(),
                 Err(error) => return Err(error.into()),
             };
             if Instant::now() >= until {
@@ -489,7 +489,7 @@ mod tests {
         );
         status.replaced.push(old);
         assert!(
-            text(&status).ends_with("certificate: build (client 0000000000000002)\n"),
+            text(&status).ends_with("valid until they expire: build (client 0000000000000002)\n"),
             "{}",
             text(&status)
         );

@@ -7,6 +7,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use raft_kv::{Config, Node};
 //!
+//! let _log = raft_kv::logging::init();
 //! let config = Config::new("data/manager-1", "manager-1", "192.0.2.1:2380".parse()?);
 //! let node = Node::start(config).await?; // creates a cluster, or reopens the member
 //! let client = node.client();
@@ -26,6 +27,7 @@
 //! * [`locks`]: sessions, locks and elections. [`testing`]: a cluster in one line.
 //! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`], [`history`] and
 //!   [`repair`] protect the data.
+//! * [`logging`]: a log that can't stop the member.
 //! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
 //!
 //! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`. The crate
@@ -48,6 +50,7 @@
 //   ca             issues and renews certificates, checks tokens, rotates the root
 //   member         the running member: configuration, data directory, keys, proposals and reads
 //   runtime        the threads around the replica: Raft, log, apply, snapshots
+//   logging        the queue between `tracing` and standard error
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
 // process or over QUIC. An error says whether the request was rejected, not done, or has an unknown
@@ -55,10 +58,14 @@
 //
 // It must not know gRPC, HTTP, etcd's messages or the command line.
 
+// These macros can block and panic. `logging` has replacements.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
 mod backup;
 mod ca;
 mod client;
 pub mod limits;
+pub mod logging;
 mod member;
 mod mutation;
 pub mod orchestration;

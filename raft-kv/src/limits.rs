@@ -146,6 +146,15 @@ pub const TASK_ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum length of the reported error of a background task, in bytes.
 pub const MAX_TASK_ERROR_BYTES: usize = 512;
 
+// The log on standard error
+
+/// Maximum size of the log lines that wait to be written, in bytes. Further ones are lost.
+pub const LOG_QUEUE_BYTES: usize = 4 * 1024 * 1024;
+/// The same for the audit lines of changes, which other lines can't displace.
+pub const AUDIT_QUEUE_BYTES: usize = 16 * 1024 * 1024;
+/// How long a process that exits waits for its last log lines to be written.
+pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
 // Requests in progress
 
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget

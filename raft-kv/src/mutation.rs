@@ -61,4 +61,6 @@ raft_kv_types::mutations! {
     AdmitPeerFromAnywhere,
     /// The errors of a background task do not affect its health.
     IgnoreTaskErrors,
+    /// The audit lines of changes are lost like other log lines.
+    DropAuditLines,
 }

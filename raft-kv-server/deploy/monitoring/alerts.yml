@@ -122,6 +122,17 @@ groups:
             and the log of the member say why.
           runbook: docs/src/operate/troubleshooting.md#a-background-task-is-failing
 
+      - alert: RaftKvLogLinesLost
+        expr: increase(raft_kv_log_lost_lines_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The log of a member has gaps.
+          description: >-
+            {{ $labels.instance }} has lost log lines within the last hour. Check the disk or the program
+            that receives its standard error.
+          runbook: docs/src/operate/monitoring.md#if-the-log-cannot-be-written
+
       - alert: RaftKvCertificateExpires
         expr: max by (job, namespace) (raft_kv_alerts{cause="certificate-expires"}) > 0
         for: 10m

@@ -258,6 +258,8 @@ pub(super) fn resident_bytes() -> Option<u64> {
 /// metrics of Prometheus client libraries, as far as /proc provides them.
 fn process(registry: &mut Registry, has_leader: bool) {
     gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
+    let help = "Number of log lines that were lost, because standard error failed or was too slow";
+    counter(registry, "raft_kv_log_lost_lines", help, raft_kv::logging::lost_lines());
     if let Some(resident) = resident_bytes() {
         let help = "Resident memory size in bytes";
         gauge(registry, "process_resident_memory_bytes", help, resident.cast_signed());

@@ -57,9 +57,8 @@ pub(super) struct AbortOnPanic;
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!(
-                "raft-kv: internal error in a thread of the node; aborting the process (see the panic above)"
-            );
+            tracing::error!("internal error in a thread of the member; aborting (see the panic above)");
+            crate::logging::flush();
             std::process::abort();
         }
     }

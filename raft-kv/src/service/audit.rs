@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::Identity;
 use raft_kv_store::Command;
@@ -39,6 +40,8 @@ struct AuditLine<'a> {
     limit: &'a LogLimit,
     authorized: bool,
     is_rejected: bool,
+    /// Whether the request may have changed something.
+    is_change: bool,
     result: String,
 }
 
@@ -61,6 +64,7 @@ impl AuditEntry<'_> {
             Err(Error::Unknown(_)) => {}
             Err(error) => {
                 line.is_rejected = matches!(error, Error::Rejected(_));
+                line.is_change &= matches!(error, Error::Stopped(_));
                 line.result = error.to_string();
             }
         }
@@ -120,7 +124,10 @@ impl Drop for AuditLine<'_> {
         let [caller, object, result] =
             [&self.caller, &self.object, &self.result].map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
         let object = Some(object).filter(|object| !object.is_empty());
-        if level == Level::INFO {
+        if level == Level::INFO && self.authorized && self.is_change {
+            // Without the field `omitted`, the log keeps it when it has to drop others.
+            tracing::info!(target: "audit", action, caller, from, object, result);
+        } else if level == Level::INFO {
             tracing::info!(target: "audit", action, caller, from, object, result, omitted);
         } else {
             tracing::debug!(target: "audit", action, caller, from, object, result, omitted);
@@ -208,7 +215,8 @@ impl AuditLog {
             }
             _ => &self.limits.requests,
         };
-        self.entry(origin, level, (action, object), limit)
+        let is_change = described.effect != Effect::Read && !matches!(request, Request::Authenticate { .. });
+        self.entry(origin, level, (action, object), limit, is_change)
     }
 
     /// Serves a request and writes its line.
@@ -229,7 +237,7 @@ impl AuditLog {
         if *error == Error::from(AuthRejection::InvalidToken) {
             let action = ("login", "token".into());
             let limit = &self.limits.tokens;
-            self.entry(origin, Level::INFO, action, limit).end(&Err::<(), _>(error.clone()));
+            self.entry(origin, Level::INFO, action, limit, false).end(&Err::<(), _>(error.clone()));
         }
     }
 
@@ -239,6 +247,7 @@ impl AuditLog {
         level: Level,
         (action, object): (&'static str, String),
         limit: &'a LogLimit,
+        is_change: bool,
     ) -> AuditEntry<'a> {
         AuditEntry(Some(Box::new(AuditLine {
             log: self,
@@ -252,6 +261,7 @@ impl AuditLog {
             // If the caller gives up, the outcome stays unknown.
             result: "unknown".into(),
             is_rejected: false,
+            is_change,
         })))
     }
 

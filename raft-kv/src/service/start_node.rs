@@ -39,7 +39,7 @@ use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
 use crate::ca::unknown_peer::vouch;
 use crate::limits;
 use crate::member::addresses::advertised;
-use crate::member::background_tasks::{BackgroundTasks, TaskRegistry};
+use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult, TaskRegistry};
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::compare_data::{CompareTask, HASH_TIMEOUT};
 use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
@@ -56,6 +56,7 @@ use crate::member::other_members::OtherMembers;
 use crate::member::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
 use crate::member::reclaim::ReclaimTask;
 use crate::member::start_error::StartError;
+use crate::member::task_health::TaskError;
 use crate::member::transport::MemberTransport;
 use crate::member::unlock::open_keystore;
 use crate::member::{membership, metadata_copies, transport};
@@ -441,11 +442,20 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
+    tasks.repeat("log-output", (), |()| check_log_output().boxed());
     let comparison = CompareTask::new(member.clone(), tuning.compare_every);
     tasks.repeat_within(2 * HASH_TIMEOUT, "compare-data", comparison, |task| task.round().boxed());
     tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
     scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
     tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
+}
+
+/// Reports a log that is stuck or loses lines.
+async fn check_log_output() -> RoundResult {
+    match crate::logging::problem() {
+        Some(why) => Err(TaskError::Other(why)),
+        None => Ok(NextRound::after(limits::ALERT_CHECK_INTERVAL)),
+    }
 }
 
 fn new_service(

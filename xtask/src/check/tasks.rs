@@ -17,6 +17,8 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/runtime/snapshots.rs", 1),
     ("raft-kv/src/runtime/threads.rs", 1),
     ("raft-kv-server/src/listener/client_tls.rs", 1),
+    // A background task reports a thread that writes no more.
+    ("raft-kv/src/logging/queue.rs", 1),
     // One listener that is reported, and tasks for single connections.
     ("raft-kv/crates/net/src/endpoint.rs", 3),
     ("raft-kv-server/src/listener/monitoring.rs", 2),

@@ -1,16 +1,12 @@
 //! Runs the command of the command line and converts its result to an exit code.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::LazyLock;
 
 use clap::error::ErrorKind;
-use tracing::{Event, Level};
-use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent};
-use tracing_subscriber::{EnvFilter, Registry};
+use raft_kv::logging::{self, FlushGuard, Format, journal_priority};
+use tracing::Level;
 
 use crate::args::{Cli, Command};
 use crate::commands::{
@@ -20,7 +16,7 @@ use crate::commands::{
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::secret::reject_in;
-use crate::terminal_text::{escape_hidden, escape_line};
+use crate::terminal_text::escape_hidden;
 use crate::{console, serve, settings};
 
 pub fn main() -> ExitCode {
@@ -40,6 +36,7 @@ pub fn main() -> ExitCode {
     let runs_member = runs_member(&cli.command);
     let code = match start(cli) {
         Ok(()) => 0,
+        Err(failure) if runs_member => report_member_failure(&failure, json),
         Err(failure) => report_failure(&failure, json),
     };
     if runs_member {
@@ -94,13 +91,23 @@ pub fn report_usage_error(error: &clap::Error) -> ExitCode {
 
 /// Prints the error at the end of standard error.
 pub fn report_failure(failure: &Failure, json: bool) -> u8 {
-    let text = failure.render(json);
-    let (text, priority) = if json { (text, "") } else { (escape_hidden(&text), priority(Level::ERROR)) };
-    for line in text.lines() {
-        // Standard error may be closed; the exit code is still correct.
-        let _ = writeln!(std::io::stderr(), "{priority}{line}");
-    }
+    // Standard error may be closed; the exit code is still correct.
+    let _ = std::io::stderr().write_all(failure_text(failure, json).as_bytes());
     failure.kind.exit_code()
+}
+
+/// Like [`report_failure`], but returns even if nobody reads the log, so that the member can be restarted.
+pub fn report_member_failure(failure: &Failure, json: bool) -> u8 {
+    logging::eprint(failure_text(failure, json));
+    logging::flush();
+    failure.kind.exit_code()
+}
+
+fn failure_text(failure: &Failure, json: bool) -> String {
+    let text = failure.render(json);
+    let (text, priority) =
+        if json { (text, "") } else { (escape_hidden(&text), journal_priority(Level::ERROR)) };
+    text.lines().map(|line| format!("{priority}{line}\n")).collect()
 }
 
 fn start(mut cli: Cli) -> Result<(), Failure> {
@@ -110,7 +117,7 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
         args.settings = settings::load(args.config.as_deref())?.valid()?;
         log_filter = args.settings.log.clone();
     }
-    log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
+    let _log = log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
     // A client sends only a few requests.
     let mut builder = if runs_member {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -134,51 +141,14 @@ fn worker_threads() -> usize {
 
 /// The log filter if none is given. Other libraries log only errors, because any
 /// connection can cause some of their warnings.
-fn default_filter(level: &str) -> EnvFilter {
+fn default_filter(level: &str) -> String {
     // The names of this repository's crates begin with `raft`. The audit log has its own target.
-    EnvFilter::new(format!("error,raft={level},audit={level}"))
+    format!("error,raft={level},audit={level}")
 }
 
-pub fn log_to_stderr(filter: Option<&str>, level: &str, json: bool) {
-    let filter = filter.and_then(|filter| EnvFilter::try_new(filter).ok());
-    let filter = filter.unwrap_or_else(|| default_filter(level));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    if json { log.json().init() } else { log.with_ansi(false).map_event_format(WithPriority).init() }
-}
-
-/// Log lines that begin with their priority, if they go to the journal. Each event has one line, whatever text
-/// from other nodes it contains.
-struct WithPriority(Format);
-
-impl FormatEvent<Registry, DefaultFields> for WithPriority {
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, Registry, DefaultFields>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        writer.write_str(priority(*event.metadata().level()))?;
-        let mut line = String::new();
-        self.0.format_event(context, Writer::new(&mut line), event)?;
-        writeln!(writer, "{}", escape_line(line.trim_end_matches('\n')))
-    }
-}
-
-/// How a line begins from which systemd's journal reads the priority. Empty if standard error does not
-/// go to the journal.
-fn priority(level: Level) -> &'static str {
-    static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
-        let journal = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-        rustix::fs::fstat(std::io::stderr())
-            .is_ok_and(|stderr| journal == format!("{}:{}", stderr.st_dev, stderr.st_ino))
-    });
-    match level {
-        _ if !*IS_JOURNAL => "",
-        Level::ERROR => "<3>",
-        Level::WARN => "<4>",
-        Level::INFO => "<6>",
-        _ => "<7>",
-    }
+pub fn log_to_stderr(filter: Option<&str>, level: &str, json: bool) -> FlushGuard {
+    let format = if json { Format::Json } else { Format::Text };
+    logging::init_with(format, filter.unwrap_or(&default_filter(level)))
 }
 
 async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> {
@@ -238,18 +208,6 @@ mod tests {
     use tracing::enabled;
 
     use super::*;
-
-    #[test]
-    fn foreign_text_stays_on_its_line() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).with_ansi(false);
-        tracing::subscriber::with_default(log.map_event_format(WithPriority).finish(), || {
-            let reason = "no\r\n2026-12-28T10:00:00Z  INFO audit: forged";
-            tracing::warn!(%reason, "failed: {reason}");
-        });
-        let written = std::fs::read_to_string(file.path()).unwrap();
-        assert!(written.lines().count() == 1 && !written.contains('\r'), "{written}");
-    }
 
     #[test]
     fn own_messages_are_logged_and_warnings_of_other_libraries_are_not() {

@@ -35,6 +35,7 @@ pub fn restart(why: &str, unlock_key: Option<&UnlockKey>) -> Failure {
         Err(error) => return failed(&format!("; failed to restart it: {error}")),
     };
     tracing::warn!("restarting this member to fetch its data from the other members");
+    raft_kv::logging::flush();
     let error = match command(&program, std::env::args_os().skip(1), unlock_key) {
         Ok(mut command) => command.arg0("raft-kv").env(RESTART_COUNT, (restarts() + 1).to_string()).exec(),
         Err(error) => error,

@@ -41,6 +41,7 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Opens the member in the data directory. If there is none, a new member creates a cluster or joins
 /// one. Then runs the member.
 pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failure> {
+    output.never_wait();
     variables::log_unknown();
     // Reading files can block. Until signals are watched, they end the process.
     let client_tls = check::client_tls(&settings)?;
@@ -394,8 +395,9 @@ async fn serve(
 
 /// Exits the process of a member without running exit functions. They would destroy the locks of
 /// RocksDB's threads, which might still run and then abort the process with another exit code.
-/// Acknowledged data is already on disk, and all output is already flushed.
+/// Acknowledged data is already on disk.
 pub fn exit_immediately(code: i32) -> ! {
+    raft_kv::logging::flush();
     // The first build of a profile-guided optimization writes its counts in an exit function.
     if option_env!("PGO_COUNTERS").is_some() {
         std::process::exit(code);

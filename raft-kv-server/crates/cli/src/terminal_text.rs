@@ -1,4 +1,4 @@
-//! Makes foreign text safe for a terminal or a log.
+//! Makes foreign text safe for a terminal.
 
 /// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden characters
 /// become escape sequences.
@@ -12,11 +12,6 @@ pub fn escape_hidden(text: &str) -> String {
         }
     }
     out
-}
-
-/// Like [`escape_hidden`], for text that must stay on one line.
-pub fn escape_line(text: &str) -> String {
-    escape_hidden(text).replace('\n', "\\n")
 }
 
 /// Characters that a terminal does not show as themselves: control characters, and marks that

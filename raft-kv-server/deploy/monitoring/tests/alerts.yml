@@ -87,6 +87,18 @@ tests:
           - labels: ALERTS{alertname="RaftKvBackgroundTaskFailing", alertstate="firing", instance="a", task="alerts", severity="warning"}
             value: 1
 
+  - name: log lines are lost
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_log_lost_lines_total{instance="a"}', values: 0 0 3x3}
+      - {series: 'raft_kv_log_lost_lines_total{instance="b"}', values: 3x5}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 5m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvLogLinesLost", alertstate="firing", instance="a", severity="warning"}
+            value: 1
+
   - name: a feed has expired
     interval: 1m
     input_series:

@@ -21,6 +21,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use raft_kv::logging::{self, Format};
 use tokio::runtime::Builder;
 
 use crate::control::ManagerCommand;
@@ -53,12 +54,11 @@ enum Action {
 }
 
 fn main() -> ExitCode {
-    let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "warn".into());
-    tracing_subscriber::fmt().with_writer(io::stderr).with_env_filter(filter).init();
+    let _log = logging::init_with(Format::Text, std::env::var("RUST_LOG").as_deref().unwrap_or("warn"));
     match run(Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("orchestrator: {why}");
+            logging::eprint(format!("orchestrator: {why}\n"));
             ExitCode::FAILURE
         }
     }

@@ -68,7 +68,7 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
         "etcd_url": node.client_url(),
         "data_dir": data_dir,
     });
-    println!("{line}");
+    raft_kv::logging::print(format!("{line}\n"));
     tokio::select! {
         error = node.stopped() => return Err(error.into()),
         () = stop => {}

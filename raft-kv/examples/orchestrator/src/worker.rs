@@ -53,7 +53,7 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     let mut processes = TaskProcesses::open(&tasks, reports)?;
     let mut agent = Agent::start(config).await?;
     let reporter = agent.reporter();
-    println!("{}", serde_json::json!({ "event": "working", "name": name }));
+    raft_kv::logging::print(format!("{}\n", serde_json::json!({ "event": "working", "name": name })));
     loop {
         tokio::select! {
             changes = agent.next() => apply_changes(&mut processes, &agent, changes?)?,

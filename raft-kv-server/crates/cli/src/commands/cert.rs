@@ -111,6 +111,7 @@ async fn renew(
             return output.print(|| &renewed, || renewals_text(&renewed));
         }
     }
+    output.never_wait();
     let client = Client::connect_renewing(&endpoints, &dir).await?;
     let mut renewals = client.renewals().expect("a renewing client reports its renewals");
     loop {

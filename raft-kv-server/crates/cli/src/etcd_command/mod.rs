@@ -18,7 +18,7 @@ use self::translate::{EtcdOptions, Machine, translate, without_effect};
 use crate::args::Cli;
 use crate::failure::{Failure, Kind};
 use crate::output::printed_commands::shell_word;
-use crate::run::{log_to_stderr, report_failure, report_usage_error};
+use crate::run::{log_to_stderr, report_member_failure, report_usage_error};
 use crate::secret::{JOIN_TOKEN, reject_in};
 
 /// The options of etcd, if this process was started as `etcd` or as `raft-kv etcd`.
@@ -45,18 +45,19 @@ pub fn main(words: &[OsString]) -> ExitCode {
         println!("etcd Version: {ETCD_VERSION}\nraft-kv Version: {}", env!("CARGO_PKG_VERSION"));
         return ExitCode::SUCCESS;
     }
-    ExitCode::from(report_failure(&run(&words), false))
+    ExitCode::from(report_member_failure(&run(&words), false))
 }
 
 /// Replaces this process by the member. Returns only if that fails.
 fn run(words: &[String]) -> Failure {
-    log_to_stderr(None, "info", false);
+    let log = log_to_stderr(None, "info", false);
     let words = match start_words(words) {
         Ok(words) => words,
         Err(failure) => return failure,
     };
     let command = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     tracing::info!("the options of etcd mean: raft-kv start {command}");
+    drop(log);
     let error = match std::env::current_exe() {
         // In an image, the program can have the name of etcd, too.
         Ok(program) => Command::new(program).arg0("raft-kv").arg("start").args(words).exec(),

@@ -11,13 +11,13 @@ pub mod state_keys;
 pub mod text;
 pub mod value_diff;
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 
 use anstream::{AutoStream, ColorChoice};
 use raft_kv::cluster::{Member, MemberLabels, MemberRole, Placements};
 use raft_kv::kv::LeaseStatus;
 use raft_kv::monitoring::{Info, TransferStatus};
-use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision};
+use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision, logging};
 use serde::Serialize;
 
 use self::state_keys::shown_value;
@@ -35,13 +35,20 @@ pub struct Output {
     json: bool,
     /// Whether it is a terminal with colors, and `NO_COLOR` is not set.
     has_colors: bool,
-    out: io::StdoutLock<'static>,
+    /// `None` after [`never_wait`](Self::never_wait).
+    out: Option<io::StdoutLock<'static>>,
 }
 
 impl Output {
     pub fn new(json: bool) -> Self {
         let out = io::stdout().lock();
-        Self { json, has_colors: AutoStream::choice(&out) != ColorChoice::Never, out }
+        Self { json, has_colors: AutoStream::choice(&out) != ColorChoice::Never, out: Some(out) }
+    }
+
+    /// For a service, whose output only reports on its work: like its log, the output is lost if it can't be
+    /// written.
+    pub fn never_wait(&mut self) {
+        self.out = None;
     }
 
     /// Whether the format is JSON.
@@ -68,14 +75,22 @@ impl Output {
     /// contains only the result. Programs get the same information in JSON.
     pub fn advise(&self, text: &str) {
         if !self.json {
-            // Standard error may be closed; the command has succeeded.
-            let _ = writeln!(io::stderr(), "{text}");
+            logging::eprint(format!("{text}\n"));
+            logging::flush();
         }
     }
 
     /// Writes bytes as they are, and flushes them.
     pub fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.out.write_all(bytes).and_then(|()| self.out.flush()).or_else(|error| match error.kind() {
+        let Some(out) = &mut self.out else {
+            logging::print(bytes);
+            return Ok(());
+        };
+        // On a terminal, a warning comes before the result.
+        if out.is_terminal() {
+            logging::flush();
+        }
+        out.write_all(bytes).and_then(|()| out.flush()).or_else(|error| match error.kind() {
             // The reader has closed the pipe, as in `… | head -1`. This is not an error, and there
             // is nothing left to do.
             io::ErrorKind::BrokenPipe => std::process::exit(0),

@@ -2,11 +2,12 @@
 //! removed at the end. Scripts get nothing, except for a line of JSON each second from migrations.
 
 use std::fs;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use raft_kv::logging;
 use serde::Serialize;
 
 /// Commands that are faster show no progress.
@@ -66,8 +67,11 @@ impl Progress {
         if self.json {
             print(&Line::Message { progress: stage, message: text });
         } else {
-            // Standard error may be closed.
-            let _ = writeln!(std::io::stderr(), "{stage:<8} {text}");
+            logging::eprint(format!("{stage:<8} {text}\n"));
+            // The next bar is drawn below it.
+            if std::io::stderr().is_terminal() {
+                logging::flush();
+            }
         }
     }
 
@@ -126,7 +130,7 @@ impl Progress {
 }
 
 fn print(line: &Line) {
-    let _ = writeln!(std::io::stderr(), "{}", serde_json::to_string(line).expect("it has no maps"));
+    logging::eprint(serde_json::to_string(line).expect("it has no maps") + "\n");
 }
 
 /// How to measure the progress of a command that does nothing else: by what this process reads or writes.

@@ -66,5 +66,6 @@ mod tenants;
 mod theft;
 mod tokens;
 mod traces;
+mod unwritable_log;
 mod usage;
 mod workers;

@@ -11,6 +11,7 @@ use raft_kv::backups::{
 };
 use raft_kv::unix_time::to_seconds;
 use serde::Serialize;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::object_storage::location;
@@ -28,24 +29,35 @@ use crate::signals::Signals;
 const LAG_WARNING_FACTOR: u32 = 6;
 
 pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
-    let plan = plan(&args.schedule, read_backup_key(args.key_file.as_deref())?);
+    let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?);
     let folder = location(&args.dir)?;
     let mut signals = Signals::new()?;
     let mut metrics = ArchiveMetrics::default();
     let client = connect_for_long(&args.connect).await?;
-    let report = |event: &ArchiveEvent| {
-        log(event, &plan);
+    output.never_wait();
+    let (page, pages) = watch::channel(String::new());
+    let report = move |event: &ArchiveEvent| {
+        log(event, plan);
         metrics.note(event);
-        if let Some(file) = &args.metrics_file
-            && let Err(error) = write_metrics_file(file, &metrics.page())
-        {
+        page.send_replace(metrics.page());
+        output.print(|| event_json(event), || event_text(event)).expect("it only adds to a queue");
+    };
+    let archive = client.archive(folder, plan, signals.next(), report);
+    let (archived, ()) = tokio::join!(archive, write_metrics(args.metrics_file.as_deref(), pages));
+    Ok(archived?)
+}
+
+/// Keeps the latest page in `file`. Archiving does not wait for its disk.
+async fn write_metrics(file: Option<&Path>, mut pages: watch::Receiver<String>) {
+    let Some(file) = file else { return };
+    while pages.changed().await.is_ok() {
+        let path = file.to_owned();
+        let page = pages.borrow_and_update().clone();
+        let written = spawn_blocking(move || write_metrics_file(&path, &page)).await;
+        if let Err(error) = written.expect("writing a file does not panic") {
             tracing::warn!(file = %file.display(), %error, "failed to write the metrics file");
         }
-        if let Err(failure) = output.print(|| event_json(event), || event_text(event)) {
-            tracing::warn!(%failure, "failed to print an event");
-        }
-    };
-    Ok(client.archive(folder, &plan, signals.next(), report).await?)
+    }
 }
 
 fn plan(args: &ArchiveScheduleArgs, key: Option<BackupKey>) -> ArchivePlan {

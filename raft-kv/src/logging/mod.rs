@@ -1,0 +1,175 @@
+//! A log on standard error that never stops or delays the member.
+//!
+//! raft-kv logs with the crate `tracing`, also while it applies an entry. A subscriber that writes directly, such
+//! as `tracing_subscriber::fmt::init()`, blocks the member when a pipe is full, and can panic when a disk is.
+//! Begin `main` with this instead:
+//!
+//! ```no_run
+//! let _log = raft_kv::logging::init();
+//! ```
+//!
+//! Lines then wait in memory for a thread that writes them. Those that it can't write, or that exceed
+//! [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES), are lost: a line marks the gap, and the member raises an
+//! alert. The audit lines of changes have [room of their own](crate::limits::AUDIT_QUEUE_BYTES), and wait until
+//! they can be written.
+
+mod format;
+mod queue;
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::panic::PanicHookInfo;
+use std::sync::{Arc, OnceLock};
+
+use tracing::{Level, Metadata, Subscriber};
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer};
+
+pub use self::format::{Format, journal_priority};
+use self::queue::{Class, LineQueue};
+
+static STDERR: OnceLock<Arc<LineQueue>> = OnceLock::new();
+static STDOUT: OnceLock<Arc<LineQueue>> = OnceLock::new();
+static FORMAT: OnceLock<Format> = OnceLock::new();
+
+/// Calls [`flush`] when it is dropped. The log works on afterwards.
+#[derive(Debug)]
+#[must_use = "keep it until the end of `main`, or the last lines are lost"]
+pub struct FlushGuard(());
+
+impl Drop for FlushGuard {
+    fn drop(&mut self) {
+        flush();
+    }
+}
+
+/// Logs events and panics as text. The variable `RUST_LOG` selects the events; the default is `info`.
+///
+/// # Panics
+/// If the process already has a subscriber.
+pub fn init() -> FlushGuard {
+    init_with(Format::Text, &std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned()))
+}
+
+/// Like [`init`], for the events that `filter` selects. It has the syntax of [`EnvFilter`], as in
+/// `warn,audit=info`. An invalid one is reported, and replaced by `info`.
+///
+/// # Panics
+/// If the process already has a subscriber.
+pub fn init_with(format: Format, filter: &str) -> FlushGuard {
+    let (selected, error) = match EnvFilter::try_new(filter) {
+        Ok(selected) => (selected, None),
+        Err(error) => (EnvFilter::new("info"), Some(error)),
+    };
+    tracing_subscriber::registry().with(layer(format)).with(selected).init();
+    std::panic::set_hook(Box::new(log_panic));
+    if let Some(error) = error {
+        tracing::warn!(filter, %error, "the log filter is invalid; using `info`");
+    }
+    FlushGuard(())
+}
+
+/// The log as a layer, for a program that builds its own subscriber. Call [`flush`] before it exits.
+pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(format: Format) -> impl Layer<S> {
+    FORMAT.get_or_init(|| format);
+    format.layer(QueueWriter { queue: stderr(), class: Class::Ordinary })
+}
+
+/// Writes `text` to standard output. Unlike `print!`, it never waits and never panics. The text is lost if it
+/// can't be written.
+pub fn print(text: impl Into<Vec<u8>>) {
+    let queue = STDOUT.get_or_init(|| start(io::stdout(), |_| String::new()));
+    queue.push(Class::Ordinary, text.into());
+}
+
+/// Like [`print()`], for standard error, in order with the lines of the log.
+pub fn eprint(text: impl Into<Vec<u8>>) {
+    stderr().push(Class::Ordinary, text.into());
+}
+
+/// Waits until all earlier lines are written, for at most
+/// [`LOG_FLUSH_TIMEOUT`](crate::limits::LOG_FLUSH_TIMEOUT) for each of the two streams.
+pub fn flush() {
+    [&STDERR, &STDOUT].into_iter().filter_map(OnceLock::get).for_each(|queue| queue.flush());
+}
+
+/// The number of lines that are missing in the log of this process.
+pub fn lost_lines() -> u64 {
+    STDERR.get().map_or(0, |queue| queue.lost())
+}
+
+/// What is wrong with the log, if anything.
+pub(crate) fn problem() -> Option<String> {
+    STDERR.get()?.problem()
+}
+
+fn format() -> Format {
+    FORMAT.get().copied().unwrap_or(Format::Text)
+}
+
+fn stderr() -> &'static LineQueue {
+    STDERR.get_or_init(|| {
+        start(io::stderr(), |lost| {
+            let message = format!("{lost} log lines were lost here: standard error failed or was too slow");
+            format().line(Level::WARN, &message)
+        })
+    })
+}
+
+fn start(stream: impl AsFd + Send + 'static, gap_line: fn(u64) -> String) -> Arc<LineQueue> {
+    // Without a handler, a file that reaches `ulimit -f` ends the process. With one, the write fails.
+    let handler = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
+    handler.expect("this signal can be caught");
+    // Not through `Write`: other threads would wait for the lock of the stream.
+    LineQueue::start(move |bytes| Ok(rustix::io::write(&stream, bytes)?), gap_line)
+}
+
+/// The default hook can block, and a member with a bug would then never exit.
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let mut text = format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        text = format!("{text}\n{backtrace}");
+    }
+    eprint(text.lines().map(|line| format().line(Level::ERROR, line)).collect::<String>());
+    flush();
+}
+
+/// Whether an event is the audit line of a change. All others have a field that counts omitted lines.
+fn is_change(event: &Metadata<'_>) -> bool {
+    event.target() == "audit" && event.fields().field("omitted").is_none()
+}
+
+/// Adds each write to the queue as one line.
+#[derive(Clone, Copy)]
+struct QueueWriter {
+    queue: &'static LineQueue,
+    class: Class,
+}
+
+impl MakeWriter<'_> for QueueWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        *self
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self {
+        Self { class: if is_change(event) { Class::Change } else { Class::Ordinary }, ..*self }
+    }
+}
+
+impl Write for QueueWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.queue.push(self.class, line.to_vec());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

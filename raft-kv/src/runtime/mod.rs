@@ -6,6 +6,7 @@
 //! A failed disk or a bug in one of the three stops the node. No request is answered after that.
 
 mod apply_thread;
+mod client_probe;
 mod durations;
 mod log_thread;
 mod own_kind;
@@ -124,7 +125,7 @@ fn request_timeout(election_timeout: Duration) -> Duration {
 }
 
 impl NodeRuntime {
-    /// Starts the threads. The Raft loop runs on `peers`.
+    /// Starts the threads. The Raft loop runs on `peers`. Call it within the runtime that serves clients.
     pub fn start(
         parts: RuntimeParts,
         transport: Arc<dyn PeerTransport>,
@@ -203,6 +204,7 @@ impl NodeRuntime {
             durations: durations.clone(),
             commit_timer: Default::default(),
             wake: None,
+            client_probe: client_probe::ClientProbe::new(tokio::runtime::Handle::current()),
         };
         let others = [
             spawn("raft-kv log", move || log_thread.run(&log_inbox)),

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant as TimerInstant, sleep_until};
 
 use super::apply_thread::ApplyQueue;
+use super::client_probe::ClientProbe;
 use super::durations::{CommitTimer, StageDurations};
 use super::log_thread::LogQueue;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
@@ -91,6 +92,7 @@ pub(super) struct RaftThread {
     pub(super) commit_timer: CommitTimer,
     /// When to call the replica again, even without input.
     pub(super) wake: Option<Instant>,
+    pub(super) client_probe: ClientProbe,
 }
 
 impl RaftThread {
@@ -119,6 +121,7 @@ impl RaftThread {
             if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
                 return self.end(error).await;
             }
+            inputs.extend(self.client_probe.check(now).map(ReplicaInput::ClientThreadsHang));
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
             if now >= next_tick {
                 next_tick = now + limits::TICK;

@@ -1,10 +1,12 @@
-//! Members that have lost data, were removed, or are behind.
+//! Members that have lost data, were removed, hang, or are behind.
 
 use std::fs;
 
 use test_kit::copy;
 
-use super::support::{cluster, config, eventually, join, make_leader, open, tuning, value, wait_for_voters};
+use super::support::{
+    block_on, cluster, config, eventually, join, make_leader, open, tuning, until, value, wait_for_voters,
+};
 use crate::cluster::MemberRole;
 use crate::config::Overrides;
 use crate::{Error, Node, Role};
@@ -125,4 +127,31 @@ async fn an_interrupted_join_can_be_repeated() {
         let again = Node::join(first, &token, &endpoints).await.unwrap();
         assert_ne!(again.id(), id);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_runtime_is_blocked_hands_over() {
+    let dir = tempfile::tempdir().unwrap();
+    let healthy = cluster(dir.path(), &["a"]).await.remove(0);
+    let token = healthy.client().join_token(Role::Manager).await.unwrap();
+    let config = config(dir.path(), "b").join(token, [healthy.addr()]);
+    let (leads, term) = tokio::sync::oneshot::channel();
+    let (release, released) = std::sync::mpsc::channel();
+    let blocked = std::thread::spawn(move || {
+        block_on(async {
+            let node = Node::start(config).await.unwrap();
+            make_leader(&node.client(), &node).await;
+            leads.send(node.leadership().borrow().term).unwrap();
+            released.recv().unwrap()
+        })
+    });
+    let term = term.await.unwrap();
+    let leads_again = async || {
+        let now = *healthy.leadership().borrow();
+        now.term > term && now.leader == Some(healthy.id())
+    };
+    until("the other member leads", leads_again).await;
+    healthy.client().put("k", "v").await.unwrap();
+    release.send(()).unwrap();
+    blocked.join().unwrap();
 }

@@ -46,6 +46,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/member/find_members.rs", 1),
     ("raft-kv/src/member/membership.rs", 1),
     ("raft-kv/src/member/receive_snapshot.rs", 1),
+    ("raft-kv/src/runtime/client_probe.rs", 1),
     ("raft-kv/src/runtime/stages.rs", 2),
     ("raft-kv/src/service/costly_writes.rs", 1),
     ("raft-kv/src/service/form_cluster.rs", 3),

@@ -1,5 +1,5 @@
-//! A leader whose disk or state machine stalls still sends heartbeats, so nobody would replace it. It hands over by
-//! itself, to a member whose [health](crate::health) is better.
+//! A leader whose disk, state machine or threads for clients stall still sends heartbeats, so nobody would replace it.
+//! It hands over by itself, to a member whose [health](crate::health) is better.
 //!
 //! If all members are slow, or all apply a large entry, it stays: an election would only add to the delay.
 
@@ -74,30 +74,33 @@ impl<L: LogView> Replica<L> {
         static HANDED_OVER: LogLimit = LogLimit::new();
         let sync_delay = limits::TICK * self.core.sync_delay() as u32;
         let apply_delay = self.health.apply_delay(now);
-        let delay = sync_delay.max(apply_delay);
+        let client_delay = self.health.client_delay(now);
+        let delay = sync_delay.max(apply_delay).max(client_delay);
         self.health.note_delay(now, delay, self.election_timeout);
         if !self.leads() || delay <= self.election_timeout || self.core.status().transfer_to.is_some() {
             return Ok(());
         }
         // The successor can't count on a vote that this member would have to sync.
         let can_be_elected = sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
-        let is_better =
-            |health: &Health| health.worst_delay < delay / 2 && health.applied >= self.applied.index;
+        // While this member still applies the writes of others, every report is behind it.
+        let least_applied = if client_delay > self.election_timeout { 0 } else { self.applied.index };
+        let is_better = |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
         let successor = self.best_successor(now, is_better).filter(|_| can_be_elected);
         let Some(to) = successor.filter(|_| !mutation!(StalledLeaderStays)) else {
             if let Some(omitted) = STALLED.admit() {
                 tracing::warn!(
                     ?sync_delay,
                     ?apply_delay,
+                    ?client_delay,
                     omitted,
-                    "writes wait for the disk or the state machine of this leader, and no other member does better"
+                    "this leader has stalled, and no other member does better"
                 );
             }
             return Ok(());
         };
         if let Some(omitted) = HANDED_OVER.admit() {
             tracing::warn!(
-                ?sync_delay, ?apply_delay, %to, omitted,
+                ?sync_delay, ?apply_delay, ?client_delay, %to, omitted,
                 "this leader has stalled, and hands over to another member; check its disk and its load"
             );
         }

@@ -18,7 +18,7 @@ pub struct Health {
     pub applied: Index,
     /// For how long the oldest committed entry has waited to be applied; zero if there is none.
     pub apply_delay: Duration,
-    /// The longest wait for the disk or the state machine within the last election timeout.
+    /// The longest wait for the disk, the state machine or the threads for clients within the last election timeout.
     pub worst_delay: Duration,
     /// Whether its disk is nearly full.
     pub is_disk_low: bool,
@@ -33,6 +33,8 @@ pub(crate) struct HealthMeter {
     worst_delay: Duration,
     worst_at: Duration,
     pub(crate) is_disk_low: bool,
+    /// Set while the threads for clients hang.
+    pub(crate) clients_wait_since: Option<Duration>,
     next_report: Duration,
 }
 
@@ -54,6 +56,10 @@ impl HealthMeter {
 
     pub(crate) fn apply_delay(&self, now: Duration) -> Duration {
         self.waiting.front().map_or(Duration::ZERO, |(since, _)| now.saturating_sub(*since))
+    }
+
+    pub(crate) fn client_delay(&self, now: Duration) -> Duration {
+        self.clients_wait_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     /// Takes note of a delay. The worst one is remembered for the time `memory`.

@@ -45,7 +45,7 @@ raft_kv_types::mutations! {
     PromoteAbsentSpare,
     /// A member gets a vote although its disk is nearly full, or although it does not apply its entries.
     PromoteUnfitMember,
-    /// A leader stays although its disk or its state machine hangs.
+    /// A leader stays although its disk, its state machine or its threads for clients hang.
     StalledLeaderStays,
     /// A leader accepts writes faster than any other member applies them.
     SkipFlowControl,

@@ -68,6 +68,8 @@ pub enum ReplicaInput<P> {
     Flushed(SnapshotMeta),
     /// Whether this member's disk is nearly full. It is not, until this input says so.
     DiskLow(bool),
+    /// Whether the threads that serve this member's clients hang. They do not, until this input says so.
+    ClientThreadsHang(bool),
     /// The process is shutting down.
     Stop,
 }
@@ -380,7 +382,7 @@ impl<L: LogView> Replica<L> {
     fn advance_lease_clock(&mut self, now: Duration) {
         // Renewals do not wait for entries, but some clients renew only after a write.
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
-        let is_stalled = pause > self.election_timeout / 2;
+        let is_stalled = pause.max(self.health.client_delay(now)) > self.election_timeout / 2;
         self.lease_clock.advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
     }
 
@@ -414,6 +416,10 @@ impl<L: LogView> Replica<L> {
             }
             ReplicaInput::Flushed(meta) => self.flushed(now, &meta, out),
             ReplicaInput::DiskLow(is_low) => self.set_disk_low(now, is_low, out),
+            ReplicaInput::ClientThreadsHang(hang) => {
+                self.health.clients_wait_since = hang.then_some(now);
+                Ok(())
+            }
             ReplicaInput::Stop => self.stop(now, out),
         }
     }

@@ -53,7 +53,8 @@ fn a_longer_election_timeout_suits_slow_disks() {
 
 type Fault = fn(&mut TestCluster, NodeId);
 
-const FAULTS: [Fault; 2] = [TestCluster::sync_once, TestCluster::hold_apply];
+const HANG_CLIENTS: Fault = |cluster, id| cluster.process(id, vec![ReplicaInput::ClientThreadsHang(true)]);
+const FAULTS: [Fault; 3] = [TestCluster::sync_once, TestCluster::hold_apply, HANG_CLIENTS];
 
 /// Whether a follower serves a write and a renewal 2 s after the leader has stalled.
 fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), fault: Fault) -> bool {
@@ -70,8 +71,8 @@ fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), faul
 #[test]
 fn a_stalled_leader_hands_over() {
     let all = || FAULTS.map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
-    assert_eq!(all(), [[true; 2]; 2]);
-    assert_eq!(mutation::with(Some(mutation::StalledLeaderStays), all), [[false; 2]; 2]);
+    assert_eq!(all(), [[true; 2]; 3]);
+    assert_eq!(mutation::with(Some(mutation::StalledLeaderStays), all), [[false; 2]; 3]);
 }
 
 #[test]
@@ -85,6 +86,17 @@ fn a_stalled_leader_stays_if_the_others_do_no_better() {
     VOTERS.into_iter().filter(|id| *id != leader).for_each(|id| cluster.resume_apply(id));
     cluster.run_for(SECOND / 2);
     assert_eq!(cluster.term(), term);
+}
+
+#[test]
+fn the_leader_and_the_leases_stay_while_the_client_threads_of_all_members_hang() {
+    let (mut cluster, leader, _) = three_voters();
+    cluster.ask(leader, Command::LeaseGrant { id: 1, ttl: 2 }.into()).unwrap();
+    let term = cluster.term();
+    VOTERS.into_iter().for_each(|id| HANG_CLIENTS(&mut cluster, id));
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.term(), term);
+    cluster.ask(leader, NodeRequest::Lease { id: 1, renew: true }).unwrap();
 }
 
 #[test]

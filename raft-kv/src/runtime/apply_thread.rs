@@ -34,6 +34,8 @@ use super::watch_registry::WatchRegistry;
 const MAX_MESSAGES: usize = 256;
 /// The most entries in one batch of the store.
 const MAX_ENTRIES: usize = 1024;
+/// A batch gets no more entries after this time, so that the leader sees the speed of a slow member.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(100);
 /// How long the thread sleeps when nothing arrives. Only an entry can make more versions obsolete.
 const IDLE: Duration = Duration::from_secs(3600);
 /// While entries keep arriving, one step of removing old versions follows this many changes. A change leaves
@@ -240,6 +242,7 @@ impl ApplyStage {
             if !self.collect()? {
                 break;
             }
+            self.report_step();
         }
         Ok(Some(true))
     }
@@ -271,16 +274,25 @@ impl ApplyStage {
         }
         let begun = Instant::now();
         let mut in_progress = self.applier.begin(entries);
-        while self.applier.advance(&mut in_progress)? {
-            if let Some((report, changes)) = self.applier.report_written(&mut in_progress)? {
-                self.report(report, changes)?;
+        let mut batch_begun = begun;
+        while self.applier.advance(&mut in_progress, || batch_begun.elapsed() < MAX_BATCH_TIME)? {
+            match self.applier.report_written(&mut in_progress)? {
+                Some((report, changes)) => self.report(report, changes)?,
+                None => self.report_step(),
             }
+            batch_begun = Instant::now();
         }
         let (report, changes) = self.applier.finish(in_progress)?;
         let took = begun.elapsed();
         self.durations.record(took);
         self.slow.store(took > MAX_DIRECT_TIME, Ordering::Relaxed);
         self.report(report, changes)
+    }
+
+    /// Shows that this stage works, although the applied index stands still.
+    fn report_step(&self) {
+        // A Raft thread that has ended needs no report.
+        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::ApplyStep));
     }
 
     /// Reports what is in the store to watchers, then to the Raft thread.

@@ -191,7 +191,7 @@ impl<S: StateStore> Applier<S> {
         entries: Vec<CommittedEntry>,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
         let mut in_progress = self.begin(entries);
-        while self.advance(&mut in_progress)? {}
+        while self.advance(&mut in_progress, || true)? {}
         self.finish(in_progress)
     }
 
@@ -205,9 +205,16 @@ impl<S: StateStore> Applier<S> {
     }
 
     /// Writes the next batch. Returns whether there are more. Nothing else may be done here before
-    /// the last one.
-    pub fn advance(&mut self, in_progress: &mut ApplyInProgress) -> Result<bool, StorageFailure> {
-        self.machine.as_mut().expect("entries are only applied to a state").advance(&mut in_progress.work)
+    /// the last one. It gets entries after its first one only while it `has_time`.
+    pub fn advance(
+        &mut self,
+        in_progress: &mut ApplyInProgress,
+        has_time: impl Fn() -> bool,
+    ) -> Result<bool, StorageFailure> {
+        self.machine
+            .as_mut()
+            .expect("entries are only applied to a state")
+            .advance_while(&mut in_progress.work, has_time)
     }
 
     /// Returns the report and the changes of the batches written so far, so that they need not stay

@@ -4,6 +4,8 @@
 //! A follower that lags may have a backlog of about one second. With a larger one, the leader appends half as many
 //! entries as the follower applies. So writes never stop for a follower that catches up. Acknowledgements are never
 //! withheld instead: the witness would then get ahead of the only successor.
+//!
+//! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass then.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,10 +19,12 @@ use crate::mutation;
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(200);
 /// It counts as lagging for this long afterwards. Each end of the limit would cause a new burst.
 const LAG_MEMORY: Duration = Duration::from_secs(5);
-/// The time over which its speed is measured. A follower that applies nothing in it is ignored.
+/// The time over which its speed is measured. A follower that sends no report in it is ignored.
 const SPAN: Duration = Duration::from_secs(2);
 /// The number of entries that any follower may have to apply.
-const MIN_BACKLOG: Index = 32;
+const MIN_BACKLOG: Index = 4;
+/// A follower hangs, and is ignored, if its state machine has not completed a step for this long.
+const MAX_APPLY_PAUSE: Duration = Duration::from_secs(10);
 
 /// What a leader knows of the speed of its followers.
 #[derive(Debug, Default)]
@@ -30,6 +34,8 @@ pub(crate) struct FlowControl(BTreeMap<NodeId, FollowerSpeed>);
 struct FollowerSpeed {
     /// The applied indexes in its recent reports, with their times, oldest first.
     reports: VecDeque<(Duration, Index)>,
+    /// When it had last applied an entry, or had none to apply.
+    advanced_at: Duration,
     /// Until when it counts as working, and as lagging.
     works_until: Duration,
     lags_until: Duration,
@@ -55,8 +61,12 @@ impl FlowControl {
             follower.allowed = last_index;
         }
         if applied > before || health.apply_delay.is_zero() {
-            follower.works_until = now + SPAN;
+            follower.advanced_at = now;
         }
+        let stands_still = now >= follower.advanced_at + SPAN;
+        let hangs =
+            if mutation!(TakeSlowForHung) { stands_still } else { health.apply_pause > MAX_APPLY_PAUSE };
+        follower.works_until = if hangs { now } else { now + SPAN };
         if health.apply_delay > own_delay + MAX_EXTRA_DELAY {
             follower.lags_until = now + LAG_MEMORY;
         }
@@ -64,21 +74,17 @@ impl FlowControl {
         follower.reports.push_back((now, applied));
         let (_, oldest) = follower.reports[0];
         let per_second = applied.saturating_sub(oldest) / SPAN.as_secs();
-        let at_half_speed = follower.allowed.min(last_index) + (applied / 2).saturating_sub(before / 2);
-        follower.allowed = at_half_speed.max(applied + per_second.max(MIN_BACKLOG));
+        let slowed = match stands_still {
+            true => last_index + 1,
+            false => follower.allowed.min(last_index) + (applied / 2).saturating_sub(before / 2),
+        };
+        follower.allowed = slowed.max(applied + per_second.max(MIN_BACKLOG));
     }
 
-    /// Whether requests must wait, because a log that ends at `last_index` is long enough for all `successors`.
-    pub(crate) fn is_full(
-        &self,
-        now: Duration,
-        successors: impl Iterator<Item = NodeId>,
-        last_index: Index,
-    ) -> bool {
-        let mut working =
-            successors.filter_map(|id| self.0.get(&id)).filter(|it| now < it.works_until).peekable();
-        working.peek().is_some()
-            && working.all(|follower| now < follower.lags_until && last_index >= follower.allowed)
-            && !mutation!(SkipFlowControl)
+    /// The index up to which the log may grow, for the fastest of the `successors`.
+    pub(crate) fn limit(&self, now: Duration, successors: impl Iterator<Item = NodeId>) -> Index {
+        let working = successors.filter_map(|id| self.0.get(&id)).filter(|it| now < it.works_until);
+        let limits = working.map(|it| if now < it.lags_until { it.allowed } else { Index::MAX });
+        limits.max().filter(|_| !mutation!(SkipFlowControl)).unwrap_or(Index::MAX)
     }
 }

@@ -18,12 +18,14 @@ pub struct Health {
     pub applied: Index,
     /// For how long the oldest committed entry has waited to be applied; zero if there is none.
     pub apply_delay: Duration,
+    /// For how much of that time the state machine has not completed a step.
+    pub apply_pause: Duration,
     /// The longest wait for the disk, the state machine or the threads for clients within the last election timeout.
     pub worst_delay: Duration,
     /// Whether its disk is nearly full.
     pub is_disk_low: bool,
 }
-wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low });
+wire_report!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low, apply_pause as micros });
 
 /// Measures the health of this member.
 #[derive(Debug, Default)]
@@ -32,6 +34,8 @@ pub(crate) struct HealthMeter {
     waiting: VecDeque<(Duration, Index)>,
     worst_delay: Duration,
     worst_at: Duration,
+    /// When the apply stage has last completed a step.
+    pub(crate) stepped_at: Duration,
     pub(crate) is_disk_low: bool,
     /// Set while the threads for clients hang.
     pub(crate) clients_wait_since: Option<Duration>,
@@ -48,7 +52,8 @@ impl HealthMeter {
         }
     }
 
-    pub(crate) fn applied(&mut self, index: Index) {
+    pub(crate) fn applied(&mut self, now: Duration, index: Index) {
+        self.stepped_at = now;
         while self.waiting.front().is_some_and(|(_, last)| *last <= index) {
             self.waiting.pop_front();
         }
@@ -78,6 +83,7 @@ impl HealthMeter {
         self.next_report = now + REPORT_INTERVAL;
         let apply_delay = self.apply_delay(now);
         let worst_delay = self.worst_delay.max(apply_delay);
-        Some(Health { applied, apply_delay, worst_delay, is_disk_low: self.is_disk_low })
+        let apply_pause = apply_delay.min(now.saturating_sub(self.stepped_at));
+        Some(Health { applied, apply_delay, apply_pause, worst_delay, is_disk_low: self.is_disk_low })
     }
 }

@@ -49,6 +49,8 @@ raft_kv_types::mutations! {
     StalledLeaderStays,
     /// A leader accepts writes faster than any other member applies them.
     SkipFlowControl,
+    /// A leader does not wait for a follower that needs seconds for an entry.
+    TakeSlowForHung,
     /// The log keeps entries for absent members although the disk is nearly full.
     KeepLogOnFullDisk,
     /// A witness receives entries before the leader has them on its disk.

@@ -49,12 +49,13 @@ impl<L: LogView> Replica<L> {
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let is_full = self.flow_control.is_full(now, self.other_leaders(), self.core.last_index());
-        let forwarded = !self.forwarded.is_empty() && !is_full;
+        let room = self.flow_control.limit(now, self.other_leaders()).saturating_sub(self.core.last_index());
+        let forwarded = !self.forwarded.is_empty() && room > 0;
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();
         let mut revoked = Vec::new();
         loop {
+            let is_full = batcher.entries.len() as u64 >= room;
             let next = if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
             match next {
                 Some((Attempt::Proposal(proposal), size)) => {

@@ -252,7 +252,7 @@ impl<L: LogView> Replica<L> {
     ) -> Result<(), StorageFailure> {
         let newer_term = report.applied.term > self.applied.term;
         self.applied = report.applied.clone();
-        self.health.applied(self.applied.index);
+        self.health.applied(now, self.applied.index);
         self.revision = report.revision;
         self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
         self.flushes.applied(report.bytes, report.flush_due);

@@ -51,6 +51,8 @@ pub enum ReplicaInput<P> {
     Durable(P),
     /// The apply stage finished a piece of work. Boxed, because most calls have no such input.
     Applied(Box<ApplyReport>),
+    /// The apply stage has completed a step that has no report, such as a part of a rollback.
+    ApplyStep,
     /// The connection to a member broke, or its send queue overflowed.
     Unreachable(NodeId),
     /// The process of a member has exited: the response to [`ReplicaOutput::silent_leader`].
@@ -403,6 +405,10 @@ impl<L: LogView> Replica<L> {
             }
             ReplicaInput::Durable(proof) => self.step(now, RaftInput::Durable(proof), out),
             ReplicaInput::Applied(report) => self.applied(now, *report, out),
+            ReplicaInput::ApplyStep => {
+                self.health.stepped_at = now;
+                Ok(())
+            }
             ReplicaInput::Unreachable(id) => self.step(now, RaftInput::Unreachable(id), out),
             ReplicaInput::ProcessExited(id) => self.step(now, RaftInput::ProcessExited(id), out),
             ReplicaInput::CheckpointMade(meta) => {

@@ -88,7 +88,7 @@ impl Cluster {
     pub(crate) fn advance(&mut self, host: HostId) -> Result<(), StorageFailure> {
         let process = self.hosts[host].process_mut();
         let mut partially_applied = process.partially_applied.take().expect("entries are being applied");
-        while process.applier.advance(&mut partially_applied)? {
+        while process.applier.advance(&mut partially_applied, || true)? {
             if process.applier.store().view(read::is_partially_applied)? {
                 process.partially_applied = Some(partially_applied);
                 process.applying = true;

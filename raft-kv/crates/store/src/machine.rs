@@ -191,8 +191,20 @@ impl<S: StateStore> StateMachine<S> {
     /// Writes the next batch. Returns whether there are more. Until the last batch is written,
     /// nothing else may be applied or collected, and the state must not be replaced.
     pub fn advance(&mut self, work: &mut ApplyProgress) -> Result<bool, StorageFailure> {
+        self.advance_while(work, || true)
+    }
+
+    /// Like [`advance`](Self::advance). The batch gets entries after its first one only while it `has_time`.
+    pub fn advance_while(
+        &mut self,
+        work: &mut ApplyProgress,
+        has_time: impl Fn() -> bool,
+    ) -> Result<bool, StorageFailure> {
         let Some(multi_batch) = work.multi_batch.take() else {
-            let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut work.rest))?;
+            let first = work.rest.next();
+            let more = std::iter::from_fn(|| if has_time() { work.rest.next() } else { None });
+            let mut entries = first.into_iter().chain(more);
+            let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut entries))?;
             if prepared.state.applied.index != self.state.applied.index {
                 self.write_batch(prepared, &mut work.output)?;
             }

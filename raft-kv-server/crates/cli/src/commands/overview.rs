@@ -64,6 +64,7 @@ struct MemberLagJson<'a> {
     name: &'a str,
     role: &'a str,
     lag: Option<u64>,
+    apply_backlog: Option<u64>,
     active: Option<bool>,
     responds: Option<bool>,
     certificate_expires: Option<i64>,
@@ -149,6 +150,12 @@ impl Overview {
         self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
     }
 
+    /// The committed entries that a member has, and has not applied yet. `None` if it has not responded.
+    fn apply_backlog(&self, member: NodeId) -> Option<u64> {
+        let info = self.status.responses.as_ref()?.iter().find(|info| info.member == member)?;
+        Some(info.committed.saturating_sub(info.applied))
+    }
+
     /// The JSON of the cluster, together with that of the contacted member.
     pub fn json<'a>(&'a self, info: impl Serialize) -> impl Serialize {
         let member = |member: &'a Member| {
@@ -158,6 +165,7 @@ impl Overview {
                 name: &member.record.name,
                 role: role_word(member.role),
                 lag: follower.map(|follower| follower.lag),
+                apply_backlog: self.apply_backlog(member.record.id),
                 active: follower.map(|follower| follower.active),
                 responds: self.status.responds(member),
                 certificate_expires: self
@@ -221,16 +229,21 @@ impl Overview {
         if self.members.is_empty() {
             return Text::default();
         }
+        let entries =
+            |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| format!("{count} entries"));
         let row = |member: &Member| {
             let id = member.record.id;
             let follower = self.followers.get(&id).filter(|_| Some(id) != self.status.leader);
-            let lag = follower.map_or_else(|| "-".to_owned(), |follower| format!("{} entries", follower.lag));
+            let lag = entries(follower.map(|follower| follower.lag));
+            let backlog = entries(self.apply_backlog(id));
             let expires = self.node(id).and_then(|node| node.expires);
             let certificate = expires.map_or_else(|| "-".to_owned(), date);
-            [id.to_string(), member.record.name.clone(), self.status.text(member), lag, certificate]
+            [id.to_string(), member.record.name.clone(), self.status.text(member), lag, backlog, certificate]
         };
-        let members =
-            table(["ID", "NAME", "STATUS", "LAG", "CERTIFICATE UNTIL"], self.members.iter().map(row));
+        let members = table(
+            ["ID", "NAME", "STATUS", "LAG", "APPLY BACKLOG", "CERTIFICATE UNTIL"],
+            self.members.iter().map(row),
+        );
         let stale = if self.status.stale { STALE_LIST } else { "" };
         Text::from("\n".to_owned()) + members + stale.to_owned()
     }

@@ -218,6 +218,26 @@ fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
     assert!(cluster.backlog(slow) < backlog);
 }
 
+/// The writes in the 15th second for which the only successor has worked on one entry, or has hung.
+fn writes_during_one_entry(works: bool) -> usize {
+    let (mut cluster, leader, slow) = with_witness();
+    cluster.hold_apply(slow);
+    cluster.ask(leader, put("k", 1)).unwrap();
+    for _ in 0..14 {
+        cluster.run_for(SECOND);
+        cluster.process(slow, Vec::from_iter(works.then_some(ReplicaInput::ApplyStep)));
+    }
+    let end = cluster.now + SECOND;
+    (0..100).take_while(|_| cluster.ask(leader, put("k", 1)).is_ok() && cluster.now < end).count()
+}
+
+#[test]
+fn a_slow_successor_is_not_taken_for_hung() {
+    assert!((5..20).contains(&writes_during_one_entry(true)));
+    assert_eq!(writes_during_one_entry(false), 100);
+    assert_eq!(mutation::with(Some(mutation::TakeSlowForHung), || writes_during_one_entry(true)), 100);
+}
+
 #[test]
 fn a_forwarded_write_that_waits_for_flow_control_is_done_once() {
     let (mut cluster, leader, slow) = with_witness();

@@ -2,15 +2,18 @@
 //! It hands over by itself, to a member whose [health](crate::health) is better.
 //!
 //! If all members are slow, or all apply a large entry, it stays: an election would only add to the delay.
+//!
+//! A planned handover also passes on the [times of leases](crate::lease_handover).
 
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{MemberKind, NodeId, kind_in};
+use raft_kv_types::{LeaseId, MemberKind, NodeId, Term, kind_in};
 
 use crate::health::Health;
+use crate::lease_handover::{LEASES_PER_FRAME, LeaseTimes};
 use crate::replica::{Replica, ReplicaOutput};
 use crate::wire::PeerFrame;
 use crate::{limits, mutation};
@@ -61,7 +64,9 @@ impl<L: LogView> Replica<L> {
     ) -> Result<(), StorageFailure> {
         let is_fit = |health: &Health| health.worst_delay < self.election_timeout / 2;
         let best = || self.best_successor(now, is_fit);
-        self.step(now, RaftInput::Transfer { to: to.or_else(best) }, out)
+        self.step(now, RaftInput::Transfer { to: to.or_else(best) }, out)?;
+        self.lease_handover.successor = self.core.status().transfer_to;
+        Ok(())
     }
 
     /// On each tick: measures this member's delays. A leader hands over if they exceed the election timeout.
@@ -104,6 +109,36 @@ impl<L: LogView> Replica<L> {
                 "this leader has stalled, and hands over to another member; check its disk and its load"
             );
         }
-        self.transfer_to(now, Some(to), out)
+        // Leases get their full time, because the clients of this member have to find another one.
+        self.step(now, RaftInput::Transfer { to: Some(to) }, out)
+    }
+
+    /// This member has just ceased to be the leader of `term`.
+    pub(crate) fn send_lease_times(&mut self, term: Term, out: &mut ReplicaOutput<L::Write>) {
+        let Some(to) = self.lease_handover.successor.take() else { return };
+        let in_millis = |(id, left): (LeaseId, Duration)| (id, left.as_nanos().div_ceil(1_000_000) as u64);
+        let all: Vec<_> = self.leases.remaining(self.lease_clock.now()).map(in_millis).collect();
+        for some in all.chunks(LEASES_PER_FRAME) {
+            let times = LeaseTimes { term, applied: self.applied.index, remaining: some.to_vec() };
+            out.frames.push((to, PeerFrame::LeaseTimes(times)));
+        }
+    }
+
+    /// Uses the times that have arrived, as soon as it can.
+    pub(crate) fn adopt_lease_times(&mut self) {
+        let previous = self.leadership.term.saturating_sub(1);
+        self.lease_handover
+            .received
+            .retain(|times| times.term == previous || mutation!(AdoptStaleLeaseTimes));
+        if !self.has_applied_own_term() {
+            return;
+        }
+        for times in std::mem::take(&mut self.lease_handover.received) {
+            for (id, millis) in times.remaining {
+                // A renewal that the handover has delayed still arrives in time.
+                let left = Duration::from_millis(millis).max(self.election_timeout);
+                self.leases.shorten(id, times.applied, self.lease_clock.now() + left);
+            }
+        }
     }
 }

@@ -2,7 +2,8 @@
 //! decides when a lease expires, and its decision carries its term.
 //!
 //! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
-//! A new leader gives every lease its full time to live. All times here are those of `lease_clock`.
+//! A new leader gives every lease its full time to live, unless `lease_handover` knows better. All times here are
+//! those of `lease_clock`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,10 @@ struct Grant {
     ttl: i64,
     /// The node whose client requested the lease.
     node: Option<NodeId>,
+    /// An index that is not before the entry that granted it.
+    index: Index,
+    /// Whether this member has renewed it since it last became the leader.
+    is_renewed: bool,
 }
 
 /// All leases, and their timers while this member leads.
@@ -67,11 +72,11 @@ fn time_of(ttl: i64) -> Duration {
 }
 
 impl LeaseTimers {
-    /// Replaces all leases with those in the state.
-    pub fn reset(&mut self, leases: &[LeaseChange], now: Duration) {
+    /// Replaces all leases with those in the state at `index`.
+    pub fn reset(&mut self, leases: &[LeaseChange], index: Index, now: Duration) {
         let leads = self.deadlines.is_some();
         *self = Self::default();
-        self.applied(leases, now);
+        self.applied(leases, index, now);
         if leads {
             self.start_leading(now);
         }
@@ -89,12 +94,12 @@ impl LeaseTimers {
         if held < free { Ok(()) } else { Err(Error::NotDone(NotDone::limit_reached("leases"))) }
     }
 
-    /// Takes in which leases were granted or ended by applied entries.
-    pub fn applied(&mut self, changes: &[LeaseChange], now: Duration) {
+    /// Takes in which leases were granted or ended by the entries up to `index`.
+    pub fn applied(&mut self, changes: &[LeaseChange], index: Index, now: Duration) {
         for change in changes {
             match *change {
                 LeaseChange::Granted { id, ttl, node } => {
-                    self.granted.insert(id, Grant { ttl, node });
+                    self.granted.insert(id, Grant { ttl, node, index, is_renewed: false });
                     *self.by_node.entry(node).or_default() += 1;
                     self.set(id, now + time_of(ttl));
                 }
@@ -132,9 +137,28 @@ impl LeaseTimers {
     /// This member became the leader: every lease gets its full time to live.
     pub fn start_leading(&mut self, now: Duration) {
         self.deadlines = Some(LeaseDeadlines::default());
+        self.granted.values_mut().for_each(|grant| grant.is_renewed = false);
         for (id, Grant { ttl, .. }) in self.granted.clone() {
             let time = if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
             self.set(id, now + time);
+        }
+    }
+
+    /// The time that each lease has left; nothing if this member does not lead.
+    pub fn remaining(&self, now: Duration) -> impl Iterator<Item = (LeaseId, Duration)> {
+        let all = self.deadlines.iter().flat_map(|deadlines| deadlines.due.iter().chain(&deadlines.expiring));
+        all.map(move |(id, due)| (*id, due.saturating_sub(now)))
+    }
+
+    /// Lets a lease expire at `due`, as the previous leader would have. That one knew neither of grants after the
+    /// index `known`, nor of this member's renewals.
+    pub fn shorten(&mut self, id: LeaseId, known: Index, due: Duration) {
+        let is_unchanged =
+            self.granted.get(&id).is_some_and(|grant| grant.index <= known && !grant.is_renewed);
+        let current = self.deadlines.as_ref().and_then(|deadlines| deadlines.due.get(&id));
+        if (is_unchanged || mutation!(AdoptStaleLeaseTimes)) && current.is_some_and(|current| due < *current)
+        {
+            self.set(id, due);
         }
     }
 
@@ -168,9 +192,10 @@ impl LeaseTimers {
     /// Renews a lease or returns its remaining time. Only for a leader that a quorum has confirmed
     /// since the request arrived.
     pub fn lookup(&mut self, id: LeaseId, renew: bool, now: Duration) -> LeaseLookup {
-        let Some(&Grant { ttl, .. }) = self.granted.get(&id) else {
+        let Some(grant) = self.granted.get_mut(&id) else {
             return LeaseLookup::NotFound;
         };
+        let ttl = grant.ttl;
         let Some(deadlines) = &self.deadlines else {
             return LeaseLookup::Expiring;
         };
@@ -178,6 +203,7 @@ impl LeaseTimers {
             return LeaseLookup::Expiring;
         }
         if renew {
+            grant.is_renewed = true;
             self.set(id, now + time_of(ttl));
         }
         let due =
@@ -254,7 +280,7 @@ mod tests {
     fn leading(leases: &[(LeaseId, i64)]) -> LeaseTimers {
         let mut all = LeaseTimers::default();
         let leases: Vec<_> = leases.iter().map(|&(id, ttl)| granted(id, ttl)).collect();
-        all.reset(&leases, s(0));
+        all.reset(&leases, 1, s(0));
         all.start_leading(s(100));
         all
     }
@@ -286,8 +312,8 @@ mod tests {
     #[test]
     fn a_follower_expires_no_lease() {
         let mut leases = LeaseTimers::default();
-        leases.reset(&[granted(1, 5)], s(0));
-        leases.applied(&[granted(2, 2)], s(1));
+        leases.reset(&[granted(1, 5)], 1, s(0));
+        leases.applied(&[granted(2, 2)], 1, s(1));
         assert_eq!(leases.expire(s(1_000)), NONE);
         assert_eq!(leases.lookup(1, true, s(1)), LeaseLookup::Expiring);
     }
@@ -304,7 +330,7 @@ mod tests {
         assert_eq!(leases.expire(s(108)), NONE);
         assert_eq!(leases.expire(s(109)), vec![1]);
         assert_eq!(leases.lookup(1, true, s(109)), LeaseLookup::Expiring, "it can't be renewed any more");
-        leases.applied(&[LeaseChange::Ended { id: 1 }], s(110));
+        leases.applied(&[LeaseChange::Ended { id: 1 }], 1, s(110));
         assert_eq!(leases.lookup(1, true, s(110)), LeaseLookup::NotFound);
         assert_eq!(leases.expire(s(1_000)), NONE);
     }
@@ -313,7 +339,7 @@ mod tests {
     fn a_lease_granted_again_with_the_same_id_has_a_new_deadline() {
         let mut leases = leading(&[(1, 5)]);
         let changes = [LeaseChange::Ended { id: 1 }, granted(1, 50)];
-        leases.applied(&changes, s(104));
+        leases.applied(&changes, 1, s(104));
         assert_eq!(leases.expire(s(153)), NONE);
         assert_eq!(leases.expire(s(154)), vec![1]);
     }
@@ -358,7 +384,7 @@ mod tests {
         assert_eq!(again, 1_000);
         // Once the expiries are applied, nothing is left of these leases.
         let ended: Vec<_> = (1..=1_000).map(|id| LeaseChange::Ended { id }).collect();
-        leases.applied(&ended, s(111));
+        leases.applied(&ended, 1, s(111));
         assert_eq!(leases.expire(s(150)), NONE);
         assert_eq!(leases.lookup(1, true, s(150)), LeaseLookup::NotFound);
     }
@@ -383,9 +409,9 @@ mod tests {
         let half = limits::MAX_LEASES as LeaseId / 2;
         let of_one = |id| LeaseChange::Granted { id, ttl: 5, node: Some(NodeId(1)) };
         let mut leases = LeaseTimers::default();
-        leases.reset(&(1..half).map(of_one).collect::<Vec<_>>(), s(0));
+        leases.reset(&(1..half).map(of_one).collect::<Vec<_>>(), 1, s(0));
         assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
-        leases.applied(&[of_one(half)], s(0));
+        leases.applied(&[of_one(half)], 1, s(0));
         assert_eq!(
             leases.admit(Some(NodeId(1)), &grant),
             Err(Error::NotDone(NotDone::limit_reached("leases")))
@@ -393,16 +419,16 @@ mod tests {
         assert_eq!(leases.admit(Some(NodeId(2)), &grant), Ok(()));
         assert_eq!(leases.admit(None, &grant), Ok(()), "of a member itself");
         let ended: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
-        leases.applied(&ended[..1], s(0));
+        leases.applied(&ended[..1], 1, s(0));
         assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
-        leases.applied(&ended, s(0));
+        leases.applied(&ended, 1, s(0));
         assert!(leases.by_node.is_empty());
     }
 
     #[test]
     fn a_snapshot_restarts_the_deadlines() {
         let mut leases = leading(&[(1, 5)]);
-        leases.reset(&[granted(2, 5)], s(104));
+        leases.reset(&[granted(2, 5)], 1, s(104));
         assert_eq!(leases.lookup(1, false, s(104)), LeaseLookup::NotFound);
         assert_eq!((leases.expire(s(108)), leases.expire(s(109))), (vec![], vec![2]));
     }

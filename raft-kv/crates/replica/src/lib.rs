@@ -8,7 +8,7 @@
 //! | [`replica`], [`request`], [`wire`] | the state, its inputs and outputs, and the frames between members |
 //! | `admission`, `peers`, `propose`, `ready` | the stages: local requests, frames, proposals, Raft's output |
 //! | [`pending_requests`], `forward_retry`, `close_requests` | writes that wait for a result, and their retries |
-//! | [`reads`], [`leases`], `lease_calls`, `lease_clock` | linearizable reads; the timers and renewals of leases |
+//! | [`reads`], [`leases`], `lease_calls`, `lease_clock`, [`lease_handover`] | linearizable reads; the timers and renewals of leases |
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
 //! | [`health`], `handover`, `flow_control` | how well members keep up; what a leader does when it stalls, or they lag |
@@ -40,6 +40,7 @@ mod handover;
 pub mod health;
 mod lease_calls;
 mod lease_clock;
+pub mod lease_handover;
 pub mod leases;
 pub mod limits;
 mod log_retention;

@@ -24,6 +24,8 @@ raft_kv_types::mutations! {
     TruncateUnflushed,
     /// A new leader expires all leases immediately.
     ExpireLeasesImmediately,
+    /// A new leader takes the time of a lease from an earlier one, although it was renewed or granted since.
+    AdoptStaleLeaseTimes,
     /// The time of leases passes while the leader can't serve their clients.
     ExpireLeasesWhileStalled,
     /// A renewal waits until all earlier entries are applied.

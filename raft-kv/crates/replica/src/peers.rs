@@ -96,6 +96,7 @@ impl<L: LogView> Replica<L> {
                 }
                 PeerFrame::Transfer { to } => self.transfer_to(now, to, out)?,
                 PeerFrame::Health(health) => self.handle_health(now, from, health),
+                PeerFrame::LeaseTimes(times) => self.lease_handover.receive(times),
             }
         }
         if !messages.is_empty() {

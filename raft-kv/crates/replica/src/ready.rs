@@ -97,7 +97,8 @@ impl<L: LogView> Replica<L> {
     fn leadership_changed(&mut self, leadership: Leadership, out: &mut ReplicaOutput<L::Write>) {
         let led = self.leads();
         let leader_before = self.leadership.leader;
-        let moved = leader_before != leadership.leader || self.leadership.term != leadership.term;
+        let term_before = self.leadership.term;
+        let moved = leader_before != leadership.leader || term_before != leadership.term;
         self.leadership = leadership;
         if moved {
             for (from, context) in self.reads.leader_changed() {
@@ -122,6 +123,7 @@ impl<L: LogView> Replica<L> {
         if self.leads() && (!led || moved) {
             self.leases.start_leading(self.lease_clock.now());
         } else if !self.leads() && led {
+            self.send_lease_times(term_before, out);
             self.leases.stop_leading();
         }
         if mutation!(RetryTooEarly) && moved {
@@ -171,7 +173,10 @@ impl<L: LogView> Replica<L> {
             self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
         }
         if self.leads() {
-            self.responders.tick(now, &self.core.status());
+            let status = self.core.status();
+            self.responders.tick(now, &status);
+            // The handover has failed.
+            self.lease_handover.successor.take_if(|_| status.transfer_to.is_none());
         } else {
             self.responders = Responders::default();
         }
@@ -276,8 +281,8 @@ impl<L: LogView> Replica<L> {
         }
         self.retry_closed();
         match report.all_leases {
-            Some(leases) => self.leases.reset(&leases, self.lease_clock.now()),
-            None => self.leases.applied(&report.leases, self.lease_clock.now()),
+            Some(leases) => self.leases.reset(&leases, self.applied.index, self.lease_clock.now()),
+            None => self.leases.applied(&report.leases, self.applied.index, self.lease_clock.now()),
         }
         self.leases.forget_revocations(self.applied.index);
         if let Some(runs) = report.runs {

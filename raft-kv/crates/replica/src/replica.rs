@@ -27,6 +27,7 @@ use crate::forward_retry::ForwardRetry;
 use crate::health::{Health, HealthMeter};
 use crate::lease_calls::LeaseCalls;
 use crate::lease_clock::LeaseClock;
+use crate::lease_handover::LeaseHandover;
 use crate::leases::LeaseTimers;
 use crate::outgoing_snapshots::OutgoingSnapshots;
 use crate::pending_requests::{PendingRequests, ProposalCounts};
@@ -188,6 +189,7 @@ pub struct Replica<L: LogView> {
     pub(crate) transfers: Vec<PendingTransfer>,
     pub(crate) leases: LeaseTimers,
     pub(crate) lease_clock: LeaseClock,
+    pub(crate) lease_handover: LeaseHandover,
     pub(crate) members: Vec<Member>,
     pub(crate) placements: Placements,
     pub(crate) feeders: Feeders,
@@ -238,7 +240,7 @@ impl<L: LogView> Replica<L> {
         let status = core.status();
         directory_check.begin(start.runs.unwrap_or_default(), (status.term, status.last_index));
         let mut leases = LeaseTimers::default();
-        leases.reset(start.all_leases.as_deref().unwrap_or_default(), Duration::ZERO);
+        leases.reset(start.all_leases.as_deref().unwrap_or_default(), start.applied.index, Duration::ZERO);
         Ok(Self {
             leadership: core.leadership(),
             core,
@@ -254,6 +256,7 @@ impl<L: LogView> Replica<L> {
             transfers: Vec::new(),
             leases,
             lease_clock: LeaseClock::default(),
+            lease_handover: LeaseHandover::default(),
             members: start.members.unwrap_or_default(),
             placements: start.placements,
             feeders: Feeders::default(),
@@ -366,6 +369,7 @@ impl<L: LogView> Replica<L> {
         for input in inputs {
             self.handle_input(now, input, &mut out)?;
         }
+        self.adopt_lease_times();
         self.propose(now, &mut out)?;
         self.announce_commit(now, &mut out)?;
         self.feed_witness(now, false, &mut out);

@@ -12,6 +12,7 @@ use raft_kv_types::{
 };
 
 use crate::health::Health;
+use crate::lease_handover::LeaseTimes;
 
 /// A frame from one member to another.
 #[derive(Clone, Debug)]
@@ -140,6 +141,8 @@ pub enum PeerFrame {
     Positions(WitnessAppend),
     /// How well the sender keeps up, for its leader.
     Health(Health),
+    /// From a leader that has handed over, for its successor.
+    LeaseTimes(LeaseTimes),
 }
 wire_enum!(PeerFrame {
     1 => Raft(message), 2 => Forward { term, proposals }, 3 => ForwardConf { term, proposal },
@@ -148,7 +151,7 @@ wire_enum!(PeerFrame {
     10 => AnnounceRun { run, end }, 11 => RunReply { run, stale, leads, conf, applied },
     12 => LastPromise { term, index }, 13 => CloseRequests { term, boot, up_to }, 14 => RequestsClosed { term, boot, up_to, index },
     15 => SupportedVersion { run, version }, 16 => Relay(order), 17 => Relayed(append),
-    18 => Positions(append), 19 => Health(health),
+    18 => Positions(append), 19 => Health(health), 20 => LeaseTimes(times),
 });
 
 impl PeerFrame {
@@ -179,6 +182,7 @@ impl PeerFrame {
             | Self::ReadConfirmed { .. }
             | Self::LeaseCall { .. }
             | Self::LeaseReply { .. }
+            | Self::LeaseTimes(_)
             | Self::Transfer { .. }
             | Self::RequestsClosed { .. }
             | Self::Relay(_)
@@ -187,14 +191,14 @@ impl PeerFrame {
         }
     }
 
-    /// Whether the frame must not wait behind bulk data: everything except entries and forwarded
-    /// requests.
+    /// Whether the frame must not wait behind bulk data: everything except entries, forwarded
+    /// requests and the times of leases.
     pub fn urgent(&self) -> bool {
         match self {
             Self::Raft(message) => message.priority() == MessagePriority::Urgent,
             // It must arrive after the requests that it closes, which may still be on the way.
             Self::Forward { .. } | Self::ForwardConf { .. } | Self::CloseRequests { .. } => false,
-            Self::Relay(_) | Self::Relayed(_) | Self::Positions(_) => false,
+            Self::Relay(_) | Self::Relayed(_) | Self::Positions(_) | Self::LeaseTimes(_) => false,
             _ => true,
         }
     }
@@ -261,6 +265,7 @@ mod tests {
             PeerFrame::RequestsClosed { term: 1, boot: 2, up_to: 3, index: 4 },
             PeerFrame::SupportedVersion { run: MemberRun { number: 3, boot: 4 }, version: 5 },
             PeerFrame::Health(Health { applied: 1, is_disk_low: true, ..Health::default() }),
+            PeerFrame::LeaseTimes(LeaseTimes { term: 2, applied: 3, remaining: vec![(4, 5)] }),
             heard(None, true),
             heard(Some(StaleDirectory::Run { newest: 7 }), false),
             heard(Some(StaleDirectory::Promised { term: 8, index: 9 }), false),
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_entries_and_forwarded_requests_wait_behind_bulk_data() {
+    fn only_large_frames_wait_behind_bulk_data() {
         for frame in every_frame() {
             let bulk = matches!(
                 frame,
@@ -291,6 +296,7 @@ mod tests {
                     | PeerFrame::Forward { .. }
                     | PeerFrame::ForwardConf { .. }
                     | PeerFrame::CloseRequests { .. }
+                    | PeerFrame::LeaseTimes(_)
             );
             assert_eq!(frame.urgent(), !bulk, "{frame:?}");
         }

@@ -135,7 +135,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     ),
     (
         &["enable-lease-checkpoint", "enable-lease-checkpoint-persist"],
-        NoEffect("leases get their whole time again when the leader changes"),
+        NoEffect("leases get their whole time again only when the leader fails"),
     ),
     (
         &[

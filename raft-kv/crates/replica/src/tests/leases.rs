@@ -1,4 +1,4 @@
-//! Leases while the cluster applies nothing, as during a large rollback.
+//! Leases while the cluster applies nothing, as during a large rollback, and when the leader changes.
 
 use super::*;
 
@@ -85,4 +85,64 @@ fn the_time_of_a_lease_stands_still_during_a_stall() {
     };
     assert_eq!(all(), [true; 2]);
     assert_eq!(mutation::with(Some(mutation::ExpireLeasesWhileStalled), all), [false; 2]);
+}
+
+/// Something that happens to a cluster, given its first leader and a follower.
+type Event = fn(&mut TestCluster, NodeId, NodeId);
+
+const GRANT: Command = Command::LeaseGrant { id: LEASE, ttl: 60 };
+
+/// The seconds that a lease of 60 s has left, if `event` happens after 20 of them.
+fn remaining_after(event: impl FnOnce(&mut TestCluster, NodeId, NodeId)) -> u64 {
+    let (mut cluster, old, new) = three_voters();
+    cluster.ask(old, GRANT.into()).unwrap();
+    cluster.run_for(Duration::from_secs(20));
+    event(&mut cluster, old, new);
+    cluster.until(|cluster| cluster.leader().is_some_and(|leader| leader != old));
+    match cluster.ask(new, NodeRequest::Lease { id: LEASE, renew: false }) {
+        Ok(NodeResponse::Lease(status)) => status.remaining.unwrap().as_secs(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn move_leader(cluster: &mut TestCluster, from: NodeId, to: NodeId) {
+    cluster.ask(from, NodeRequest::Transfer { to: Some(to) }).unwrap();
+}
+
+#[test]
+fn only_a_planned_handover_passes_on_the_remaining_time() {
+    let stop: Event = |cluster, old, _| cluster.process(old, vec![ReplicaInput::Stop]);
+    let crash: Event = |cluster, old, _| drop(cluster.members.remove(&old));
+    let stall: Event = |cluster, old, _| cluster.process(old, vec![ReplicaInput::ClientThreadsHang(true)]);
+    assert_eq!([move_leader, stop, crash, stall].map(remaining_after), [40, 40, 60, 60]);
+}
+
+#[test]
+fn times_that_arrive_late_shorten_no_lease_that_has_begun_again() {
+    let late_after = |event: Event| {
+        remaining_after(|cluster, old, new| {
+            let mut late = Vec::new();
+            cluster.request(old, vec![NodeRequest::Transfer { to: Some(new) }]);
+            cluster.deliver_if(|_, frame| {
+                let is_late = matches!(frame, PeerFrame::LeaseTimes(_));
+                late.extend(is_late.then(|| (old, frame.clone())));
+                !is_late
+            });
+            event(cluster, old, new);
+            cluster.process(new, vec![ReplicaInput::Frames(late)]);
+        })
+    };
+    let renewal: Event = |cluster, _, new| drop(cluster.ask(new, RENEWAL));
+    let new_grant: Event = |cluster, _, new| {
+        cluster.ask(new, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
+        cluster.ask(new, GRANT.into()).unwrap();
+    };
+    let other_leader: Event = |cluster, old, new| {
+        move_leader(cluster, new, old);
+        cluster.ask(old, RENEWAL).unwrap();
+        move_leader(cluster, old, new);
+    };
+    let all = || [renewal, new_grant, other_leader].map(late_after);
+    assert_eq!(all(), [60; 3]);
+    assert_eq!(mutation::with(Some(mutation::AdoptStaleLeaseTimes), all), [40; 3]);
 }

@@ -1,0 +1,39 @@
+//! A leader that hands over as planned tells its successor how much time each lease has left. Otherwise every
+//! rolling restart would renew all leases.
+//!
+//! It sends the times after it has stepped down, so they include each renewal that it has confirmed. They count only
+//! in the next term, because a leader in between may have confirmed others. Without them, leases get their full time.
+
+use raft_kv_types::{Index, LeaseId, NodeId, Term, wire_struct};
+
+use crate::limits;
+
+pub(crate) const LEASES_PER_FRAME: usize = 8192;
+
+/// The remaining times of some leases.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeaseTimes {
+    /// The term in which the sender has led.
+    pub term: Term,
+    /// Its last applied entry. A later one may have granted a new lease with the same ID.
+    pub applied: Index,
+    /// Each lease with its time in milliseconds.
+    pub remaining: Vec<(LeaseId, u64)>,
+}
+wire_struct!(LeaseTimes { term, applied, remaining });
+
+#[derive(Debug, Default)]
+pub(crate) struct LeaseHandover {
+    /// As leader: the member to which a planned handover is in progress.
+    pub(crate) successor: Option<NodeId>,
+    /// As successor: the times that wait until this member leads and knows all leases.
+    pub(crate) received: Vec<LeaseTimes>,
+}
+
+impl LeaseHandover {
+    pub(crate) fn receive(&mut self, times: LeaseTimes) {
+        if self.received.len() * LEASES_PER_FRAME < 2 * limits::MAX_LEASES {
+            self.received.push(times);
+        }
+    }
+}

@@ -38,6 +38,9 @@ pub const MAX_FEED_BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent reads of history for watchers on one node. Each holds about
 /// [`WATCH_BATCH_BYTES`].
 pub const MAX_WATCH_READS: usize = 8;
+/// A search of the history notes at most this many revisions for a watcher, divided by the number of the node's
+/// watchers. It continues when they are delivered.
+pub const MAX_WATCH_MATCHES: usize = 4 * 1024 * 1024;
 /// Maximum number of concurrent range reads and read-only transactions in one process; further ones
 /// wait.
 pub const MAX_RANGE_READS: usize = 16;

@@ -6,6 +6,7 @@ mod client;
 mod compare;
 mod handover;
 mod kubernetes;
+mod resume;
 mod rollback;
 mod scale;
 mod slow_member;
@@ -27,6 +28,7 @@ pub enum Measurement {
     Compare(compare::Args),
     Handover(handover::Args),
     Kubernetes(kubernetes::Args),
+    Resume(resume::Args),
     Rollback(rollback::Args),
     Scale(scale::Args),
     SlowMember(slow_member::Args),
@@ -53,6 +55,7 @@ impl Measurement {
             Self::Compare(args) => run_measurement(half, compare::run(args)),
             Self::Handover(args) => run_measurement(all, handover::run(args)),
             Self::Kubernetes(args) => run_measurement(half, kubernetes::run(args)),
+            Self::Resume(args) => run_measurement(half, resume::run(args)),
             Self::Rollback(args) => rollback::run(args),
             Self::Scale(args) => run_measurement(half, scale::run(args)),
             Self::SlowMember(args) => run_measurement(all, slow_member::run(args)),

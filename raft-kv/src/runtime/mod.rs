@@ -8,6 +8,7 @@
 mod apply_thread;
 mod client_probe;
 mod durations;
+mod history_searcher;
 mod log_thread;
 mod own_kind;
 mod peer_runtime;
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
 pub use durations::StageDurations;
+pub(crate) use history_searcher::OnFound;
 use own_kind::OwnKind;
 use parking_lot::Mutex;
 pub use peer_runtime::PeerRuntime;

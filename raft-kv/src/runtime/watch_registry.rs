@@ -14,6 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{NodeId, Revision, RevisionEvents, WatchRequest};
 use tokio::sync::Notify;
 
+use super::history_searcher::HistorySearcher;
 use crate::limits;
 
 /// Tells the consumer of some watchers which of them may have events. The consumer sorts them into
@@ -72,6 +73,7 @@ pub struct WatchRegistry {
     inner: Mutex<RegistryState>,
     /// The watchers that each node has; `None` for those of this process.
     pub(crate) shares: Arc<FairBudget<Option<NodeId>>>,
+    pub(crate) searcher: Arc<HistorySearcher>,
     /// Limits concurrent reads of history.
     pub(crate) reads: FairQueue<Option<NodeId>>,
 }
@@ -82,6 +84,7 @@ impl WatchRegistry {
         Self {
             inner: Mutex::new(RegistryState { hub, notifiers: HashMap::new() }),
             shares: FairBudget::new(limits::MAX_WATCHERS, limits::MAX_WATCHERS / 8),
+            searcher: Arc::default(),
             reads: FairQueue::new(limits::MAX_WATCH_READS, limits::MAX_WATCH_READS),
         }
     }

@@ -42,5 +42,6 @@ mod tenants;
 pub(crate) mod token_uses;
 pub(crate) mod wait_log;
 pub(crate) mod watch;
+mod watch_history;
 pub(crate) mod watch_set;
 pub(crate) mod worker_access;

@@ -4,21 +4,22 @@
 //!
 //! A set never holds more than one read of history in memory. A busy watch never delays the others.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use raft_kv_net::BudgetShare;
-use raft_kv_replica::watch_history::read_history;
-use raft_kv_store::StateStore;
-use raft_kv_store::watch::{HistoryChunk, HistoryRange, ReadyQueue, WatchPoll, WatcherId};
+use raft_kv_store::watch::{ReadyQueue, WatchPoll, WatcherId};
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Caller, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use super::context::Service;
 use super::origin::RequestOrigin;
+use super::watch_history::HistoryReader;
 use crate::limits;
 use crate::runtime::WatchNotifier;
 
@@ -38,31 +39,14 @@ pub struct WatchSet {
     /// Watchers whose start is a future revision, ordered by it.
     future: BTreeSet<(Revision, i64)>,
     history: HistoryReader,
+    /// Whether the watchers that need the disk are served next. They alternate with the others.
+    history_first: bool,
 }
 
 struct SetWatcher {
     id: WatcherId,
     no_progress_before: Revision,
     _share: BudgetShare<Option<NodeId>>,
-}
-
-/// Watchers whose next revision is no longer in memory.
-#[derive(Default)]
-struct HistoryReader {
-    /// Watchers that wait for a read, in order, and the history that each needs.
-    queue: ReadyQueue,
-    wanted: BTreeMap<i64, HistoryRange>,
-    /// The running read.
-    reading: Option<oneshot::Receiver<Result<HistoryChunk, Error>>>,
-    read: Option<FinishedRead>,
-    /// Whether the watchers that need the disk are served next. They alternate with the others.
-    served_first: bool,
-}
-
-struct FinishedRead {
-    history: HistoryChunk,
-    /// The watchers that have not received their part yet.
-    left: VecDeque<i64>,
 }
 
 impl Service {
@@ -81,6 +65,7 @@ impl Service {
             watchers: HashMap::new(),
             future: BTreeSet::new(),
             history: HistoryReader::default(),
+            history_first: false,
         })
     }
 }
@@ -149,11 +134,7 @@ impl WatchSet {
         self.service.member.runtime.watches().lock().remove(watcher.id);
         self.queue_woken();
         self.ready.forget(id);
-        self.history.queue.forget(id);
-        self.history.wanted.remove(&id);
-        if let Some(FinishedRead { left, .. }) = &mut self.history.read {
-            left.retain(|waiting| *waiting != id);
-        }
+        self.history.forget(id);
         true
     }
 
@@ -181,14 +162,8 @@ impl WatchSet {
     /// Those of [`next`](Self::next).
     pub async fn ready(&mut self) -> Result<(), Error> {
         while !self.is_ready() {
-            let reading = async {
-                match &mut self.history.reading {
-                    Some(reading) => reading.await.ok(),
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
-                history = reading => self.history.arrived(history)?,
+                ready = poll_fn(|context| self.history.poll_ready(context)) => ready?,
                 () = self.notifier.notify.notified() => {}
                 ended = self.ended.wait_for(Option::is_some) => {
                     let why = ended.ok().and_then(|why| why.clone());
@@ -201,8 +176,7 @@ impl WatchSet {
 
     /// Whether a watch may have a batch now.
     pub fn is_ready(&self) -> bool {
-        let wants_reading = self.history.reading.is_none() && !self.history.queue.is_empty();
-        self.history.read.is_some() || wants_reading || self.has_queued()
+        self.history.is_ready() || self.has_queued()
     }
 
     /// Whether a watcher may have events in memory.
@@ -222,20 +196,14 @@ impl WatchSet {
     /// # Errors
     /// Those of [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<(i64, WatchBatch)>, Error> {
-        if let Some(reading) = &mut self.history.reading {
-            match reading.try_recv() {
-                Ok(history) => self.history.arrived(Some(history))?,
-                Err(oneshot::error::TryRecvError::Closed) => self.history.arrived(None)?,
-                Err(oneshot::error::TryRecvError::Empty) => {}
-            }
-        }
-        self.history.served_first = !self.history.served_first;
-        let found = match self.history.served_first {
+        let _ = self.history.poll_ready(&mut Context::from_waker(Waker::noop()))?;
+        self.history_first = !self.history_first;
+        let found = match self.history_first {
             true => self.supply().or_else(|| self.poll()),
             false => self.poll().or_else(|| self.supply()),
         };
         // Watchers that need the disk must not wait until the others have no more events.
-        self.start_reading();
+        self.history.start_reading(&self.service.member.runtime, self.node);
         if let Some((id, WatchBatch::Compacted(_))) = found {
             self.remove(id);
         }
@@ -245,10 +213,7 @@ impl WatchSet {
     /// Frees events that were read but not delivered yet. Use it if the consumer is not going to
     /// read soon. The events are read again later.
     pub fn let_go(&mut self) {
-        self.history.reading = None;
-        if let Some(FinishedRead { left, .. }) = self.history.read.take() {
-            left.into_iter().for_each(|id| self.ready.wake(id));
-        }
+        self.history.let_go();
     }
 
     /// The revision up to which every watch of the set has received all events. Send it after all
@@ -279,15 +244,12 @@ impl WatchSet {
 
     /// Gives one watcher its part of the last read.
     fn supply(&mut self) -> Option<(i64, WatchBatch)> {
-        let FinishedRead { history, left } = self.history.read.as_mut()?;
-        let Some(id) = left.pop_front() else {
-            self.history.read = None;
-            return None;
-        };
-        let watcher = self.watchers[&id].id;
+        let ((id, watcher), chunk) = self.history.take()?;
         let mut inner = self.service.member.runtime.watches().lock();
-        let batch = inner.hub.supply(watcher, history);
-        if !inner.hub.is_idle(watcher) {
+        let batch = inner.hub.supply(watcher, &chunk);
+        if inner.hub.is_idle(watcher) {
+            self.history.forget(id);
+        } else {
             self.ready.wake(id);
         }
         Some((id, batch?))
@@ -303,10 +265,12 @@ impl WatchSet {
             let mut inner = self.service.member.runtime.watches().lock();
             let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);
             if let WatchPoll::Read(wanted) = poll {
-                self.history.queue.wake(id);
-                self.history.wanted.insert(id, wanted);
+                let keys = inner.hub.keys(watcher.id).expect("it was just polled").clone();
+                drop(inner);
+                self.history.request(&self.service.member.runtime, (id, watcher.id), keys, wanted);
                 continue;
             }
+            self.history.forget(id);
             if !inner.hub.is_idle(watcher.id) {
                 self.ready.wake(id);
             }
@@ -316,55 +280,6 @@ impl WatchSet {
                 WatchPoll::Idle | WatchPoll::Read(_) => {}
             }
         }
-    }
-
-    /// Starts the next read of history, if a watcher waits for one. It begins where the first
-    /// watcher in the queue needs it.
-    fn start_reading(&mut self) {
-        if self.history.reading.is_some() || self.history.read.is_some() {
-            return;
-        }
-        let Some(first) = self.history.queue.take() else { return };
-        let wanted = self.history.wanted[&first];
-        self.history.queue.wake(first);
-        let (sender, reading) = oneshot::channel();
-        self.history.reading = Some(reading);
-        let runtime = &self.service.member.runtime;
-        let node = self.node;
-        let watches = runtime.watches().clone();
-        let state = runtime.state().clone();
-        tokio::spawn(async move {
-            let _turn = watches.reads.turn(node, 1).await;
-            if sender.is_closed() {
-                return;
-            }
-            let read = move || state.view(|view| read_history(view, wanted, limits::WATCH_BATCH_BYTES));
-            let history = tokio::task::spawn_blocking(read).await.expect("reading does not panic");
-            // The stream may be gone.
-            let _ = sender.send(history.map_err(|failed| Error::Stopped(failed.to_string())));
-        });
-    }
-}
-
-impl HistoryReader {
-    fn is_idle(&self) -> bool {
-        self.wanted.is_empty() && self.read.as_ref().is_none_or(|read| read.left.is_empty())
-    }
-
-    /// A read has ended: every watcher that it serves receives its part, one after the other.
-    fn arrived(&mut self, history: Option<Result<HistoryChunk, Error>>) -> Result<(), Error> {
-        self.reading = None;
-        // A runtime that is shutting down cancels the read.
-        let Some(history) = history else { return Ok(()) };
-        let history = history?;
-        let serves = |(_, wanted): &(&i64, &HistoryRange)| history.serves(**wanted);
-        let served: VecDeque<i64> = self.wanted.iter().filter(serves).map(|(id, _)| *id).collect();
-        for id in &served {
-            self.wanted.remove(id);
-            self.queue.forget(*id);
-        }
-        self.read = Some(FinishedRead { history, left: served });
-        Ok(())
     }
 }
 

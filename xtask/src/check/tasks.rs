@@ -29,7 +29,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/member/transport.rs", 3),
     ("raft-kv/src/service/forming_listener.rs", 1),
     ("raft-kv/src/service/server.rs", 4),
-    ("raft-kv/src/service/watch_set.rs", 1),
+    ("raft-kv/src/service/watch_history.rs", 1),
     ("raft-kv-server/crates/cli/src/console/mod.rs", 1),
     ("raft-kv-server/src/etcd/election.rs", 1),
     ("raft-kv-server/src/etcd/rollback.rs", 1),

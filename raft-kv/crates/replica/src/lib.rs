@@ -15,7 +15,7 @@
 //! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
 //! | `stale_directory_check`, `run_announcements` | the detection of an old copy of a data directory |
 //! | `cluster_version`, `version_reports` | when the cluster version is raised |
-//! | [`apply`], [`replay`], [`watch_history`] | the apply stage, which feeds the state machine |
+//! | [`apply`], [`replay`] | the apply stage, which feeds the state machine |
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
 //!
 //! # Invariants
@@ -64,7 +64,6 @@ mod standbys;
 #[cfg(test)]
 mod tests;
 mod version_reports;
-pub mod watch_history;
 pub mod wire;
 mod witness;
 mod witness_gate;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::watch_history::read_history;
-use raft_kv_store::watch::WatchPoll;
+use raft_kv_store::watch::{HistoryChunk, HistorySearch, Query, WatchPoll};
 use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::WatchBatch;
+use raft_kv_types::error::StorageFailure;
 
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent, WatchKey};
 use crate::scheduler::span;
@@ -22,8 +22,9 @@ impl Cluster {
             WatchPoll::Again => return self.serve_watch(key),
             WatchPoll::Batch(batch) => Some(batch),
             WatchPoll::Read(wanted) => {
+                let keys = process.hub.keys(key.id).expect("it was just polled").clone();
                 self.counts.watch_reads += 1;
-                let read = |view: &dyn StateView| read_history(view, wanted, WATCH_BATCH_BYTES);
+                let read = |view: &dyn StateView| read_history(view, Query { keys, wanted, max_matches: 8 });
                 let history = match self.hosts[host].visible_state().view(read) {
                     Ok(history) => history,
                     Err(failed) => return self.failed(host, failed),
@@ -40,5 +41,16 @@ impl Cluster {
         }
         let delay = span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_micros(500));
         self.scheduler.after(delay, ScheduledEvent::Watch(key));
+    }
+}
+
+fn read_history(view: &dyn StateView, query: Query) -> Result<HistoryChunk, StorageFailure> {
+    let wanted = query.wanted;
+    let mut search = HistorySearch::default();
+    search.add(view, query, ())?;
+    loop {
+        if let Some(((), matches)) = search.step(view, 16)?.pop() {
+            return matches.read(view, wanted, WATCH_BATCH_BYTES);
+        }
     }
 }

@@ -19,6 +19,8 @@ raft_kv_types::mutations! {
     ExecuteRetries,
     /// A watcher continues with the cached events although its next event has been evicted.
     SkipEvictedEvents,
+    /// A search of the history joins others that are ahead of it.
+    JoinSearchAhead,
     /// A progress notification is sent to a watcher that has not received all events.
     ReportProgressEarly,
     /// After the revision is raised, older revisions remain readable.

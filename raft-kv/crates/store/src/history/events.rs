@@ -43,55 +43,114 @@ pub fn history(
     if from < compacted {
         return Err(Rejection::Compacted { requested: from, compacted }.into());
     }
-    let mut changes: Vec<RevisionEvents> = Vec::new();
-    let mut bytes = 0;
+    let mut batch = EventBatch::new(view, compacted, max_bytes);
     if to < from || to <= 0 {
-        return Ok((changes, None));
+        return Ok((batch.changes, None));
     }
-    for pair in view.scan(Table::Log, &log_key(from.max(0), part), None) {
-        let (key, value) = pair?;
-        let (_, part) = split_log(&key)?;
-        let logged = logged_changes(&key, value)?;
-        for of_revision in logged.chunk_by(|(one, _), (next, _)| one == next) {
-            let revision = of_revision[0].0;
-            if revision < from {
-                continue;
-            }
-            if revision > to {
-                return Ok((changes, None));
-            }
-            let partial_entry = changes.last().is_some_and(|change| change.revision == revision);
-            if partial_entry && bytes >= max_bytes && changes.len() == 1 {
-                return Ok((changes, Some(part)));
-            }
-            let mut events = Vec::with_capacity(of_revision.len());
-            for (_, one) in of_revision {
-                let event = event(view, compacted, revision, one.clone())?;
-                bytes += event.kv.key.len() + event.kv.value.len();
-                bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
-                events.push(event);
-            }
-            if bytes > max_bytes && changes.first().is_some_and(|first| first.revision != revision) {
-                // Include a revision completely or not at all.
-                changes.retain(|change| change.revision != revision);
-                return Ok((changes, None));
-            }
-            match changes.last_mut() {
-                Some(change) if partial_entry => change.events.extend(events),
-                _ => changes.push(RevisionEvents { revision, events }),
+    'records: for record in records(view, (from, part)) {
+        for (place, changes) in record?.places().filter(|((revision, _), _)| *revision >= from) {
+            if place.0 > to || !batch.add(place, changes)? {
+                break 'records;
             }
         }
     }
-    Ok((changes, None))
+    Ok((batch.changes, batch.rest))
+}
+
+/// A revision, and a part of it. Only a very large revision has other parts than 0.
+pub type Place = (Revision, u32);
+
+/// A record of the history: the changed keys of some revisions, without values.
+pub struct KeyRecord {
+    /// Its last place.
+    pub end: Place,
+    changes: Vec<(Revision, ChangeRecord)>,
+}
+
+impl KeyRecord {
+    /// Its places in order, each with its changes.
+    pub fn places(&self) -> impl Iterator<Item = (Place, impl Iterator<Item = &ChangeRecord>)> {
+        let revisions = self.changes.chunk_by(|(one, _), (next, _)| one == next);
+        revisions.map(|all| ((all[0].0, self.end.1), all.iter().map(|(_, change)| change)))
+    }
+
+    /// Its changes of one revision.
+    pub fn changes_of(&self, revision: Revision) -> impl Iterator<Item = &ChangeRecord> {
+        let first = self.changes.partition_point(|(other, _)| *other < revision);
+        self.changes[first..].iter().map_while(move |(other, change)| (*other == revision).then_some(change))
+    }
+}
+
+/// The records from the one that has this place.
+pub fn records(
+    view: &dyn StateView,
+    (revision, part): Place,
+) -> impl Iterator<Item = Result<KeyRecord, StorageFailure>> {
+    view.scan(Table::Log, &log_key(revision.max(0), part), None).map(|pair| {
+        let (key, value) = pair?;
+        Ok(KeyRecord { end: split_log(&key)?, changes: logged_changes(&key, value)? })
+    })
+}
+
+/// Loads the values of changes, up to a size.
+pub struct EventBatch<'a> {
+    view: &'a dyn StateView,
+    compacted: Revision,
+    bytes: usize,
+    max_bytes: usize,
+    /// Complete revisions, or the beginning of a single one.
+    pub changes: Vec<RevisionEvents>,
+    /// In the second case, the part to continue with.
+    pub rest: Option<u32>,
+}
+
+impl<'a> EventBatch<'a> {
+    /// Events up to the revision `compacted` get no `prev`.
+    pub fn new(view: &'a dyn StateView, compacted: Revision, max_bytes: usize) -> Self {
+        Self { view, compacted, bytes: 0, max_bytes, changes: Vec::new(), rest: None }
+    }
+
+    /// Adds the changes of the next place. Returns false if the batch is complete without them.
+    pub fn add<'c>(
+        &mut self,
+        (revision, part): Place,
+        changes: impl Iterator<Item = &'c ChangeRecord>,
+    ) -> Result<bool, StorageFailure> {
+        let continues = self.changes.last().is_some_and(|change| change.revision == revision);
+        if continues && self.bytes >= self.max_bytes && self.changes.len() == 1 {
+            self.rest = Some(part);
+            return Ok(false);
+        }
+        let mut events = Vec::new();
+        for change in changes {
+            let event = event(self.view, self.compacted, revision, change)?;
+            self.bytes += event.kv.key.len() + event.kv.value.len();
+            self.bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
+            events.push(event);
+        }
+        if self.bytes > self.max_bytes && self.changes.first().is_some_and(|first| first.revision != revision)
+        {
+            // Include a revision completely or not at all.
+            self.changes.retain(|change| change.revision != revision);
+            return Ok(false);
+        }
+        match self.changes.last_mut() {
+            Some(change) if continues => change.events.extend(events),
+            _ => self.changes.push(RevisionEvents { revision, events }),
+        }
+        Ok(true)
+    }
 }
 
 fn event(
     view: &dyn StateView,
     compacted: Revision,
     revision: Revision,
-    logged: ChangeRecord,
+    logged: &ChangeRecord,
 ) -> Result<Event, StorageFailure> {
-    let ChangeRecord { kind, key, superseded, .. } = logged;
+    let ChangeRecord { kind, superseded, .. } = *logged;
+    // Otherwise it would keep its whole record in memory.
+    let key = Bytes::copy_from_slice(&logged.key);
     let prev = if superseded == 0 || revision <= compacted {
         None
     } else {

@@ -14,4 +14,4 @@ pub(crate) mod retention;
 pub(crate) mod retention_record;
 pub(crate) mod undo;
 
-pub use events::{history, keys_changed};
+pub use events::{EventBatch, KeyRecord, Place, history, keys_changed, records};

@@ -1,6 +1,13 @@
 //! History for watchers whose next events are no longer in memory.
 
-use raft_kv_types::{Revision, RevisionEvents};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{KeyRange, Revision, RevisionEvents};
+
+use super::recent_changes::change_bytes;
+use crate::history::{EventBatch, KeyRecord, Place, records};
+use crate::read;
+use crate::tables::format::damaged;
+use crate::tables::{StateView, Table};
 
 /// A range of history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,7 +20,7 @@ pub struct HistoryRange {
     pub to: Revision,
 }
 
-/// History that was read from the store, unfiltered. It can serve several watchers.
+/// History that was read from the store for a watcher.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HistoryChunk {
     /// What was read, which can be less than a watcher needs.
@@ -27,13 +34,57 @@ pub struct HistoryChunk {
 }
 
 impl HistoryChunk {
-    /// Whether it has events for a watcher that needs `wanted`.
-    pub fn serves(&self, wanted: HistoryRange) -> bool {
-        let HistoryRange { from, part, to } = self.range;
-        match self.changes {
-            Ok(_) if part > 0 || wanted.part > 0 => (from, part) == (wanted.from, wanted.part),
-            Ok(_) => from <= wanted.from && wanted.from <= to,
-            Err(oldest) => wanted.from < oldest,
+    /// Its size in memory, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.changes.iter().flatten().map(change_bytes).sum()
+    }
+}
+
+/// Where a range of keys has changed in some history: the result of a [search](super::HistorySearch).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Matches {
+    pub(super) keys: KeyRange,
+    pub(super) searched: HistoryRange,
+    pub(super) places: Vec<Place>,
+}
+
+impl Matches {
+    /// Whether the search has covered the beginning of `wanted`.
+    pub fn covers(&self, wanted: HistoryRange) -> bool {
+        let HistoryRange { from, part, to } = self.searched;
+        (from, part) <= (wanted.from, wanted.part) && wanted.from <= to
+    }
+
+    /// Reads the events of the keys in `wanted`, which this must [cover](Self::covers): as many as fit `max_bytes`,
+    /// but at least one revision or one part of it. It reads no value of another key.
+    pub fn read(
+        &self,
+        view: &dyn StateView,
+        wanted: HistoryRange,
+        max_bytes: usize,
+    ) -> Result<HistoryChunk, StorageFailure> {
+        let compacted = read::compacted(view)?;
+        let mut range = HistoryRange { to: wanted.to.min(self.searched.to), ..wanted };
+        let mut batch = EventBatch::new(view, compacted, max_bytes);
+        let mut record: Option<KeyRecord> = None;
+        let first = self.places.partition_point(|place| *place < (wanted.from, wanted.part));
+        for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to) {
+            let (revision, _) = place;
+            if revision < compacted {
+                return Ok(HistoryChunk { range, changes: Err(compacted), rest: None });
+            }
+            if record.as_ref().is_none_or(|record| record.end < place) {
+                record = records(view, place).next().transpose()?;
+            }
+            let record =
+                record.as_ref().ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
+            if !batch
+                .add(place, record.changes_of(revision).filter(|change| self.keys.contains(&change.key)))?
+            {
+                range.to = if batch.rest.is_some() { revision } else { revision - 1 };
+                break;
+            }
         }
+        Ok(HistoryChunk { range, changes: Ok(batch.changes), rest: batch.rest })
     }
 }

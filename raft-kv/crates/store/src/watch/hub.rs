@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv_types::{Event, EventKind, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 use super::history::{HistoryChunk, HistoryRange};
 use super::recent_changes::{RecentChanges, change_bytes};
@@ -321,6 +321,11 @@ impl WatchHub {
         self.watchers
             .get(&id)
             .is_none_or(|watcher| matches!(watcher.state, WatcherState::Synced | WatcherState::Cancelled))
+    }
+
+    /// The keys of a watcher.
+    pub fn keys(&self, id: WatcherId) -> Option<&KeyRange> {
+        Some(&self.watchers.get(&id)?.request.range)
     }
 
     /// No progress may be reported to this watcher before this revision exists; 0 for no

@@ -12,9 +12,11 @@ mod history;
 mod hub;
 mod ready_queue;
 mod recent_changes;
+mod search;
 mod watcher_index;
 
-pub use history::{HistoryChunk, HistoryRange};
+pub use history::{HistoryChunk, HistoryRange, Matches};
 pub use hub::{WatchHub, WatchHubOptions, WatchPoll};
 pub use ready_queue::ReadyQueue;
+pub use search::{HistorySearch, Query};
 pub use watcher_index::WatcherId;

@@ -34,6 +34,11 @@ impl ReadyQueue {
         Some(id)
     }
 
+    /// The watchers in order.
+    pub fn iter(&self) -> impl Iterator<Item = i64> {
+        self.turns.values().copied()
+    }
+
     /// Removes a watcher from the queue.
     pub fn forget(&mut self, id: i64) {
         if let Some(turn) = self.waiting.remove(&id) {

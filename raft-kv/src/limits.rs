@@ -209,11 +209,13 @@ pub const MAX_JSON_REQUEST_BYTES: usize = MAX_REQUEST_BYTES / 3 * 4 + 512 * 1024
 /// Maximum number of values in one JSON request. It limits how much memory a small request can use.
 pub const MAX_JSON_VALUES: usize = 64 * 1024;
 /// Maximum size of the large responses and watch events that are being sent by one node's etcd API,
-/// in bytes. One caller can use half of it.
+/// in bytes. One caller can use half of it, and one connection a quarter.
 pub const MAX_PENDING_RESPONSE_BYTES: usize = 512 * 1024 * 1024;
-/// Responses up to this size do not count as large, in bytes. The maximum number of streams limits
-/// their total.
-pub const SMALL_RESPONSE_BYTES: usize = 4 * 1024;
+/// Responses up to this size never wait for larger ones, in bytes. They have a budget of their own, a quarter
+/// as large.
+pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
+/// Responses up to this size never wait, in bytes. The maximum number of streams limits their total.
+pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
 /// How long a large response that cannot be requested again waits for capacity before it is
 /// dropped.
 pub const RESPONSE_CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,6 +1,7 @@
 //! What all services share: the member and its caller, time limits, the end of streams, memory budgets, and the gRPC
 //! status of each error.
 
+pub(crate) mod connection;
 pub mod deadline;
 pub mod departure;
 pub mod guarded_body;

@@ -1,14 +1,16 @@
-//! The memory budget for responses that are being sent. The whole member has one budget. Large
-//! responses and batches of watch events take their part of it until the transport has sent them. A
-//! client that does not read holds no more than it was given, and all clients together hold no more
-//! than the budget. One caller can only use its share. If other responses wait for budget, those
-//! without a reader are aborted, so that a stalled client delays others only briefly.
+//! The memory budget for responses that are being sent. The whole member has one budget. Responses and batches of
+//! watch events take their part of it until the transport has sent them. One caller can only use its share, and one
+//! connection half of that. Small responses have a budget of their own, so they never wait for large ones.
+//!
+//! If others wait for budget, responses without a reader are aborted. That drops their whole body, and so returns
+//! their budget wherever it is.
 //!
 //! To avoid deadlocks, a response never waits for more budget while it holds some.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -20,34 +22,61 @@ use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use raft_kv::limits::{
     DEFAULT_REQUEST_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
+    UNCOUNTED_RESPONSE_BYTES,
 };
 use raft_kv::serving::{FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tonic::body::Body;
 use tonic::server::NamedService;
 
+use super::connection::Connection;
 use super::status::status;
 
 /// The unit of the budget, in bytes.
 const UNIT: usize = 1024;
 /// Number of bytes that are passed to the transport at once.
 const SLICE: usize = 64 * 1024;
+/// How often stalled responses are searched for within the time that they may stall.
+const STALL_CHECKS: u32 = 20;
 
 /// The budget. Clones share it.
 #[derive(Clone, Debug)]
 pub struct ResponseBudget {
-    units: Arc<FairQueue<Option<NodeId>>>,
-    /// The number of units that one response can have.
-    most: usize,
-    /// The caller whose share is used.
+    shared: Arc<Shared>,
+    /// The caller and the connection whose shares are used.
     caller: Option<NodeId>,
+    connection: Option<u64>,
+    /// The number of permits that the call holds or waits for.
+    claims: Arc<AtomicUsize>,
     stall: Duration,
-    sends: Arc<Mutex<PendingSends>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    small: Lane,
+    large: Lane,
+    sends: Mutex<PendingSends>,
+}
+
+/// The budget for responses of similar sizes, in units. One that is larger than a share takes all of it.
+#[derive(Debug)]
+struct Lane {
+    callers: FairQueue<Option<NodeId>>,
+    connections: FairQueue<Option<u64>>,
+}
+
+impl Lane {
+    fn new(bytes: usize, share: usize) -> Self {
+        Self {
+            callers: FairQueue::new(bytes / UNIT, share / UNIT),
+            connections: FairQueue::new(Semaphore::MAX_PERMITS, share / 2 / UNIT),
+        }
+    }
 }
 
 /// The responses that are being sent.
@@ -55,28 +84,32 @@ pub struct ResponseBudget {
 struct PendingSends {
     next: u64,
     all: HashMap<u64, Weak<Mutex<PendingSend>>>,
+    /// When they were last searched for stalled ones.
+    searched: Option<Instant>,
 }
 
 /// A response, or a stream of responses, that is being sent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PendingSend {
+    /// `None` while it is polled, and after it was aborted.
+    body: Option<axum::body::Body>,
     held: Vec<BudgetPermit>,
+    claims: Arc<AtomicUsize>,
     /// Data that was produced and not yet passed on.
     rest: Bytes,
-    /// When the transport last requested more data.
-    last_poll: Instant,
-    /// Whether the response was aborted because the client did not read while other responses
-    /// waited.
-    ended: bool,
+    /// Since when the transport has not requested more data; `None` while it waits for some.
+    unread_since: Option<Instant>,
     /// The connection, if it gets each frame of the body as a whole.
     connection: Option<Arc<Http1Connection>>,
 }
 
 impl PendingSend {
-    /// When the client last read, as far as the transport shows.
-    fn last_read(&self) -> Instant {
+    /// Whether it uses the budget, and its client has not read for `stall`, as far as the transport shows.
+    fn is_stalled(&self, stall: Duration) -> bool {
         let last_write = self.connection.as_ref().map(|connection| *connection.last_write.lock());
-        last_write.map_or(self.last_poll, |last_write| last_write.max(self.last_poll))
+        (!self.held.is_empty() || self.claims.load(Ordering::Relaxed) > 0)
+            && self.unread_since.is_some_and(|since| since.elapsed() >= stall)
+            && last_write.is_none_or(|at| at.elapsed() >= stall)
     }
 }
 
@@ -107,15 +140,40 @@ impl Http1Connection {
 
 /// A part of the budget. It is returned when the last clone is dropped.
 #[derive(Clone, Debug, Default)]
-pub struct BudgetPermit(Option<Arc<Turn>>);
+pub struct BudgetPermit(Option<Arc<Held>>);
+
+#[derive(Debug)]
+struct Held {
+    bytes: usize,
+    /// Of the connection and of the caller.
+    turns: [Turn; 2],
+    _claim: Claim,
+}
+
+/// Counts in [`ResponseBudget::claims`] while it exists.
+#[derive(Debug)]
+struct Claim(Arc<AtomicUsize>);
+
+impl Claim {
+    fn permit(self, bytes: usize, turns: [Turn; 2]) -> BudgetPermit {
+        BudgetPermit(Some(Arc::new(Held { bytes, turns, _claim: self })))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 impl ResponseBudget {
-    /// Creates a budget of this many bytes, of which one caller can use `share` bytes.
+    /// Creates a budget of this many bytes, of which one caller can use `share` bytes. Small responses have a
+    /// quarter of that in addition.
     pub fn shared(bytes: usize, share: usize) -> Self {
-        let whole = bytes / UNIT;
-        let most = share / UNIT;
-        let units = Arc::new(FairQueue::new(whole, most));
-        Self { units, most, caller: None, stall: RESPONSE_STALL_TIMEOUT, sends: Arc::default() }
+        let small = Lane::new(bytes / 4, share / 4);
+        let large = Lane::new(bytes, share);
+        let shared = Arc::new(Shared { small, large, sends: Mutex::default() });
+        Self { shared, caller: None, connection: None, claims: Arc::default(), stall: RESPONSE_STALL_TIMEOUT }
     }
 
     /// Creates a budget of this many bytes, all of which one caller can use.
@@ -123,10 +181,10 @@ impl ResponseBudget {
         Self::shared(bytes, bytes)
     }
 
-    /// The same budget, for responses to `caller`.
+    /// The same budget, for the responses to the current call of `caller`.
     #[must_use]
     pub fn for_caller(&self, caller: Option<NodeId>) -> Self {
-        Self { caller, ..self.clone() }
+        Self { caller, connection: Some(Connection::current().id), claims: Arc::default(), ..self.clone() }
     }
 
     /// Sets how long a client may stop reading before its response can be aborted.
@@ -136,54 +194,70 @@ impl ResponseBudget {
         self
     }
 
-    /// The free part of the budget, in bytes.
+    /// The free part of the budget for large responses, in bytes.
     pub fn free(&self) -> usize {
-        self.units.free() * UNIT
+        self.shared.large.callers.free() * UNIT
     }
 
-    /// The number of units for a response. Small responses are not counted, and neither are the
-    /// streams that carry them. A response that is larger than the caller's share takes all of it.
-    fn units(&self, bytes: usize) -> usize {
-        if bytes <= SMALL_RESPONSE_BYTES { 0 } else { bytes.div_ceil(UNIT).min(self.most) }
+    /// The budget for a response, with the units that it takes of its connection's share and of its caller's.
+    fn lane(&self, bytes: usize) -> Option<(&Lane, [usize; 2])> {
+        let lane = if bytes <= SMALL_RESPONSE_BYTES { &self.shared.small } else { &self.shared.large };
+        let units = bytes.div_ceil(UNIT);
+        (bytes > UNCOUNTED_RESPONSE_BYTES).then(|| (lane, [self.connection.map_or(0, |_| units), units]))
+    }
+
+    fn claim(&self) -> Claim {
+        self.claims.fetch_add(1, Ordering::Relaxed);
+        Claim(self.claims.clone())
     }
 
     fn try_take(&self, bytes: usize) -> Option<BudgetPermit> {
-        match self.units(bytes) {
-            0 => Some(BudgetPermit::default()),
-            units => Some(BudgetPermit(Some(Arc::new(self.units.try_turn(self.caller, units)?)))),
-        }
+        let Some((lane, [of_connection, of_caller])) = self.lane(bytes) else {
+            return Some(BudgetPermit::default());
+        };
+        let of_connection = lane.connections.try_turn(self.connection, of_connection)?;
+        let of_caller = lane.callers.try_turn(self.caller, of_caller)?;
+        Some(self.claim().permit(bytes, [of_connection, of_caller]))
     }
 
     /// Waits for budget for this many bytes, without a time limit and in order of arrival.
     pub async fn take(&self, bytes: usize) -> BudgetPermit {
-        match self.units(bytes) {
-            0 => BudgetPermit::default(),
-            units => {
-                let turn = self.units.turn(self.caller, units);
-                tokio::pin!(turn);
-                let mut again = tokio::time::interval(self.stall.min(RESPONSE_CAPACITY_TIMEOUT) / 4);
-                loop {
-                    tokio::select! {
-                        biased;
-                        turn = &mut turn => return BudgetPermit(Some(Arc::new(turn))),
-                        // The first tick fires immediately, the others at intervals.
-                        _ = again.tick() => self.end_stalled(),
-                    }
-                }
+        let Some((lane, [of_connection, of_caller])) = self.lane(bytes) else {
+            return BudgetPermit::default();
+        };
+        // A wait is given its budget even if nobody polls it.
+        let claim = self.claim();
+        let turns = async {
+            let of_connection = lane.connections.turn(self.connection, of_connection).await;
+            [of_connection, lane.callers.turn(self.caller, of_caller).await]
+        };
+        tokio::pin!(turns);
+        let mut again = tokio::time::interval(self.stall / STALL_CHECKS);
+        loop {
+            tokio::select! {
+                biased;
+                turns = &mut turns => return claim.permit(bytes, turns),
+                // The first tick fires immediately, the others at intervals.
+                _ = again.tick() => self.end_stalled(),
             }
         }
     }
 
-    /// Aborts the responses that have not been read for too long, and takes back their budget.
+    /// Aborts the responses that have not been read for too long.
     fn end_stalled(&self) {
-        let all: Vec<_> = self.sends.lock().all.values().filter_map(Weak::upgrade).collect();
+        let mut sends = self.shared.sends.lock();
+        if sends.searched.is_some_and(|at| at.elapsed() < self.stall / STALL_CHECKS / 2) {
+            return;
+        }
+        sends.searched = Some(Instant::now());
+        let all: Vec<_> = sends.all.values().filter_map(Weak::upgrade).collect();
+        drop(sends);
         for send in all {
             let mut send = send.lock();
-            if !send.held.is_empty() && send.last_read().elapsed() >= self.stall {
-                send.ended = true;
-                send.held.clear();
-                send.rest = Bytes::new();
-                if let Some(connection) = &send.connection {
+            if send.is_stalled(self.stall) {
+                let aborted = std::mem::take(&mut *send);
+                drop(send);
+                if let Some(connection) = &aborted.connection {
                     connection.aborted.notify_one();
                 }
             }
@@ -197,17 +271,12 @@ impl ResponseBudget {
     }
 
     fn parts(&self, held: Vec<BudgetPermit>) -> SendTracker {
-        let send = PendingSend {
-            held,
-            rest: Bytes::new(),
-            last_poll: Instant::now(),
-            ended: false,
-            connection: None,
-        };
+        let send = PendingSend { held, claims: self.claims.clone(), ..PendingSend::default() };
         SendTracker { whole: false, budget: self.clone(), send: Arc::new(Mutex::new(send)) }
     }
 
-    /// Turns a stream of responses with their budget into a stream of responses.
+    /// Turns a stream of responses with their budget into a stream of responses. They must take it from this
+    /// value or its clones.
     pub fn limit<S>(&self, responses: S) -> BudgetedStream<S> {
         BudgetedStream { inner: responses, sent: self.parts(Vec::new()) }
     }
@@ -254,9 +323,7 @@ impl ResponseBudget {
             tokio::time::timeout(DEFAULT_REQUEST_TIMEOUT, self.take(bytes)).await.map_err(|_| busy())?;
         let response = send_request().await?;
         // The response may have grown in the meantime.
-        if self.units(size(&response)) > self.units(bytes) {
-            return Err(busy());
-        }
+        let held = self.try_resize(held, size(&response)).ok_or_else(busy)?;
         Ok((response, held))
     }
 
@@ -271,14 +338,22 @@ impl ResponseBudget {
 
     /// Keeps what `bytes` need of the held budget, and returns the rest.
     pub fn shrink(&self, held: BudgetPermit, bytes: usize) -> BudgetPermit {
-        let Some(mut turn) = held.0.and_then(Arc::into_inner) else { return BudgetPermit::default() };
-        match self.units(bytes) {
-            0 => BudgetPermit::default(),
-            units => {
-                turn.keep(units);
-                BudgetPermit(Some(Arc::new(turn)))
-            }
+        let Some(mut held) = held.0.and_then(Arc::into_inner).filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES)
+        else {
+            return BudgetPermit::default();
+        };
+        held.bytes = held.bytes.min(bytes);
+        held.turns.iter_mut().for_each(|turn| turn.keep(bytes.div_ceil(UNIT)));
+        BudgetPermit(Some(Arc::new(held)))
+    }
+
+    /// Exchanges the held budget for that of `bytes`. Returns `None` instead of waiting for more.
+    pub fn try_resize(&self, held: BudgetPermit, bytes: usize) -> Option<BudgetPermit> {
+        if held.0.as_ref().is_some_and(|held| bytes <= held.bytes) {
+            return Some(self.shrink(held, bytes));
         }
+        drop(held);
+        self.try_take(bytes)
     }
 }
 
@@ -360,93 +435,87 @@ impl<T, S: Stream<Item = (T, BudgetPermit)> + Unpin> Stream for BudgetedStream<S
 /// A body that holds budget. The transport requests more data only after the previous data was
 /// sent, except for a small buffer. The body therefore passes on little data at a time: what it has
 /// passed on cannot be taken back. [`Http1Connection`] describes the exception.
-struct BudgetedBody<B> {
-    inner: B,
+struct BudgetedBody {
     tracker: SendTracker,
     number: u64,
 }
 
-impl<B> BudgetedBody<B> {
-    fn new(inner: B, tracker: SendTracker) -> Self {
-        let mut sends = tracker.budget.sends.lock();
+impl BudgetedBody {
+    fn new(body: axum::body::Body, tracker: SendTracker) -> Self {
+        let mut send = tracker.send.lock();
+        send.body = Some(body);
+        send.unread_since = Some(Instant::now());
+        drop(send);
+        let mut sends = tracker.budget.shared.sends.lock();
         sends.next += 1;
         let number = sends.next;
         sends.all.insert(number, Arc::downgrade(&tracker.send));
         drop(sends);
-        Self { inner, tracker, number }
+        Self { tracker, number }
     }
 
     /// The next slice of the data. It is copied, so that the rest can be freed independently.
-    fn slice(send: &mut PendingSend) -> Option<Frame<Bytes>> {
-        let len = send.rest.len().min(SLICE);
-        (len > 0).then(|| Frame::data(Bytes::copy_from_slice(&send.rest.split_to(len))))
+    fn slice(send: &mut PendingSend) -> Frame<Bytes> {
+        let slice = Bytes::copy_from_slice(&send.rest.split_to(send.rest.len().min(SLICE)));
+        if send.rest.is_empty() {
+            send.rest = Bytes::new();
+        }
+        send.unread_since = Some(Instant::now());
+        Frame::data(slice)
     }
 }
 
-impl<B> Drop for BudgetedBody<B> {
+impl Drop for BudgetedBody {
     fn drop(&mut self) {
-        self.tracker.budget.sends.lock().all.remove(&self.number);
-        let mut send = self.tracker.send.lock();
-        send.held.clear();
-        send.rest = Bytes::new();
+        self.tracker.budget.shared.sends.lock().all.remove(&self.number);
+        // The body may hold the tracker, too.
+        let _unsent = std::mem::take(&mut *self.tracker.send.lock());
     }
 }
 
-impl<B> http_body::Body for BudgetedBody<B>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: Into<axum::BoxError>,
-{
+impl http_body::Body for BudgetedBody {
     type Data = Bytes;
     type Error = axum::BoxError;
 
     fn poll_frame(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::BoxError>>> {
-        let tracker = self.tracker.clone();
-        {
-            let mut send = tracker.send.lock();
-            if send.ended {
-                return Poll::Ready(Some(Err(status(Error::NotDone(NotDone::Busy)).into())));
-            }
-            send.last_poll = Instant::now();
-            if let Some(slice) = Self::slice(&mut send) {
-                return Poll::Ready(Some(Ok(slice)));
-            }
-            if !tracker.whole {
-                send.held.clear();
-            }
+        let mut send = self.tracker.send.lock();
+        if !send.rest.is_empty() {
+            return Poll::Ready(Some(Ok(Self::slice(&mut send))));
+        }
+        let Some(mut body) = send.body.take() else {
+            return Poll::Ready(Some(Err(status(Error::NotDone(NotDone::Busy)).into())));
+        };
+        send.unread_since = None;
+        if !self.tracker.whole {
+            send.held.clear();
         }
         // Without the lock: the inner body adds its own budget to the same response.
-        let frame = match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
-            None => return Poll::Ready(None),
-            Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
-            Some(Ok(frame)) => frame,
-        };
-        Poll::Ready(Some(Ok(match frame.into_data() {
-            Ok(data) if data.len() > SLICE => {
-                let mut send = tracker.send.lock();
-                if send.connection.is_some() {
-                    Frame::data(data)
-                } else {
-                    send.rest = data;
-                    Self::slice(&mut send).expect("it is not empty")
-                }
+        let polled = MutexGuard::unlocked(&mut send, || Pin::new(&mut body).poll_frame(context));
+        send.body = Some(body);
+        let next = ready!(polled.map_err(axum::Error::into_inner)?);
+        send.unread_since = Some(Instant::now());
+        Poll::Ready(next.map(|frame| match frame.into_data() {
+            Ok(data) if data.len() > SLICE && send.connection.is_none() => {
+                send.rest = data;
+                Ok(Self::slice(&mut send))
             }
-            Ok(data) => Frame::data(data),
-            Err(frame) => frame,
-        })))
+            Ok(data) => Ok(Frame::data(data)),
+            Err(frame) => Ok(frame),
+        }))
     }
 
     fn is_end_stream(&self) -> bool {
         let send = self.tracker.send.lock();
-        !send.ended && send.rest.is_empty() && self.inner.is_end_stream()
+        send.rest.is_empty() && send.body.as_ref().is_some_and(|body| body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.tracker.send.lock().rest.len() as u64;
-        let inner = self.inner.size_hint();
+        let send = self.tracker.send.lock();
+        let rest = send.rest.len() as u64;
+        let inner = send.body.as_ref().map(http_body::Body::size_hint).unwrap_or_default();
         let mut hint = SizeHint::new();
         hint.set_lower(rest + inner.lower());
         if let Some(upper) = inner.upper() {
@@ -463,7 +532,7 @@ where
     B::Error: Into<axum::BoxError>,
 {
     match tracker {
-        Some(tracker) => axum::body::Body::new(BudgetedBody::new(inner, tracker)),
+        Some(tracker) => axum::body::Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker)),
         None => axum::body::Body::new(inner),
     }
 }
@@ -503,7 +572,9 @@ where
 
 fn with_budget(mut response: Response<Body>) -> Response<Body> {
     match response.extensions_mut().remove::<SendTracker>() {
-        Some(tracker) => response.map(|inner| Body::new(BudgetedBody::new(inner, tracker))),
+        Some(tracker) => {
+            response.map(|inner| Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker)))
+        }
         None => response,
     }
 }

@@ -2,7 +2,7 @@
 
 use futures_util::{Stream, StreamExt, stream};
 use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream, SortOrder, SortTarget};
-use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
+use raft_kv::limits::{RANGE_CHUNK_BYTES, UNCOUNTED_RESPONSE_BYTES};
 use raft_kv::{Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown};
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
@@ -45,7 +45,7 @@ impl KvService {
     /// Reserves budget for the response to a completed write. If none is available, the caller gets
     /// an error that leaves the outcome open.
     async fn reserve(&self, client: &LocalMember, bytes: usize) -> Result<BudgetPermit, Status> {
-        if bytes <= SMALL_RESPONSE_BYTES {
+        if bytes <= UNCOUNTED_RESPONSE_BYTES {
             return Ok(BudgetPermit::default());
         }
         let budget = self.etcd.budget_for(client);
@@ -75,7 +75,7 @@ impl KvService {
         let read = || client.range_as::<K>(request.clone());
         let size = |(_, response): &(_, RangeResponse<K>)| bytes(&response.kvs);
         let result = match read().await {
-            Ok(found) if size(&found) > SMALL_RESPONSE_BYTES => {
+            Ok(found) if size(&found) > UNCOUNTED_RESPONSE_BYTES => {
                 let budget = self.etcd.budget_for(&client);
                 Box::pin(budget.hold(found, size, read)).await
             }

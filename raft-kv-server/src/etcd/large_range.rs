@@ -27,7 +27,7 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 
 use super::convert;
-use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::response_budget::{self, BudgetPermit, ResponseBudget};
 use crate::api::status;
 
 /// A range whose response is too large to hold in memory. The KV service puts it into the
@@ -129,8 +129,11 @@ pub(super) async fn large_response(
         .map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages"))?;
     let first = Bytes::from([&prefix(len)[..], &whole].concat());
     let rest = open(&client, request, header).await?;
-    let frames = stream::iter([Ok(Frame::data(first))]).chain(message_parts(rest, measured.sum, budget));
-    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    let frames =
+        stream::iter([Ok(Frame::data(first))]).chain(message_parts(rest, measured.sum, budget.clone()));
+    let body =
+        response_budget::body(StreamBody::new(frames.boxed()), Some(budget.tracker(BudgetPermit::default())));
+    let mut response = Response::new(Body::new(body));
     response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
     Ok(response)
 }

@@ -57,6 +57,7 @@ pub use self::own_services::caller;
 use self::own_services::{Access, OwnServices};
 use self::socket::{Protocols, Socket, Stream};
 use crate::api::EtcdApi;
+use crate::api::connection::Connection;
 use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, until_sent};
 use crate::api::response_budget::Http1Connection;
@@ -652,7 +653,8 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
             response.map(|response| until_sent(response, rpc, memory))
         })
     };
-    let service = hyper::service::service_fn(respond);
+    let current = Connection::new();
+    let service = hyper::service::service_fn(move |request| current.clone().serve(respond(request)));
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     loop {
         let change = task.run(connection.as_mut(), pin!(watch.next())).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use raft_kv_net::BudgetShare;
-use raft_kv_store::watch::{ReadyQueue, WatchPoll, WatcherId};
+use raft_kv_store::watch::{Position, ReadyQueue, WatchPoll, WatcherId};
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
@@ -41,6 +41,8 @@ pub struct WatchSet {
     history: HistoryReader,
     /// Whether the watchers that need the disk are served next. They alternate with the others.
     history_first: bool,
+    /// The watcher of the last batch, and its position before it.
+    before_batch: Option<(i64, WatcherId, Position)>,
 }
 
 struct SetWatcher {
@@ -66,6 +68,7 @@ impl Service {
             future: BTreeSet::new(),
             history: HistoryReader::default(),
             history_first: false,
+            before_batch: None,
         })
     }
 }
@@ -204,10 +207,20 @@ impl WatchSet {
         };
         // Watchers that need the disk must not wait until the others have no more events.
         self.history.start_reading(&self.service.member.runtime, self.node);
+        self.before_batch.take_if(|_| found.is_none());
         if let Some((id, WatchBatch::Compacted(_))) = found {
             self.remove(id);
         }
         Ok(found)
+    }
+
+    /// Takes back the events that [`try_next`](Self::try_next) has just returned, for a consumer that has no room for
+    /// them. Their watch gets them again.
+    pub fn put_back(&mut self) {
+        if let Some((id, watcher, position)) = self.before_batch.take() {
+            self.service.member.runtime.watches().lock().hub.rewind(watcher, position);
+            self.ready.wake(id);
+        }
     }
 
     /// Frees events that were read but not delivered yet. Use it if the consumer is not going to
@@ -246,6 +259,7 @@ impl WatchSet {
     fn supply(&mut self) -> Option<(i64, WatchBatch)> {
         let ((id, watcher), chunk) = self.history.take()?;
         let mut inner = self.service.member.runtime.watches().lock();
+        self.before_batch = inner.hub.position(watcher).map(|position| (id, watcher, position));
         let batch = inner.hub.supply(watcher, &chunk);
         if inner.hub.is_idle(watcher) {
             self.history.forget(id);
@@ -263,6 +277,7 @@ impl WatchSet {
             // The watcher was removed while it was being notified.
             let Some(watcher) = self.watchers.get(&id) else { continue };
             let mut inner = self.service.member.runtime.watches().lock();
+            self.before_batch = inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
             let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);
             if let WatchPoll::Read(wanted) = poll {
                 let keys = inner.hub.keys(watcher.id).expect("it was just polled").clone();

@@ -1,6 +1,6 @@
 //! Tests of the budget without a member.
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 
 use super::*;
@@ -32,13 +32,15 @@ async fn permit_is_held_until_the_last_clone_is_dropped() {
 #[tokio::test(start_paused = true)]
 async fn caller_leaves_budget_to_others() {
     let budget = ResponseBudget::shared(4 * MIB, 2 * MIB);
-    let [one, other] = [1, 2].map(|node| budget.for_caller(Some(NodeId(node))));
-    let held: Vec<_> = std::iter::from_fn(|| one.try_take(MIB / 2)).collect();
-    assert_eq!((held.len(), budget.free()), (4, 2 * MIB));
-    assert_eq!(one.take_soon(MIB).await.unwrap_err(), Error::NotDone(NotDone::Busy));
-    assert!(other.take(MIB).await.is_some());
+    let connect = |node| budget.for_caller(Some(NodeId(node)));
+    let flood =
+        |connection: ResponseBudget| Vec::from_iter(std::iter::from_fn(|| connection.try_take(MIB / 2)));
+    let held = [1, 1, 1].map(connect).map(flood);
+    assert_eq!(held.each_ref().map(Vec::len), [2, 2, 0], "each connection gets half of the share");
+    assert!(connect(1).try_take(SMALL_RESPONSE_BYTES).unwrap().is_some());
+    assert!(connect(2).take(MIB).await.is_some());
     drop(held);
-    let larger = one.take(7 * MIB).await;
+    let larger = connect(1).take(7 * MIB).await;
     assert_eq!(budget.free(), 2 * MIB, "a response larger than the share takes all of it");
     assert!(larger.is_some());
 }
@@ -62,8 +64,7 @@ async fn response_is_dropped_while_it_waits_for_budget() {
     });
     second.unwrap();
     assert_eq!(requests.into_inner(), 4, "the last response was requested again once there was budget");
-    // A response that has grown during the wait is rejected, because the reserved budget is too
-    // small.
+    // A response can grow during the wait.
     let size = std::sync::atomic::AtomicUsize::new(600 * KIB);
     let all = budget.take(MIB).await;
     let grows = budget.fetch(Vec::len, || async {
@@ -73,8 +74,7 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         tokio::task::yield_now().await;
         drop(all);
     });
-    assert_eq!(grown.unwrap_err(), Error::NotDone(NotDone::Busy));
-    assert_eq!(budget.free(), MIB);
+    assert_eq!((budget.free(), grown.unwrap().0.len()), (MIB - 700 * KIB, 700 * KIB));
 }
 
 #[tokio::test]
@@ -123,6 +123,23 @@ async fn unread_responses_are_aborted_if_others_wait() {
     assert!(stalled.frame().await.unwrap().is_err());
     drop((stalled, other));
     assert_eq!(budget.free(), MIB);
+}
+
+/// The budget of a stream can be in a queue, or be given to a wait that the transport no longer polls.
+#[tokio::test]
+async fn budget_that_has_not_reached_the_body_is_taken_back() {
+    let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));
+    let first = budget.take(MIB).await;
+    let call = budget.for_caller(None);
+    let own = call.clone();
+    let next = async move { (Ok::<_, Infallible>(Frame::data(Bytes::new())), own.take(MIB).await) };
+    let mut limited = call.limit(stream::once(next).boxed());
+    assert!(limited.next().now_or_never().is_none());
+    let tracker = limited.tracker();
+    let mut stalled = body(StreamBody::new(limited), Some(tracker));
+    drop(first);
+    tokio::time::timeout(Duration::from_secs(20), budget.take(MIB)).await.expect("it gets budget");
+    assert!(stalled.frame().await.unwrap().is_err());
 }
 
 /// The transport already has the data of a whole frame, so it cannot be taken back without closing

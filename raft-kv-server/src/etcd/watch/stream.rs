@@ -241,10 +241,8 @@ impl StreamTask {
 
     async fn batch(&mut self, id: i64, batch: WatchBatch, held: BudgetPermit) -> Result<(), StreamEnd> {
         let response = messages::watch_response(self.set.header(), id);
-        let bytes = messages::bytes(&batch);
         match batch {
             WatchBatch::Changes(_) | WatchBatch::Part(_) => {
-                let held = self.reserve(held, bytes).await?;
                 let (changes, more) = match batch {
                     WatchBatch::Part(change) => (vec![change], true),
                     WatchBatch::Changes(changes) => (changes, false),
@@ -270,19 +268,6 @@ impl StreamTask {
             WatchBatch::Progress(revision) => {
                 self.send(messages::watch_response(self.header_at(revision), id)).await
             }
-        }
-    }
-
-    /// Reserves budget for a batch. A large revision needs more than was reserved in advance. In
-    /// that case everything is returned before more is requested.
-    async fn reserve(&self, held: BudgetPermit, bytes: usize) -> Result<BudgetPermit, StreamEnd> {
-        if bytes <= limits::WATCH_BATCH_BYTES {
-            return Ok(held);
-        }
-        drop(held);
-        tokio::select! {
-            held = self.budget.take(bytes) => Ok(held),
-            () = self.out.responses.closed() => Err(StreamEnd::Gone),
         }
     }
 
@@ -391,6 +376,8 @@ async fn next_response(
         }
     }
     let failed = |error| StreamEnd::Failed(status::status(error));
+    let mut held = BudgetPermit::default();
+    let mut reserved = 0;
     loop {
         if progress_requested
             && !set.is_ready()
@@ -399,10 +386,17 @@ async fn next_response(
             return Ok(NextResponse::Progress(revision));
         }
         set.ready().await.map_err(failed)?;
-        let held = budget.take(limits::WATCH_BATCH_BYTES).await;
         if let Some((id, batch)) = set.try_next().map_err(failed)? {
-            let held = budget.shrink(held, messages::bytes(&batch));
-            return Ok(NextResponse::Batch(id, batch, held));
+            let bytes = messages::bytes(&batch);
+            if let Some(held) = budget.try_resize(held, bytes) {
+                return Ok(NextResponse::Batch(id, batch, held));
+            }
+            drop(batch);
+            set.put_back();
+            set.let_go();
+            // A batch can grow during each wait.
+            reserved = bytes.max(2 * reserved);
+            held = budget.take(reserved).await;
         }
         // A long search found nothing: give other tasks a chance to run.
         tokio::task::yield_now().await;

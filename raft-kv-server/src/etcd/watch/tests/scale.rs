@@ -136,6 +136,29 @@ async fn clients_that_do_not_read_are_limited_and_block_no_others() {
     assert!(most > 50, "pending events are not combined into few responses: {most}");
 }
 
+#[tokio::test]
+async fn small_events_pass_large_ones_that_wait_for_budget() {
+    let mut member = TestMember::new().await;
+    let old = member.put("large", &"v".repeat(100_000)).await;
+    member = member.restarted().await;
+    let budget = ResponseBudget::of(1 << 20);
+    member.service = member.service.with_budget(budget.clone());
+    let all = budget.take(1 << 20).await;
+    let [mut from_disk, mut from_memory, mut small] = [(); 3].map(|()| member.open());
+    from_disk.created(WatchCreateRequest { start_revision: old, ..watch("large") }).await;
+    from_memory.created(watch("large")).await;
+    small.created(watch("small")).await;
+    member.put("large", &"v".repeat(100_000)).await;
+    let (first, second, ()) = tokio::join!(from_disk.next(), from_memory.next(), async {
+        for _ in 0..3 {
+            let revision = member.put("small", &"v".repeat(10_000)).await;
+            assert_eq!(kind(&small.next().await), format!("0: +small@{revision}"));
+        }
+        drop(all);
+    });
+    assert_eq!([kind(&first), kind(&second)], ["0: +large@2", "0: +large@3"]);
+}
+
 /// The frames of a stream's response, as a connection receives them.
 struct Wire {
     body: tonic::body::Body,

@@ -95,6 +95,14 @@ enum WatcherState {
     Cancelled,
 }
 
+/// Where a watcher is in its events, for [`WatchHub::rewind`].
+#[derive(Clone, Copy, Debug)]
+pub struct Position {
+    state: WatcherState,
+    part: u32,
+    received_part: bool,
+}
+
 impl WatchHub {
     /// Creates a hub for a store at revision `head`.
     pub fn new(options: WatchHubOptions, head: Revision) -> Self {
@@ -321,6 +329,21 @@ impl WatchHub {
         self.watchers
             .get(&id)
             .is_none_or(|watcher| matches!(watcher.state, WatcherState::Synced | WatcherState::Cancelled))
+    }
+
+    /// The position of a watcher that is behind.
+    pub fn position(&self, id: WatcherId) -> Option<Position> {
+        let &Watcher { state, part, received_part, .. } = self.watchers.get(&id)?;
+        matches!(state, WatcherState::Unsynced { .. }).then_some(Position { state, part, received_part })
+    }
+
+    /// Returns a watcher to an earlier position, because what it got since then was not sent. It must be polled.
+    pub fn rewind(&mut self, id: WatcherId, position: Position) {
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.state = position.state;
+            watcher.part = position.part;
+            watcher.received_part = position.received_part;
+        }
     }
 
     /// The keys of a watcher.

@@ -16,7 +16,7 @@ mod search;
 mod watcher_index;
 
 pub use history::{HistoryChunk, HistoryRange, Matches};
-pub use hub::{WatchHub, WatchHubOptions, WatchPoll};
+pub use hub::{Position, WatchHub, WatchHubOptions, WatchPoll};
 pub use ready_queue::ReadyQueue;
 pub use search::{HistorySearch, Query};
 pub use watcher_index::WatcherId;

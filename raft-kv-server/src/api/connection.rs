@@ -1,0 +1,31 @@
+//! The connection of the current request. Its requests share one flow control, so they stall together.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+tokio::task_local! {
+    static CURRENT: Arc<Connection>;
+}
+
+/// What the requests of one connection share.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(super) id: u64,
+}
+
+impl Connection {
+    pub(crate) fn new() -> Arc<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        Arc::new(Self { id: NEXT_ID.fetch_add(1, Ordering::Relaxed) })
+    }
+
+    /// Runs a request of this connection.
+    pub(crate) fn serve<F: Future>(self: Arc<Self>, request: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, request)
+    }
+
+    /// A request that no listener has received counts as the only one of its connection.
+    pub(super) fn current() -> Arc<Self> {
+        CURRENT.try_with(Arc::clone).unwrap_or_else(|_| Self::new())
+    }
+}

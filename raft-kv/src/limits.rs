@@ -163,6 +163,8 @@ pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
 /// of other clients.
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;
+/// Requests up to this size do not wait behind a burst of larger ones, in bytes.
+pub const SMALL_REQUEST_BYTES: usize = 16 * 1024;
 /// Maximum number of copies of the whole state, for backups and snapshots, that one node sends to
 /// clients at the same time. One caller can have half of them.
 pub const MAX_STATE_COPIES: usize = 4;
@@ -217,7 +219,7 @@ pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 /// Responses up to this size never wait, in bytes. The maximum number of streams limits their total.
 pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
 /// How long a large response that cannot be requested again waits for capacity before it is
-/// dropped.
+/// dropped, if such responses already wait for a quarter of it.
 pub const RESPONSE_CAPACITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// While others wait for capacity, a response is aborted if its client has not read any of it for
 /// this long.

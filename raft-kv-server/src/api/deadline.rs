@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
+use crate::api::connection::Connection;
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::request_memory::RequestMemory;
 
@@ -144,8 +145,20 @@ pub struct ReadTimer {
 impl ReadTimer {
     /// Starts the timer unless it runs, and fails when it ends.
     fn wait(&mut self, context: &mut Context) -> NextFrame {
-        ready!(self.over.get_or_insert_with(|| Box::pin(sleep(self.within))).as_mut().poll(context));
-        Poll::Ready(Some(Err(deadline_exceeded().into())))
+        loop {
+            ready!(self.over.get_or_insert_with(|| Box::pin(sleep(self.within))).as_mut().poll(context));
+            if self.is_over() {
+                return Poll::Ready(Some(Err(deadline_exceeded().into())));
+            }
+        }
+    }
+
+    /// Whether the time has passed. It begins again if this member has held the connection back during it.
+    fn is_over(&mut self) -> bool {
+        let was_paused =
+            || Connection::current().paused_at.lock().is_some_and(|at| at.elapsed() < self.within);
+        self.over.take_if(|over| over.is_elapsed() && was_paused());
+        self.over.as_ref().is_some_and(|over| over.is_elapsed())
     }
 }
 
@@ -154,9 +167,7 @@ impl Guard for ReadTimer {
         match read(context) {
             Poll::Pending => self.wait(context),
             // A body that arrives byte by byte also fails after the timeout.
-            Poll::Ready(Some(Ok(_))) if self.over.as_ref().is_some_and(|over| over.is_elapsed()) => {
-                Poll::Ready(Some(Err(deadline_exceeded().into())))
-            }
+            Poll::Ready(Some(Ok(_))) if self.is_over() => Poll::Ready(Some(Err(deadline_exceeded().into()))),
             next => next,
         }
     }
@@ -250,7 +261,6 @@ mod tests {
     use prost::Message;
     use raft_kv::certificates::Identity;
     use raft_kv::limits::OPEN_REQUEST_BYTES;
-    use raft_kv::serving::FairBudget;
     use raft_kv::{ClusterId, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::PutRequest;
     use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
@@ -260,6 +270,7 @@ mod tests {
     use tower::{Service, ServiceExt};
 
     use super::*;
+    use crate::api::request_memory::RequestBudget;
     use crate::etcd::kv::KvService;
     use crate::etcd::kv::tests::TestCluster;
 
@@ -345,7 +356,7 @@ mod tests {
     async fn the_longest_message_of_a_stream_counts_until_the_stream_ends() {
         let long = message(100_000);
         for (counts_buffer, expect) in [(true, long.len()), (false, OPEN_REQUEST_BYTES)] {
-            let budget = FairBudget::new(1 << 20, 0);
+            let budget = RequestBudget::new(1 << 20, 0);
             let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
             let memory = RequestMemory::take(&budget, caller).unwrap();
             let parts = [long.clone(), long.clone(), message(3)].map(Bytes::from);

@@ -15,6 +15,11 @@ pub type NextFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 pub trait Guard {
     /// Calls `read`, and returns its result or an error.
     fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame;
+
+    /// The size of what it has read and not returned yet.
+    fn held_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// The body `B`, read through the guard `G`.
@@ -31,10 +36,10 @@ impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin, G: Guard + Unpin> Bod
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
+        self.1.held_bytes() == 0 && self.0.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
+        if self.1.held_bytes() == 0 { self.0.size_hint() } else { SizeHint::new() }
     }
 }

@@ -299,7 +299,7 @@ impl EtcdApi {
 
     /// The client with the permissions of `caller`, for requests received with `certificate`.
     pub(crate) fn client_as(&self, caller: Caller, certificate: Option<&ClientCertificate>) -> LocalMember {
-        let client = self.client.clone().acting_as(caller);
+        let client = self.client.clone().acting_as(caller).patient();
         match certificate {
             Some(certificate) => client.with_certificate(certificate),
             None => client,

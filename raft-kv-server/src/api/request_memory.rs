@@ -1,10 +1,15 @@
 //! The memory of requests in progress. A request counts with a fixed amount, and with the part of
 //! its body that has arrived, until its response is sent. Each caller has a share of the budget, so
 //! that requests which one client does not finish leave enough memory for the others.
+//!
+//! When half of a share is used, the caller's connections take turns, so that some bodies get complete. The others
+//! are not read, which slows their senders down. Within a connection that is impossible: a body that is not read
+//! blocks all others. So a body fails if unfinished ones alone fill the share.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -13,17 +18,49 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::OPEN_REQUEST_BYTES;
-use raft_kv::serving::{BudgetShare, FairBudget};
-use raft_kv::{Error, NodeId, NotDone, Role};
+use raft_kv::limits::{OPEN_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
+use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, Turn};
+use raft_kv::{NodeId, Role};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use crate::api::connection::Connection;
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
-use crate::api::status::status;
+use crate::api::status::text;
 use crate::api::unread_response;
 use crate::telemetry::metrics::Rpc;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
+/// How often a body that waits looks for room.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The memory for the requests of all callers.
+#[derive(Debug)]
+pub struct RequestBudget {
+    memory: Arc<FairBudget<NodeId>>,
+    /// Counts the large bodies that are complete. They return their memory without help from their client.
+    complete: Arc<FairBudget<NodeId>>,
+    /// One turn for each caller.
+    turns: FairQueue<NodeId>,
+}
+
+impl RequestBudget {
+    /// A budget of `bytes`, of which only managers can use `reserved`.
+    pub fn new(bytes: usize, reserved: usize) -> Arc<Self> {
+        Arc::new(Self {
+            memory: FairBudget::new(bytes, reserved),
+            complete: FairBudget::new(usize::MAX, 0),
+            turns: FairQueue::new(Semaphore::MAX_PERMITS, 1),
+        })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn used(&self) -> usize {
+        self.memory.used()
+    }
+}
 
 /// The memory of one request. It is in the extensions of the request. Clones belong to the same
 /// one.
@@ -32,24 +69,48 @@ pub struct RequestMemory(Arc<Mutex<HeldMemory>>);
 
 #[derive(Debug)]
 struct HeldMemory {
+    budget: Arc<RequestBudget>,
+    caller: NodeId,
     share: BudgetShare<NodeId>,
     /// The size of the part of the body that is in memory.
     body: usize,
+    /// Whether the body is a stream of messages. It never waits, because it would keep its turn.
+    is_stream: bool,
+    turn: Option<Arc<Turn>>,
+    _complete: Option<BudgetShare<NodeId>>,
+}
+
+/// Whether there is memory for more of a body.
+enum Room {
+    Taken,
+    /// Another connection has the turn.
+    NoTurn,
+    /// Complete requests will return some.
+    Soon,
+    None,
 }
 
 fn exhausted() -> Status {
-    status(Error::NotDone(NotDone::limit_reached("requests in progress at this member")))
+    Status::unavailable(text::TOO_MANY_REQUESTS)
 }
 
 impl RequestMemory {
     /// Takes the memory for a new request of `caller`.
     ///
     /// # Errors
-    /// `ResourceExhausted` if the caller has used up its share.
-    pub fn take(budget: &Arc<FairBudget<NodeId>>, caller: Identity) -> Result<Self, Status> {
-        let share = budget.try_take(caller.node, OPEN_REQUEST_BYTES, caller.role == Role::Manager);
+    /// `Unavailable` if the caller has used up its share.
+    pub fn take(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
+        let share = budget.memory.try_take(caller.node, OPEN_REQUEST_BYTES, caller.role == Role::Manager);
         let share = share.ok_or_else(exhausted)?;
-        Ok(Self(Arc::new(Mutex::new(HeldMemory { share, body: 0 }))))
+        Ok(Self(Arc::new(Mutex::new(HeldMemory {
+            budget: budget.clone(),
+            caller: caller.node,
+            share,
+            body: 0,
+            is_stream: false,
+            turn: None,
+            _complete: None,
+        }))))
     }
 
     /// The same request, whose body is counted as it arrives. `received` also gets its bytes.
@@ -60,27 +121,54 @@ impl RequestMemory {
 
     /// Like [`count`](Self::count), but the service can't [release](Self::keep) a part of the memory.
     pub fn count_body<B>(&self, request: Request<B>, received: Option<Counter>) -> Request<CountedBody<B>> {
-        request.map(|inner| GuardedBody(inner, BodyCounter { memory: self.clone(), received }))
+        request.map(|inner| GuardedBody(inner, BodyCounter { memory: self.clone(), received, paused: None }))
     }
 
-    fn arrived(&self, bytes: usize) -> Result<(), Status> {
-        let mut held = self.0.lock();
+    fn arrived(&self, bytes: usize) -> Room {
+        let held = &mut *self.0.lock();
+        let needed = OPEN_REQUEST_BYTES.max(held.body + bytes);
+        // A whole share is as much as is free. Half of it is a third of what is free then.
+        if !held.share.resize_within(needed, |free| if held.is_stream { free } else { free / 3 }) {
+            if held.is_stream {
+                return Room::None;
+            }
+            let connection = Connection::current();
+            let mut shared = connection.turn.lock();
+            let new_turn = || held.budget.turns.try_turn(held.caller, 1).map(Arc::new);
+            let Some(turn) = held.turn.take().or_else(|| shared.upgrade()).or_else(new_turn) else {
+                return Room::NoTurn;
+            };
+            *shared = Arc::downgrade(held.turn.insert(turn));
+            // The rest is for new requests.
+            if !held.share.resize_within(needed, |free| free - free / 8) {
+                return if held.budget.complete.is_used_by(held.caller) { Room::Soon } else { Room::None };
+            }
+        }
         held.body += bytes;
-        let needed = held.body.max(OPEN_REQUEST_BYTES);
-        if held.share.resize(needed) { Ok(()) } else { Err(exhausted()) }
+        Room::Taken
+    }
+
+    /// No more of the body will be read.
+    fn ended(&self) {
+        let mut held = self.0.lock();
+        held.turn = None;
+        if held.body > OPEN_REQUEST_BYTES && !held.is_stream {
+            held._complete = held.budget.complete.try_take(held.caller, 1, false);
+        }
     }
 
     /// Only `bytes` bytes of the body are still in memory. The others belonged to messages of a
     /// stream that were processed.
     pub fn keep(&self, bytes: usize) {
         let mut held = self.0.lock();
+        held.is_stream = true;
         held.body = held.body.min(bytes);
         let needed = held.body.max(OPEN_REQUEST_BYTES);
         held.share.resize(needed);
     }
 }
 
-/// A request body whose data is counted. It fails if the caller has used up its share.
+/// A request body whose data is counted. It waits or fails if the caller has used up its share.
 pub type CountedBody<B> = GuardedBody<B, BodyCounter>;
 
 /// The guard of a [`CountedBody`].
@@ -88,19 +176,64 @@ pub type CountedBody<B> = GuardedBody<B, BodyCounter>;
 pub struct BodyCounter {
     memory: RequestMemory,
     received: Option<Counter>,
+    paused: Option<Box<PausedFrame>>,
+}
+
+/// A part of a body that waits for memory.
+#[derive(Debug)]
+struct PausedFrame {
+    frame: Frame<Bytes>,
+    /// Since when it waits in the turn of its connection.
+    since: Option<Instant>,
+    retry: Pin<Box<Sleep>>,
+}
+
+impl BodyCounter {
+    /// Returns a frame, or keeps it until there is memory for it.
+    fn admit(&mut self, context: &mut Context, frame: Frame<Bytes>, since: Option<Instant>) -> NextFrame {
+        let since = match self.memory.arrived(frame.data_ref().map_or(0, Bytes::len)) {
+            Room::Taken => return Poll::Ready(Some(Ok(frame))),
+            Room::NoTurn => None,
+            Room::Soon if since.is_none_or(|since| since.elapsed() < REQUEST_READ_TIMEOUT) => {
+                since.or(Some(Instant::now()))
+            }
+            Room::Soon | Room::None => {
+                self.memory.ended();
+                return Poll::Ready(Some(Err(exhausted().into())));
+            }
+        };
+        *Connection::current().paused_at.lock() = Some(Instant::now());
+        self.paused = Some(Box::new(PausedFrame { frame, since, retry: Box::pin(sleep(RETRY_INTERVAL)) }));
+        // The next poll starts the timer.
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
 }
 
 impl Guard for BodyCounter {
     fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
-        let next = read(context);
-        if let Poll::Ready(Some(Ok(frame))) = &next {
-            let bytes = frame.data_ref().map_or(0, Bytes::len);
-            if let Some(received) = &self.received {
-                received.inc_by(bytes as u64);
-            }
-            self.memory.arrived(bytes)?;
+        if let Some(paused) = &mut self.paused {
+            ready!(paused.retry.as_mut().poll(context));
         }
-        next
+        if let Some(paused) = self.paused.take() {
+            return self.admit(context, paused.frame, paused.since);
+        }
+        match ready!(read(context)) {
+            Some(Ok(frame)) if frame.is_data() => {
+                if let Some(received) = &self.received {
+                    received.inc_by(frame.data_ref().map_or(0, Bytes::len) as u64);
+                }
+                self.admit(context, frame, None)
+            }
+            end => {
+                self.memory.ended();
+                Poll::Ready(end)
+            }
+        }
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.paused.as_ref().and_then(|paused| paused.frame.data_ref()).map_or(0, Bytes::len)
     }
 }
 
@@ -201,11 +334,14 @@ impl http_body::Body for ResponseBody {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::future::join_all;
+    use futures_util::{FutureExt, StreamExt, stream};
     use http_body_util::{BodyExt, Full};
     use raft_kv::ClusterId;
     use tonic::Code;
 
     use super::*;
+    use crate::api::deadline::TimedBody;
 
     const MIB: usize = 1024 * 1024;
 
@@ -215,7 +351,7 @@ mod tests {
 
     /// The body of a new request, and what its service needs to respond.
     fn request(
-        budget: &Arc<FairBudget<NodeId>>,
+        budget: &Arc<RequestBudget>,
         node: u64,
         bytes: usize,
     ) -> Result<(RequestMemory, CountedBody<Full<Bytes>>), Status> {
@@ -224,35 +360,58 @@ mod tests {
         Ok((memory, request.into_body()))
     }
 
-    #[tokio::test]
-    async fn bodies_of_one_caller_leave_memory_for_others() {
-        let budget = FairBudget::new(64 * MIB, 0);
-        let mut unfinished = Vec::new();
-        for bytes in [10, 10, 10, 4, 2].map(|mib| mib * MIB) {
-            let (memory, mut body) = request(&budget, 1, bytes).unwrap();
-            match body.frame().await.unwrap() {
-                Ok(_) => unfinished.push((memory, body)),
-                Err(error) => {
-                    let status = error.downcast::<Status>().expect("a status");
-                    assert_eq!((status.code(), bytes), (Code::ResourceExhausted, 4 * MIB));
-                }
+    /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after the other, each
+    /// in a second. Returns the number that fail.
+    async fn failures_in_burst(connections: usize, bodies: usize) -> usize {
+        let budget = RequestBudget::new(64 * MIB, 0);
+        let disk = tokio::sync::Mutex::new(());
+        let serve = async || {
+            let memory = RequestMemory::take(&budget, caller(1)).unwrap();
+            let parts = stream::iter(0..16).then(async |_| {
+                sleep(Duration::from_millis(1)).await;
+                Ok::<_, Status>(Bytes::from_static(&[0; MIB / 16]))
+            });
+            let body = memory.count_body(Request::new(Body::from_stream(parts)), None).into_body();
+            TimedBody::new(body, REQUEST_READ_TIMEOUT).collect().await?;
+            assert!(budget.used() <= 32 * MIB, "a caller has half of the budget");
+            for (node, bytes) in [(1, 100), (2, MIB)] {
+                request(&budget, node, bytes)?.1.collect().now_or_never().expect("others do not wait")?;
             }
-        }
-        assert_eq!((unfinished.len(), budget.used()), (4, 32 * MIB), "half of the budget");
-        assert_eq!(request(&budget, 1, 0).map(drop).unwrap_err().code(), Code::ResourceExhausted);
-        let (memory, body) = request(&budget, 2, 2 * MIB).unwrap();
-        assert_eq!(body.collect().await.unwrap().to_bytes().len(), 2 * MIB);
-        assert_eq!(budget.used(), 34 * MIB, "the body counts until the response is sent");
+            let _disk = disk.lock().await;
+            sleep(Duration::from_secs(1)).await;
+            Ok::<_, axum::BoxError>(())
+        };
+        let connect = |_| Connection::new().serve(join_all((0..bodies).map(|_| serve())));
+        let results = join_all((0..connections).map(connect)).await;
+        assert_eq!(budget.used(), 0);
+        let errors = results.into_iter().flatten().filter_map(Result::err);
+        errors
+            .inspect(|error| assert_eq!(error.downcast_ref::<Status>().unwrap().code(), Code::Unavailable))
+            .count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_of_bodies_waits_unless_one_connection_exceeds_the_share() {
+        assert_eq!(failures_in_burst(60, 1).await, 0);
+        assert_eq!(failures_in_burst(6, 10).await, 0);
+        assert!((1..40).contains(&failures_in_burst(1, 60).await));
+    }
+
+    #[tokio::test]
+    async fn a_body_counts_until_its_response_is_sent() {
+        let budget = RequestBudget::new(64 * MIB, 0);
+        let (memory, body) = request(&budget, 1, 2 * MIB).unwrap();
+        body.collect().await.unwrap();
         let response = until_sent(Response::new(Body::from("done")), None, Some(memory));
-        assert_eq!(budget.used(), 34 * MIB);
+        assert_eq!(budget.used(), 2 * MIB);
         assert_eq!(http_body::Body::size_hint(response.body()).exact(), Some(4));
-        drop((response, unfinished));
+        drop(response);
         assert_eq!(budget.used(), 0);
     }
 
     #[tokio::test]
     async fn open_requests_of_one_caller_are_limited() {
-        let budget = FairBudget::new(100 * OPEN_REQUEST_BYTES, 0);
+        let budget = RequestBudget::new(100 * OPEN_REQUEST_BYTES, 0);
         let open: Vec<_> = std::iter::from_fn(|| RequestMemory::take(&budget, caller(1)).ok()).collect();
         assert_eq!(open.len(), 50);
         assert!(RequestMemory::take(&budget, caller(2)).is_ok());
@@ -260,7 +419,7 @@ mod tests {
 
     #[tokio::test]
     async fn processed_messages_of_a_stream_do_not_count() {
-        let budget = FairBudget::new(64 * MIB, 0);
+        let budget = RequestBudget::new(64 * MIB, 0);
         let (memory, mut body) = request(&budget, 1, 2 * MIB).unwrap();
         body.frame().await.unwrap().unwrap();
         memory.keep(MIB);

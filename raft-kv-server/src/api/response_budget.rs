@@ -24,10 +24,9 @@ use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::{Mutex, MutexGuard};
 use raft_kv::limits::{
-    DEFAULT_REQUEST_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
-    UNCOUNTED_RESPONSE_BYTES,
+    RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES,
 };
-use raft_kv::serving::{FairQueue, Turn};
+use raft_kv::serving::{FairBudget, FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
 use raft_kv_grpc::write_coalescing::LastWrite;
 use tokio::sync::{Notify, Semaphore};
@@ -60,6 +59,8 @@ pub struct ResponseBudget {
 struct Shared {
     small: Lane,
     large: Lane,
+    /// The responses that stay in memory while they wait for budget, in bytes.
+    waiting: Arc<FairBudget<Option<NodeId>>>,
     sends: Mutex<PendingSends>,
 }
 
@@ -172,7 +173,12 @@ impl ResponseBudget {
     pub fn shared(bytes: usize, share: usize) -> Self {
         let small = Lane::new(bytes / 4, share / 4);
         let large = Lane::new(bytes, share);
-        let shared = Arc::new(Shared { small, large, sends: Mutex::default() });
+        let shared = Arc::new(Shared {
+            small,
+            large,
+            waiting: FairBudget::new(bytes / 4, 0),
+            sends: Mutex::default(),
+        });
         Self { shared, caller: None, connection: None, claims: Arc::default(), stall: RESPONSE_STALL_TIMEOUT }
     }
 
@@ -286,8 +292,7 @@ impl ResponseBudget {
     /// wait and requested again.
     ///
     /// # Errors
-    /// Those of `send_request`, and [`NotDone::Busy`] if there is no budget within
-    /// [`DEFAULT_REQUEST_TIMEOUT`].
+    /// Those of `send_request`.
     pub async fn fetch<A, F>(
         &self,
         size: impl Fn(&A) -> usize,
@@ -306,32 +311,37 @@ impl ResponseBudget {
     /// As [`fetch`](Self::fetch).
     pub async fn hold<A, F>(
         &self,
-        response: A,
+        mut response: A,
         size: impl Fn(&A) -> usize,
         send_request: impl Fn() -> F,
     ) -> Result<(A, BudgetPermit), Error>
     where
         F: Future<Output = Result<A, Error>>,
     {
-        let bytes = size(&response);
-        if let Some(held) = self.try_take(bytes) {
-            return Ok((response, held));
+        let mut held = BudgetPermit::default();
+        loop {
+            let bytes = size(&response);
+            if let Some(held) = self.try_resize(held, bytes) {
+                return Ok((response, held));
+            }
+            drop(response);
+            // It may grow in the meantime.
+            held = self
+                .take(if bytes > SMALL_RESPONSE_BYTES { bytes + bytes / 4 } else { SMALL_RESPONSE_BYTES })
+                .await;
+            response = send_request().await?;
         }
-        drop(response);
-        let busy = || Error::NotDone(NotDone::Busy);
-        let held =
-            tokio::time::timeout(DEFAULT_REQUEST_TIMEOUT, self.take(bytes)).await.map_err(|_| busy())?;
-        let response = send_request().await?;
-        // The response may have grown in the meantime.
-        let held = self.try_resize(held, size(&response)).ok_or_else(busy)?;
-        Ok((response, held))
     }
 
     /// Reserves budget for a response that cannot be requested again.
     ///
     /// # Errors
-    /// [`NotDone::Busy`] if there is none within [`RESPONSE_CAPACITY_TIMEOUT`].
+    /// [`NotDone::Busy`] if too many such responses wait, and there is none within
+    /// [`RESPONSE_CAPACITY_TIMEOUT`].
     pub async fn take_soon(&self, bytes: usize) -> Result<BudgetPermit, Error> {
+        if let Some(_waiting) = self.shared.waiting.try_take(self.caller, bytes, false) {
+            return Ok(self.take(bytes).await);
+        }
         let taken = tokio::time::timeout(RESPONSE_CAPACITY_TIMEOUT, self.take(bytes)).await;
         taken.map_err(|_| Error::NotDone(NotDone::Busy))
     }

@@ -34,6 +34,8 @@ pub mod text {
     pub const NO_LEADER: &str = "etcdserver: no leader";
     /// A request that learners do not serve.
     pub const LEARNER: &str = "etcdserver: rpc not supported for learner";
+    /// A request for which there is no room at the moment.
+    pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
     /// A request that exceeds a size limit.
     pub const TOO_LARGE: &str = "etcdserver: request is too large";
 }
@@ -165,7 +167,7 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::NoLeader | NotDone::NoState => Status::unavailable(text::NO_LEADER),
         NotDone::NotLeader => Status::unavailable("etcdserver: leader changed"),
         NotDone::Busy | NotDone::TooManyJoinFailures { .. } => {
-            Status::resource_exhausted("etcdserver: too many requests")
+            Status::resource_exhausted(text::TOO_MANY_REQUESTS)
         }
         // etcd has no such limits.
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {

@@ -168,14 +168,14 @@ impl Messages {
 mod tests {
     use std::convert::Infallible;
 
-    use futures_util::{FutureExt, StreamExt, stream};
+    use futures_util::{StreamExt, stream};
     use raft_kv::certificates::Identity;
-    use raft_kv::serving::FairBudget;
     use raft_kv::{ClusterId, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::RangeRequest;
     use tonic::Code;
 
     use super::*;
+    use crate::api::request_memory::RequestBudget;
 
     const SOON: Duration = Duration::from_millis(30);
 
@@ -204,32 +204,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unfinished_bodies_of_one_caller_leave_memory_for_others() {
-        const BYTES: usize = 64 * 1024;
-        let budget = FairBudget::new(64 * BYTES, 0);
-        let memory = |node| {
-            let caller = Identity { cluster: ClusterId(1), node: NodeId(node), role: Role::Client };
-            RequestMemory::take(&budget, caller)
-        };
-        let begin = Bytes::from([r#"{"key":""#, &"A".repeat(BYTES - 8)].concat());
-        let mut unfinished = Vec::new();
-        for _ in 0..300 {
-            let Ok(memory) = memory(1) else { continue };
-            let begin = stream::iter([Ok::<_, Infallible>(begin.clone())]);
-            let body = Body::from_stream(begin.chain(stream::pending()));
-            let body = Body::new(memory.count(http::Request::new(body), None).into_body());
-            let mut reading = Box::pin(message::<RangeRequest>(body, Duration::from_secs(600)));
-            match (&mut reading).now_or_never() {
-                None => unfinished.push(reading),
-                Some(read) => assert_eq!(read.unwrap_err().code(), Code::ResourceExhausted),
-            }
-        }
-        assert_eq!((unfinished.len(), budget.used()), (32, 32 * BYTES), "half of the memory");
-        let other = memory(2).unwrap().count(http::Request::new(Body::from(r#"{"key":"aw=="}"#)), None);
-        let read = message::<RangeRequest>(Body::new(other.into_body()), SOON).await.unwrap();
-        assert_eq!(read.key, "k");
-        drop(unfinished);
-        assert_eq!(budget.used(), 0);
+    async fn a_body_without_room_fails_with_its_own_status() {
+        let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
+        let memory = RequestMemory::take(&RequestBudget::new(64 * 1024, 0), caller).unwrap();
+        let body = memory.count(http::Request::new(Body::from(" ".repeat(64 * 1024))), None).into_body();
+        assert_eq!(
+            message::<RangeRequest>(Body::new(body), SOON).await.unwrap_err().code(),
+            Code::Unavailable
+        );
     }
 
     #[tokio::test]

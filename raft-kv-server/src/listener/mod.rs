@@ -59,7 +59,7 @@ use self::socket::{Protocols, Socket, Stream};
 use crate::api::EtcdApi;
 use crate::api::connection::Connection;
 use crate::api::deadline::Deadlines;
-use crate::api::request_memory::{RequestMemory, until_sent};
+use crate::api::request_memory::{RequestBudget, RequestMemory, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::orchestrator::worker::{WorkerService, permission_denied};
@@ -259,8 +259,8 @@ impl ListenerBuilder {
             stage: stage.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
-            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
-            worker_requests: FairBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
+            requests: RequestBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
+            worker_requests: RequestBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
             windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
             known: KnownSources::default(),
             handshakes: HandshakeQueue::new(max_connections),
@@ -298,8 +298,8 @@ struct ListenerContext {
     /// The part of them that workers can use.
     worker_connections: Arc<FairBudget<NodeId>>,
     /// The memory for requests in progress, except those of workers.
-    requests: Arc<FairBudget<NodeId>>,
-    worker_requests: Arc<FairBudget<NodeId>>,
+    requests: Arc<RequestBudget>,
+    worker_requests: Arc<RequestBudget>,
     /// The data that clients may send before it is read.
     windows: Arc<FairBudget<NodeId>>,
     known: KnownSources,

@@ -107,8 +107,17 @@ impl LocalMember {
     /// do at the same time.
     #[must_use]
     pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
-        let RequestOrigin { caller, annotation, .. } = std::mem::take(&mut self.client.origin);
-        self.client.origin = RequestOrigin { annotation, ..RequestOrigin::new(caller, Some(certificate)) };
+        let RequestOrigin { caller, annotation, is_patient, .. } = std::mem::take(&mut self.client.origin);
+        self.client.origin =
+            RequestOrigin { annotation, is_patient, ..RequestOrigin::new(caller, Some(certificate)) };
+        self
+    }
+
+    /// The same member, whose requests wait for their turn without a time limit instead of failing with
+    /// [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
+    #[must_use]
+    pub fn patient(mut self) -> Self {
+        self.client.origin.is_patient = true;
         self
     }
 

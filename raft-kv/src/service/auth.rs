@@ -336,7 +336,13 @@ impl AccessControl {
         };
         if !self
             .logins
-            .check((origin.node, origin.source()), &name, guess.as_bytes(), timeout, is_correct)
+            .check(
+                (origin.node, origin.source()),
+                &name,
+                guess.as_bytes(),
+                origin.queue_timeout(timeout),
+                is_correct,
+            )
             .await?
         {
             return Err(AuthRejection::Failed.into());

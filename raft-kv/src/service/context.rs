@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
-use raft_kv_net::FairBudget;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 
@@ -13,6 +12,7 @@ use super::auth::AccessControl;
 use super::costly_writes::CostlyWrites;
 use super::origin::RequestOrigin;
 use super::rate_limits::TenantRates;
+use super::request_queue::RequestQueue;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::member::config::Peers;
@@ -25,9 +25,9 @@ pub(crate) struct Service {
     /// Set if members can join without a token.
     pub(crate) peers: Option<Peers>,
     /// The size of the requests in progress.
-    pub(crate) requests: Arc<FairBudget<Option<NodeId>>>,
+    pub(crate) requests: RequestQueue,
     /// The same for lease renewals, which must find room while other requests wait.
-    pub(crate) renewals: Arc<FairBudget<Option<NodeId>>>,
+    pub(crate) renewals: RequestQueue,
     pub(crate) rates: TenantRates,
     pub(crate) access: AccessControl,
     pub(crate) audit: Arc<AuditLog>,

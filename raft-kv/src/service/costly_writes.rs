@@ -13,6 +13,7 @@ use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, NodeId};
 
+use super::origin::RequestOrigin;
 use crate::limits::MAX_TXN_READ_KEYS;
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
@@ -30,14 +31,14 @@ impl CostlyWrites {
         Self { member, turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize) }
     }
 
-    /// Checks the cost of a command, then waits until it is applied. The limits of `node` apply.
+    /// Checks the cost of a command, then waits until it is applied. The limits of `sender` apply.
     ///
     /// # Errors
     /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other costly
     /// writes, and [`NotDone::Deadline`] if the check took too long.
     pub(crate) async fn apply(
         &self,
-        node: Option<NodeId>,
+        sender: &RequestOrigin,
         origin: Origin,
         command: Command,
         timeout: Duration,
@@ -46,12 +47,14 @@ impl CostlyWrites {
         raft_kv_store::validate(&command)?;
         let since = Instant::now();
         let has_key = origin.idempotency_key.is_some();
-        let left = || timeout.saturating_sub(since.elapsed());
-        let mut keys = self.cost(node, &origin, &command, left()).await;
+        let node = sender.node;
+        let queue_timeout = || sender.queue_timeout(timeout).saturating_sub(since.elapsed());
+        let left = || queue_timeout().min(timeout);
+        let mut keys = self.cost(node, &origin, &command, queue_timeout()).await;
         if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
             // Others may have deleted the keys, which this member may not know yet.
             self.member.barrier(left()).await?;
-            keys = self.cost(node, &origin, &command, left()).await;
+            keys = self.cost(node, &origin, &command, queue_timeout()).await;
         }
         let keys = match keys {
             // The members reject it too, and store the rejection for retries.
@@ -63,12 +66,12 @@ impl CostlyWrites {
         };
         // A delete that has more keys than there are turns waits until it is the only one.
         let turns = keys.clamp(1, MAX_TXN_READ_KEYS) as usize;
-        let turn = tokio::time::timeout(left(), self.turns.turn(node, turns));
+        let turn = tokio::time::timeout(queue_timeout(), self.turns.turn(node, turns));
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         if command.must_apply_alone() {
             // More keys may have changed while it waited for its turn.
             self.member.barrier(left()).await?;
-            let checked = self.cost(node, &origin, &command, left()).await;
+            let checked = self.cost(node, &origin, &command, queue_timeout()).await;
             if has_key && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
@@ -142,8 +145,11 @@ mod tests {
         let origin =
             Origin { idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }), ..Origin::default() };
         let command = Command::Txn(txn(MAX_TXN_OPS));
-        let refused =
-            node.service().costly_writes.apply(None, origin, command, Duration::from_secs(20)).await;
+        let refused = node
+            .service()
+            .costly_writes
+            .apply(&RequestOrigin::default(), origin, command, Duration::from_secs(20))
+            .await;
         assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
         client.txn(txn(1)).await.unwrap();
         node.shutdown().await.unwrap();
@@ -155,8 +161,11 @@ mod tests {
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         node.client().put("k", "v").await.unwrap();
         let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
-        let result =
-            node.service().costly_writes.apply(None, Origin::default(), delete, Duration::ZERO).await;
+        let result = node
+            .service()
+            .costly_writes
+            .apply(&RequestOrigin::default(), Origin::default(), delete, Duration::ZERO)
+            .await;
         assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
         assert!(node.client().get("k").await.unwrap().is_some());
         node.shutdown().await.unwrap();

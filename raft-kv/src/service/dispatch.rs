@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
-use raft_kv_net::{BudgetShare, FairBudget};
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
@@ -22,7 +21,7 @@ use super::form_cluster::wait_for_voters;
 use super::origin::RequestOrigin;
 use super::{history, info, leases, maintenance, quota, retention, rollback_points, secret_objects, tenants};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
-use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
+use crate::limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
@@ -34,7 +33,7 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         mut call: Request,
-        timeout: Duration,
+        mut timeout: Duration,
     ) -> ServiceResult {
         let reason = match &mut call {
             Request::Command { reason, .. } if !reason.is_empty() => {
@@ -52,8 +51,8 @@ impl Service {
             *id = random::<u64>() as i64 & i64::MAX | 1;
         }
         let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
-        let budget = if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
-        let _share = take_share(budget, origin, content)?;
+        let queue = if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
+        let _share = queue.enter(origin, content, &mut timeout).await?;
         let mut origin = self.access.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
         let origin = &origin;
@@ -85,10 +84,14 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         request: RangeRequest,
-        timeout: Duration,
+        mut timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         // A serializable read does not wait for others.
-        let _share = if request.serializable { None } else { Some(take_share(&self.requests, origin, 0)?) };
+        let _share = if request.serializable {
+            None
+        } else {
+            Some(self.requests.enter(origin, 0, &mut timeout).await?)
+        };
         if let Caller::Bearer { .. } = origin.caller {
             let origin = Box::pin(self.access.resolve_origin(origin, timeout)).await?;
             return Box::pin(self.range(&origin, request, timeout)).await;
@@ -286,7 +289,8 @@ impl Service {
                 raft_kv_store::read::txn_read_only(view, &request)
             })
         };
-        let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
+        let (revision, response) =
+            read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
         Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
 
@@ -349,7 +353,7 @@ impl Service {
             timeout = quota::check_space(&self.member, origin.node, &logged, &command, timeout).await?;
         }
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
-            Box::pin(self.costly_writes.apply(origin.node, logged, command, timeout)).await?
+            Box::pin(self.costly_writes.apply(origin, logged, command, timeout)).await?
         } else {
             self.member.apply(NodeRequest::Command { command, origin: logged }, timeout).await?
         };
@@ -382,17 +386,6 @@ impl Service {
     fn members(&self) -> ServiceResult {
         Ok((self.member.now()?, Response::Members(self.member.read(raft_kv_store::read::members)?)))
     }
-}
-
-/// Takes the caller's share for a request with so much content. Otherwise the requests of one node could fill
-/// the queues in which all requests wait.
-fn take_share(
-    budget: &Arc<FairBudget<Option<NodeId>>>,
-    origin: &RequestOrigin,
-    content: usize,
-) -> Result<BudgetShare<Option<NodeId>>, Error> {
-    let share = budget.try_take(origin.node, WAITING_REQUEST_BYTES + content, origin.node.is_none());
-    share.ok_or(Error::NotDone(NotDone::Busy))
 }
 
 /// Rejects a request that is only for members.

@@ -45,7 +45,8 @@ pub(super) async fn hash_kv(
         let current = raft_kv_store::read::current_revision(view)?;
         Ok(raft_kv_store::read::hash_kv(view, revision)?.map(|hash| (current, hash)))
     };
-    let (current, hash) = read_large(&member.runtime, origin.node, timeout, read).await?;
+    let (current, hash) =
+        read_large(&member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
     Ok((member.header(current), Response::Hash(hash)))
 }
 

@@ -30,6 +30,7 @@ pub(crate) mod quota;
 pub(crate) mod ranges;
 pub(crate) mod rate_limits;
 pub(crate) mod renewals;
+mod request_queue;
 pub(crate) mod reserved_keys;
 mod restored_member;
 mod retention;

@@ -2,14 +2,15 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_kv_net::{ClientCertificate, source_of};
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin, StateResult, StateView};
-use raft_kv_types::error::Error;
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Annotation, Caller, Header, KeyDigest, NodeId};
 
+use crate::limits::MAX_TIMEOUT;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_POINT_NAME_BYTES};
 use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
@@ -45,6 +46,8 @@ pub(crate) struct RequestOrigin {
     pub(crate) annotation: Option<Arc<Annotation>>,
     /// The tenants whose rates do not apply.
     pub(crate) counted: Counted,
+    /// Whether it waits in queues until it is cancelled. Its timeout only limits the work.
+    pub(crate) is_patient: bool,
 }
 
 impl RequestOrigin {
@@ -55,6 +58,28 @@ impl RequestOrigin {
         let from = certificate.and_then(ClientCertificate::remote_addr);
         let key = certificate.and_then(ClientCertificate::key);
         Self { caller, node, key, from, common_name, ..Self::default() }
+    }
+
+    /// How long a request with this timeout waits for its turn.
+    pub(crate) fn queue_timeout(&self, timeout: Duration) -> Duration {
+        if self.is_patient { MAX_TIMEOUT } else { timeout }
+    }
+
+    /// Waits for a `turn`. Unless the request is patient, that takes time from its `timeout`.
+    ///
+    /// # Errors
+    /// [`NotDone::Busy`] if no time is left.
+    pub(crate) async fn queue<T>(
+        &self,
+        timeout: &mut Duration,
+        turn: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        let since = Instant::now();
+        let turn = tokio::time::timeout(self.queue_timeout(*timeout), turn).await;
+        if !self.is_patient {
+            *timeout = timeout.saturating_sub(since.elapsed());
+        }
+        turn.map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
     /// What the log has to say about the author besides its node and user, if anything.
@@ -104,7 +129,8 @@ impl RequestOrigin {
             let revision = raft_kv_store::read::current_revision(view)?;
             Ok(read(view, &caller)?.map(|value| (revision, value)))
         };
-        let (revision, value) = read_state(&member.runtime, self.node, timeout, read).await?;
+        let (revision, value) =
+            read_state(&member.runtime, self.node, self.queue_timeout(timeout), read).await?;
         Ok((member.header(revision), value))
     }
 

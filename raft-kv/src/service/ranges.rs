@@ -128,7 +128,8 @@ impl LocalRange {
             move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
         let runtime = &self.service.member.runtime;
         let node = self.origin.node;
-        let (_, kvs, more) = read_state(runtime, node, runtime.request_timeout(), read).await?;
+        let (_, kvs, more) =
+            read_state(runtime, node, self.origin.queue_timeout(runtime.request_timeout()), read).await?;
         Ok((kvs, more))
     }
 
@@ -191,7 +192,8 @@ impl Service {
                 let asked = request.clone();
                 let caller = origin.caller.clone();
                 let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
-                Box::pin(read_state(&self.member.runtime, origin.node, timeout, read)).await?
+                Box::pin(read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read))
+                    .await?
             }
         };
         if needs_count {
@@ -222,7 +224,8 @@ impl Service {
                 measure,
             )
         };
-        let (revision, measured) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let (revision, measured) =
+            read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
         Ok((self.member.header(revision), measured))
     }
 

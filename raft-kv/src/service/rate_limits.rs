@@ -111,7 +111,7 @@ impl TenantRates {
                 let caller = origin.caller.clone();
                 let command = command.clone();
                 let work = move |view: &dyn StateView| read::hidden_work(view, &caller, &command);
-                read_state(&self.member.runtime, origin.node, timeout, work)
+                read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), work)
             };
             bytes += match measure().await {
                 // This member may be behind.

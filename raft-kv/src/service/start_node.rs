@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raft_kv_formats::messages::Joined;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
-use raft_kv_net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
+use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::{MemberLabels, NodeStanding};
@@ -27,6 +27,7 @@ use super::form_cluster::{
 use super::node::Node;
 use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
+use super::request_queue::RequestQueue;
 use super::restored_member::{await_list, find_rival};
 use super::retention::RetentionTask;
 use super::{quota, rollback_points, server};
@@ -477,8 +478,8 @@ fn new_service(
         member: member.clone(),
         ca,
         peers,
-        requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
-        renewals: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
+        requests: RequestQueue::new(),
+        renewals: RequestQueue::new(),
         rates: TenantRates::new(member.clone()),
         access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
         audit,

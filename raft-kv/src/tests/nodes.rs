@@ -570,22 +570,14 @@ async fn removed_worker_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_of_one_node_leave_room_for_others() {
+async fn a_burst_that_exceeds_the_share_of_its_node_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-    let (flooding, other) = (NodeId(1), node.id());
-    let from = |id| {
-        let identity = Identity { cluster: node.cluster(), node: id, role: Role::Manager };
-        node.local().with_certificate(&ClientCertificate::new(identity, Default::default()))
-    };
-    let requests = &node.service().requests;
-    let size = MAX_WAITING_BYTES / 64;
-    let waiting: Vec<_> = std::iter::from_fn(|| requests.try_take(Some(flooding), size, false)).collect();
-    assert!(waiting.len() <= 32, "more than half of what can wait");
-    let refused = from(flooding).put("key", "value").await.unwrap_err();
-    assert_eq!(refused, Error::NotDone(NotDone::Busy));
-    from(other).put("key", "value").await.unwrap();
-    drop(waiting);
+    let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
+    let client =
+        node.local().patient().with_certificate(&ClientCertificate::new(identity, Default::default()));
+    let puts = (0..48).map(|_| client.put("key", vec![0; MAX_WAITING_BYTES / 64]));
+    futures_util::future::try_join_all(puts).await.unwrap();
     node.shutdown().await.unwrap();
 }
 

@@ -54,16 +54,14 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         Ok(vec![0; 600 * KIB])
     };
     let (_, first) = budget.fetch(Vec::len, send_request).await.unwrap();
-    let begun = tokio::time::Instant::now();
-    let error = budget.fetch(Vec::len, send_request).await.unwrap_err();
-    assert_eq!((error, begun.elapsed()), (Error::NotDone(NotDone::Busy), DEFAULT_REQUEST_TIMEOUT));
+    assert_eq!(budget.take_soon(MIB).await.unwrap_err(), Error::NotDone(NotDone::Busy));
     let waits = budget.fetch(Vec::len, send_request);
     let (second, ()) = tokio::join!(waits, async {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_secs(60)).await;
         drop(first);
     });
     second.unwrap();
-    assert_eq!(requests.into_inner(), 4, "the last response was requested again once there was budget");
+    assert_eq!(requests.into_inner(), 3, "the last response was requested again once there was budget");
     // A response can grow during the wait.
     let size = std::sync::atomic::AtomicUsize::new(600 * KIB);
     let all = budget.take(MIB).await;

@@ -50,6 +50,11 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
             .find_map(|amount| self.try_take(caller, amount, false))
     }
 
+    /// Whether a caller holds any of it.
+    pub fn is_used_by(&self, caller: K) -> bool {
+        self.used.lock().by_caller.contains_key(&caller)
+    }
+
     /// The used part.
     pub fn used(&self) -> usize {
         self.used.lock().total
@@ -74,6 +79,11 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
     /// Changes the size of this part. Returns false and changes nothing if the caller would then
     /// hold more than was free before.
     pub fn resize(&mut self, amount: usize) -> bool {
+        self.resize_within(amount, |free| free)
+    }
+
+    /// Like [`resize`](Self::resize), but the caller may only hold the `part` of what was free.
+    pub fn resize_within(&mut self, amount: usize, part: impl FnOnce(usize) -> usize) -> bool {
         if amount == self.amount {
             return true;
         }
@@ -84,7 +94,7 @@ impl<K: Copy + Eq + Hash> BudgetShare<K> {
         if amount > self.amount {
             let total = if self.privileged { budget.total } else { budget.total - budget.reserved };
             let free = total.saturating_sub(used.total);
-            if held.saturating_add(amount - self.amount) > free {
+            if held.saturating_add(amount - self.amount) > part(free) {
                 return false;
             }
         }

@@ -14,7 +14,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, Member, MemberRole, witness_in};
 use rand::seq::SliceRandom;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -41,6 +41,10 @@ const MEMBERS_FAILURES: u64 = 3;
 const LEASE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The size of the requests that are sent at the same time. The rest of a burst waits here, because a member has
+/// limited memory for it. Requests below one unit never wait.
+const SENT_UNITS: usize = 1024;
+const SENT_UNIT_BYTES: usize = 16 * 1024;
 
 /// A client connection over QUIC.
 ///
@@ -60,6 +64,8 @@ pub struct RemoteConnection {
     /// Held shared by each request in progress and exclusively during a change of the certificate.
     /// The cluster closes the old connection soon after it has seen the new certificate.
     in_progress: RwLock<()>,
+    /// Limits the large requests in progress to [`SENT_UNITS`].
+    sent: Semaphore,
     /// The task that keeps the certificate current, if there is one, and its status.
     renewer: Mutex<Option<(AbortHandle, watch::Receiver<RenewalStatus>)>>,
 }
@@ -101,6 +107,7 @@ impl RemoteConnection {
             current: Mutex::new(None),
             connecting: tokio::sync::Mutex::new(()),
             in_progress: RwLock::new(()),
+            sent: Semaphore::new(SENT_UNITS),
             renewer: Mutex::new(None),
         };
         remote.dialer().await?;
@@ -261,6 +268,10 @@ impl RemoteConnection {
         let deadline = Instant::now() + timeout;
         let repeatable = call.policy().effect != Effect::Write;
         let request = call.to_bytes();
+        let units = (request.len() / SENT_UNIT_BYTES).min(SENT_UNITS) as u32;
+        let _sent = timeout_at(deadline, self.sent.acquire_many(units))
+            .await
+            .map_err(|_| Error::NotDone(NotDone::Busy))?;
         let mut first_rejection = None;
         // The number of members that were too far behind, or a witness. Each endpoint is asked once.
         let mut unfit = 0;

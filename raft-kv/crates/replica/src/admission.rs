@@ -50,8 +50,7 @@ impl<L: LogView> Replica<L> {
             return;
         }
         let waiting = self.pending_reads.len() + self.transfers.len();
-        let needs_apply = !matches!(request, NodeRequest::Lease { renew: true, .. });
-        if (needs_apply && self.core.is_apply_queue_full()) || waiting >= limits::MAX_WAITING_REQUESTS {
+        if waiting >= limits::MAX_WAITING_REQUESTS {
             out.answers.push((ticket, Err(Error::NotDone(NotDone::Busy))));
             return;
         }

@@ -62,7 +62,7 @@ pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 /// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts
-/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it.
+/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it; its further requests wait for room.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// Duration of one tick of Raft's clock.
 pub const TICK: Duration = Duration::from_millis(50);

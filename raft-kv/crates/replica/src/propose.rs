@@ -16,7 +16,7 @@ use crate::{limits, membership, mutation};
 
 impl<L: LogView> Replica<L> {
     /// Batches pending requests into entries, or forwards them to the leader. They stay in the
-    /// queue while they can't be committed. If they time out there, they were certainly not done.
+    /// queue while they can't be committed or applied. If they time out there, they were certainly not done.
     pub(crate) fn propose(
         &mut self,
         now: Duration,
@@ -24,7 +24,7 @@ impl<L: LogView> Replica<L> {
     ) -> Result<(), StorageFailure> {
         match self.leadership.leader {
             Some(_) if self.leads() => self.propose_as_leader(now, out),
-            Some(leader) if !self.core.is_cut_off() => {
+            Some(leader) if !self.core.is_cut_off() && !self.core.is_apply_queue_full() => {
                 self.forward_pending(now, leader, out);
                 Ok(())
             }
@@ -49,7 +49,12 @@ impl<L: LogView> Replica<L> {
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let room = self.flow_control.limit(now, self.other_leaders()).saturating_sub(self.core.last_index());
+        let limit = if self.core.is_apply_queue_full() {
+            0
+        } else {
+            self.flow_control.limit(now, self.other_leaders())
+        };
+        let room = limit.saturating_sub(self.core.last_index());
         let forwarded = !self.forwarded.is_empty() && room > 0;
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();

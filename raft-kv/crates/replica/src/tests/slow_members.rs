@@ -279,3 +279,20 @@ fn the_apply_queue_is_bounded() {
     assert!(bytes_in_apply_queue() <= most);
     assert!(mutation::with(Some(mutation::UnboundedApplyQueue), bytes_in_apply_queue) > most);
 }
+
+#[test]
+fn requests_wait_while_the_apply_queue_is_full() {
+    let (mut cluster, leader, follower) = three_voters();
+    VOTERS.into_iter().for_each(|id| cluster.hold_apply(id));
+    cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
+    cluster.deliver();
+    let backlog = cluster.backlog(leader);
+    let waiting =
+        [leader, follower].map(|at| (at, cluster.request(at, vec![put("k", 1), NodeRequest::Barrier])));
+    cluster.tick();
+    assert_eq!(cluster.backlog(leader), backlog);
+    VOTERS.into_iter().for_each(|id| cluster.resume_apply(id));
+    for (at, tickets) in waiting {
+        assert!(tickets.into_iter().all(|ticket| cluster.wait_for(at, ticket).is_ok()));
+    }
+}

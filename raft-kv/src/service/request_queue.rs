@@ -1,0 +1,98 @@
+//! Gives each request its caller's share of the memory for requests in progress. Otherwise those of one node could
+//! fill the queues in which all requests wait. While the share is used up, a request waits for its turn.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_kv_net::{BudgetShare, FairBudget, FairQueue};
+use raft_kv_types::NodeId;
+use raft_kv_types::error::Error;
+use tokio::sync::Semaphore;
+
+use super::origin::RequestOrigin;
+use crate::limits::{MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
+
+/// What a large request leaves of its caller's share, so that small ones need not wait.
+const ROOM_FOR_SMALL: usize = 2 * 1024 * 1024;
+/// How often the first request of a line looks for room.
+const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+type Share = BudgetShare<Option<NodeId>>;
+
+pub(crate) struct RequestQueue {
+    budget: Arc<FairBudget<Option<NodeId>>>,
+    /// Each caller has a line for large requests and one for the others. The first request in it has the turn.
+    lines: FairQueue<(Option<NodeId>, bool)>,
+}
+
+impl RequestQueue {
+    pub(super) fn new() -> Self {
+        Self {
+            budget: FairBudget::new(MAX_WAITING_BYTES, MAX_WAITING_BYTES / 8),
+            lines: FairQueue::new(Semaphore::MAX_PERMITS, 1),
+        }
+    }
+
+    /// Waits for the share of a request with so many bytes of `content`; see [`RequestOrigin::queue`].
+    pub(super) async fn enter(
+        &self,
+        origin: &RequestOrigin,
+        content: usize,
+        timeout: &mut Duration,
+    ) -> Result<Share, Error> {
+        let is_anyone_waiting = self.lines.free() < Semaphore::MAX_PERMITS;
+        if !is_anyone_waiting && let Some(share) = self.try_take(origin.node, content) {
+            return Ok(share);
+        }
+        Box::pin(origin.queue(timeout, self.take(origin.node, content))).await
+    }
+
+    async fn take(&self, node: Option<NodeId>, content: usize) -> Share {
+        let _first = self.lines.turn((node, content > SMALL_REQUEST_BYTES), 1).await;
+        loop {
+            match self.try_take(node, content) {
+                Some(share) => return share,
+                None => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        }
+    }
+
+    fn try_take(&self, node: Option<NodeId>, content: usize) -> Option<Share> {
+        let bytes = WAITING_REQUEST_BYTES + content;
+        let spare = if content > SMALL_REQUEST_BYTES { ROOM_FOR_SMALL } else { 0 };
+        let mut share = self.budget.try_take(node, bytes + spare, node.is_none())?;
+        share.resize(bytes);
+        Some(share)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use raft_kv_types::error::NotDone;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_burst_waits_in_order_and_delays_neither_small_requests_nor_others() {
+        const LARGE: usize = 1024 * 1024;
+        let queue = RequestQueue::new();
+        let enter = async |node, content, is_patient| {
+            let origin = RequestOrigin { node: Some(NodeId(node)), is_patient, ..RequestOrigin::default() };
+            queue.enter(&origin, content, &mut Duration::from_millis(10)).await
+        };
+        let mut burst = Vec::from_iter(std::iter::from_fn(|| enter(1, LARGE, true).now_or_never()));
+        assert!((MAX_WAITING_BYTES / 4..MAX_WAITING_BYTES / 2).contains(&(burst.len() * LARGE)));
+        let mut patient = Box::pin(enter(1, LARGE, true));
+        assert!((&mut patient).now_or_never().is_none());
+        enter(1, 100, false).await.unwrap();
+        enter(2, LARGE, false).await.unwrap();
+        burst.pop();
+        assert_eq!(
+            enter(1, LARGE, false).await.unwrap_err(),
+            Error::NotDone(NotDone::Busy),
+            "it is not first"
+        );
+        patient.await.unwrap();
+    }
+}

@@ -325,9 +325,10 @@ impl EtcdApi {
         role == RaftRole::Learner && !self.client.is_standby()
     }
 
-    /// Rejects requests that a learner does not serve: all except serializable reads.
+    /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any other new member
+    /// serves all: clients may know its address already, and do not retry this error.
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
-        if !serializable && self.is_learner() {
+        if !serializable && self.is_learner() && self.client.awaits_promotion() {
             return Err(Status::failed_precondition(status::text::LEARNER));
         }
         Ok(())

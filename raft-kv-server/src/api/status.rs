@@ -166,9 +166,9 @@ fn not_done(why: &NotDone) -> Status {
     match why {
         NotDone::NoLeader | NotDone::NoState => Status::unavailable(text::NO_LEADER),
         NotDone::NotLeader => Status::unavailable("etcdserver: leader changed"),
-        NotDone::Busy | NotDone::TooManyJoinFailures { .. } => {
-            Status::resource_exhausted(text::TOO_MANY_REQUESTS)
-        }
+        // etcd has the code `ResourceExhausted` for this, which clients take as final.
+        NotDone::Busy => Status::unavailable(text::TOO_MANY_REQUESTS),
+        NotDone::TooManyJoinFailures { .. } => Status::resource_exhausted(text::TOO_MANY_REQUESTS),
         // etcd has no such limits.
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())

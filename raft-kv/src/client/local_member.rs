@@ -357,6 +357,12 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_standby())
     }
 
+    /// Whether this member was added as a learner that waits for [`Client::member_promote`]. Other new members
+    /// get their vote by themselves.
+    pub fn awaits_promotion(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
+    }
+
     /// The tenants in this member's state, without contacting other members.
     ///
     /// # Errors

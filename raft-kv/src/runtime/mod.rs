@@ -389,6 +389,11 @@ impl NodeRuntime {
         self.own_kind.is_standby()
     }
 
+    /// Whether this member stays a learner until a client promotes it.
+    pub fn awaits_promotion(&self) -> bool {
+        self.own_kind.awaits_promotion()
+    }
+
     /// The tenants with their limits, as far as this member has applied.
     pub fn tenants(&self) -> Guard<Arc<Tenants>> {
         self.tenants.load()

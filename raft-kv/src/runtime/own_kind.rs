@@ -11,17 +11,24 @@ pub(super) struct OwnKind {
     me: NodeId,
     is_witness: OnceLock<bool>,
     is_standby: AtomicBool,
+    awaits_promotion: AtomicBool,
 }
 
 impl OwnKind {
     pub(super) fn new(me: NodeId) -> Self {
-        Self { me, is_witness: OnceLock::new(), is_standby: AtomicBool::new(false) }
+        Self {
+            me,
+            is_witness: OnceLock::new(),
+            is_standby: AtomicBool::new(false),
+            awaits_promotion: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn update(&self, report: &ApplyReport) {
         if report.members.is_some() {
             let kind = kind_in(&report.placements, self.me);
             self.is_standby.store(kind.is_some_and(MemberKind::is_standby), Ordering::Release);
+            self.awaits_promotion.store(kind == Some(MemberKind::Learner), Ordering::Release);
             self.is_witness.get_or_init(|| kind == Some(MemberKind::Witness));
         }
     }
@@ -34,5 +41,10 @@ impl OwnKind {
     /// Whether it is a read replica or a spare.
     pub(super) fn is_standby(&self) -> bool {
         self.is_standby.load(Ordering::Acquire)
+    }
+
+    /// Whether it stays a learner until a client promotes it.
+    pub(super) fn awaits_promotion(&self) -> bool {
+        self.awaits_promotion.load(Ordering::Acquire)
     }
 }

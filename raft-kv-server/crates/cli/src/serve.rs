@@ -322,8 +322,8 @@ async fn wait_for_data(node: &Node) {
     }
 }
 
-/// Waits until a new voter has its vote, or has stopped. Before that it is a learner, whose errors the clients of
-/// etcd do not expect.
+/// Waits until a new voter has its vote, or has stopped. Before that it is listed as a learner, which the tools
+/// for etcd do not expect.
 async fn wait_for_vote(node: &Node) {
     let votes = async {
         wait_for_data(node).await;

@@ -343,9 +343,19 @@ async fn requests_that_require_a_leader_fail_without_one() {
 }
 
 #[tokio::test]
-async fn learner_serves_only_serializable_ranges() {
+async fn only_a_learner_that_waits_for_its_promotion_rejects_requests() {
     let one = TestCluster::start().await;
-    let learner = KvService::new(one.seen_as(true, RaftRole::Learner));
+    KvService::new(one.seen_as(true, RaftRole::Learner)).put(put("k", "1")).await.unwrap();
+
+    let addr = test_kit::free_addr().unwrap();
+    let client = one.node.client();
+    client.member_add(&addr.to_string(), true).await.unwrap();
+    let token = client.join_token(Role::Manager).await.unwrap();
+    let config = Config::new(one.dir.path().join("two"), "two", addr).join(token, [one.node.addr()]);
+    let two = Node::start(config).await.unwrap();
+    two.client().get("k").await.unwrap();
+    let api = EtcdApi::new(two.local(), two.cluster(), two.id());
+    let learner = KvService::new(api.clone());
     let serializable = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
     learner.range(serializable).await.unwrap();
     let unsupported = etcd_error(Code::FailedPrecondition, "rpc not supported for learner");
@@ -353,6 +363,8 @@ async fn learner_serves_only_serializable_ranges() {
     assert_eq!(rejection(learner.put(put("k", "1")).await), unsupported);
     let txn = learner.txn(Request::new(pb::TxnRequest::default())).await;
     assert_eq!(rejection(txn), unsupported);
+    let grant = pb::lease_server::Lease::lease_grant(&api, Request::new(pb::LeaseGrantRequest::default()));
+    assert_eq!(rejection(grant.await), unsupported);
 }
 
 /// etcd 3.7.4 returns the same results for these unknown relations and targets.

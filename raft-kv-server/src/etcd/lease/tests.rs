@@ -3,7 +3,6 @@
 use futures_util::stream;
 use raft_kv::PutRequest;
 use raft_kv::auth::{AuthChange, hash_password};
-use raft_kv::cluster::RaftRole;
 use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv::tls::ClientCertificate;
 use tokio::sync::mpsc;
@@ -72,9 +71,6 @@ async fn errors_equal_those_of_etcd() {
     assert_eq!(long, etcd_error(Code::OutOfRange, "too large lease TTL"));
     let unknown = rejection(leases.lease_revoke(revoke(9)).await);
     assert_eq!(unknown, etcd_error(Code::NotFound, "requested lease not found"));
-    let learner = one.seen_as(true, RaftRole::Learner);
-    let rejected = rejection(learner.lease_grant(grant(10, 60)).await);
-    assert_eq!(rejected, etcd_error(Code::FailedPrecondition, "rpc not supported for learner"));
 }
 
 /// More renewals than are processed at the same time, for existing and unknown leases.

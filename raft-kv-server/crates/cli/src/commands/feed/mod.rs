@@ -42,6 +42,7 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
         FeedCommand::Send { name, url, secret_file } => {
             let secret = WEBHOOK_SECRET.read(secret_file.as_deref())?;
             let webhook = Webhook::new(url, secret.as_deref().map(String::as_str))?;
+            output.never_wait();
             follow(args, name, true, async |batch: &FeedBatch| send(&webhook, name, batch, output).await)
                 .await
         }

@@ -246,7 +246,7 @@ impl Run<'_> {
     fn pool(&self, with_tools: bool) -> Outcome {
         let mut tests = pool::list(self.workspace, &self.build()?)?;
         tests.retain(|test| test.name.contains(WITH_TOOLS) == with_tools && test.name.contains(self.filter));
-        pool::run_all(tests, &self.workspace.target.join("test-times.json"))
+        pool::run_all(tests, &self.workspace.target)
     }
 
     /// Also searches the program that has hooks, which shows that the search can find them.

@@ -23,7 +23,7 @@ pub use go::{build_go, go_toolchain, run_go};
 pub use http::http_request;
 pub use output::{CommandOutput, string_field};
 pub use ports::free_addr;
-pub use process::{LineReader, Process, is_installed, run, send_signal, tail};
+pub use process::{LOGS_VARIABLE, LineReader, Process, is_installed, run, send_signal, tail};
 pub use rustix::process::Signal;
 pub use syncs::inject_into_syncs;
 pub use wait::{LIMIT, catch_interrupts, interrupted, wait_for};

@@ -87,10 +87,10 @@ pub async fn value(client: &Client, key: &str) -> Option<String> {
     found.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }
 
-/// Set `RUST_LOG=debug` to see the logs of a failing test.
+/// A failing test shows the logs of its members. `RUST_LOG=debug` shows more.
 pub fn logs() {
     let _ = tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
+        .with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "info".to_owned()))
         .with_test_writer()
         .try_init();
 }

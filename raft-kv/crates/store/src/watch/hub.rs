@@ -291,14 +291,15 @@ impl WatchHub {
         if next <= floor && mutation!(SkipEvictedEvents) {
             next = floor + 1;
         }
-        if next <= floor {
+        if next <= floor || watcher.part > 0 {
             if next < self.compacted {
                 watcher.state = WatcherState::Cancelled;
                 return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
             }
             watcher.state = WatcherState::Unsynced { next, reading: true };
             let part = watcher.part;
-            let to = if watcher.part > 0 { next } else { floor };
+            // Not only up to the floor, which writes raise in the meantime.
+            let to = if watcher.part > 0 { next } else { self.ring.head() };
             return WatchPoll::Read(HistoryRange { from: next, part, to });
         }
         let mut picked = Vec::new();

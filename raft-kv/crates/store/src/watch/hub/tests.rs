@@ -120,6 +120,14 @@ fn behind(head: Revision) -> (HubTest, WatcherId, HistoryRange) {
 }
 
 #[test]
+fn a_watcher_catches_up_while_writes_continue() {
+    let (mut world, id, range) = behind(20);
+    world.fill(21..=21, "a");
+    world.hub.supply(id, &world.read(range.from, range.to)).unwrap();
+    assert!(matches!(world.hub.poll(id, EVERYTHING), WatchPoll::Batch(_)));
+}
+
+#[test]
 fn only_matching_watchers_are_returned_once() {
     let mut world = HubTest::new(1 << 20);
     let key = world.watch(KeyRange::key("a"), 0);
@@ -301,7 +309,7 @@ fn etcd_18089_a_compaction_before_a_slow_watcher_is_reported() {
     assert_eq!(world.drain(id, EVERYTHING, 3), [WatchBatch::Compacted(30)]);
     // A read from before the compaction is complete and can be used.
     let (mut world, id, HistoryRange { from, to, .. }) = behind(50);
-    let history = world.read(from, to);
+    let history = world.read(from, to - 1);
     world.hub.compacted(30);
     assert!(matches!(world.hub.supply(id, &history), Some(WatchBatch::Changes(_))));
     assert_eq!(world.revisions(id).last(), Some(&50));
@@ -429,7 +437,7 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
                 received.push(batch);
                 continue;
             }
-            WatchPoll::Read(range @ HistoryRange { from: 2, .. }) => range,
+            WatchPoll::Read(range @ HistoryRange { from: 2, .. }) => HistoryRange { to: 2, ..range },
             other => panic!("{other:?}"),
         };
         let part = range.part as usize;

@@ -38,6 +38,8 @@ pub struct WatchSet {
     watchers: HashMap<i64, SetWatcher>,
     /// Watchers whose start is a future revision, ordered by it.
     future: BTreeSet<(Revision, i64)>,
+    /// Watchers whose batch was put back, until they are resumed.
+    paused: BTreeSet<i64>,
     history: HistoryReader,
     /// Whether the watchers that need the disk are served next. They alternate with the others.
     history_first: bool,
@@ -66,6 +68,7 @@ impl Service {
             woken: Vec::new(),
             watchers: HashMap::new(),
             future: BTreeSet::new(),
+            paused: BTreeSet::new(),
             history: HistoryReader::default(),
             history_first: false,
             before_batch: None,
@@ -137,6 +140,7 @@ impl WatchSet {
         self.service.member.runtime.watches().lock().remove(watcher.id);
         self.queue_woken();
         self.ready.forget(id);
+        self.paused.remove(&id);
         self.history.forget(id);
         true
     }
@@ -215,10 +219,17 @@ impl WatchSet {
     }
 
     /// Takes back the events that [`try_next`](Self::try_next) has just returned, for a consumer that has no room for
-    /// them. Their watch gets them again.
+    /// them. Their watch pauses, and gets them again after [`resume`](Self::resume).
     pub fn put_back(&mut self) {
         if let Some((id, watcher, position)) = self.before_batch.take() {
             self.service.member.runtime.watches().lock().hub.rewind(watcher, position);
+            self.paused.insert(id);
+        }
+    }
+
+    /// Lets a watch continue whose events were [put back](Self::put_back).
+    pub fn resume(&mut self, id: i64) {
+        if self.paused.remove(&id) {
             self.ready.wake(id);
         }
     }
@@ -240,7 +251,7 @@ impl WatchSet {
         }
         // A watcher that is behind is in one of the queues, because notifications happen under this
         // lock.
-        (!self.has_queued() && self.nearly_synced()).then_some(head)
+        (!self.has_queued() && self.paused.is_empty() && self.nearly_synced()).then_some(head)
     }
 
     /// Whether all pending events are in memory and no watch waits for a future revision.
@@ -274,8 +285,10 @@ impl WatchSet {
         loop {
             self.queue_woken();
             let id = self.ready.take()?;
-            // The watcher was removed while it was being notified.
-            let Some(watcher) = self.watchers.get(&id) else { continue };
+            // The watcher was removed or paused while it was being notified.
+            let Some(watcher) = self.watchers.get(&id).filter(|_| !self.paused.contains(&id)) else {
+                continue;
+            };
             let mut inner = self.service.member.runtime.watches().lock();
             self.before_batch = inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
             let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);

@@ -5,6 +5,7 @@
 mod fragment;
 mod messages;
 mod stream;
+mod stream_budget;
 
 #[cfg(test)]
 mod tests;

@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::fragment;
 use super::messages::{self, NO_WATCHER};
+use super::stream_budget::StreamBudget;
 use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status;
@@ -61,7 +62,7 @@ pub(super) type CurrentCaller = Box<dyn Fn() -> Result<LocalMember, Status> + Se
 pub(super) struct StreamTask {
     set: WatchSet,
     out: ResponseSink,
-    budget: ResponseBudget,
+    budget: StreamBudget,
     current_caller: CurrentCaller,
     watchers: BTreeMap<i64, Watcher>,
     /// Watchers that requested progress notifications, and whether each was idle since the last
@@ -90,7 +91,7 @@ impl StreamTask {
         Self {
             set,
             out,
-            budget,
+            budget: StreamBudget::new(budget),
             current_caller,
             watchers,
             idle_watchers,
@@ -133,7 +134,7 @@ impl StreamTask {
                     // The watchers stay: a client may send all its requests at once.
                     None => open = false,
                 },
-                next = next_response(&mut self.set, &self.out.responses, &mut self.out.demand, &self.budget, self.progress_requested) => match next? {
+                next = next_response(&mut self.set, &self.out.responses, &mut self.out.demand, &mut self.budget, self.progress_requested) => match next? {
                     NextResponse::Batch(id, batch, held) => self.batch(id, batch, held).await?,
                     NextResponse::Progress(revision) => self.progress(revision).await?,
                 },
@@ -236,6 +237,7 @@ impl StreamTask {
 
     fn forget(&mut self, id: i64) -> Option<Watcher> {
         self.idle_watchers.remove(&id);
+        self.budget.forget(id);
         self.watchers.remove(&id)
     }
 
@@ -365,7 +367,7 @@ async fn next_response(
     set: &mut WatchSet,
     out: &mpsc::Sender<Queued>,
     demand: &mut watch::Receiver<bool>,
-    budget: &ResponseBudget,
+    budget: &mut StreamBudget,
     progress_requested: bool,
 ) -> Result<NextResponse, StreamEnd> {
     match tokio::time::timeout(limits::WATCH_STALL_TIMEOUT, wait_for_demand(out, demand)).await {
@@ -376,8 +378,6 @@ async fn next_response(
         }
     }
     let failed = |error| StreamEnd::Failed(status::status(error));
-    let mut held = BudgetPermit::default();
-    let mut reserved = 0;
     loop {
         if progress_requested
             && !set.is_ready()
@@ -385,18 +385,16 @@ async fn next_response(
         {
             return Ok(NextResponse::Progress(revision));
         }
-        set.ready().await.map_err(failed)?;
+        tokio::select! {
+            biased;
+            id = budget.next_ready() => set.resume(id),
+            ready = set.ready() => ready.map_err(failed)?,
+        }
         if let Some((id, batch)) = set.try_next().map_err(failed)? {
-            let bytes = messages::bytes(&batch);
-            if let Some(held) = budget.try_resize(held, bytes) {
-                return Ok(NextResponse::Batch(id, batch, held));
+            match budget.take_or_wait(id, messages::bytes(&batch)) {
+                Some(held) => return Ok(NextResponse::Batch(id, batch, held)),
+                None => set.put_back(),
             }
-            drop(batch);
-            set.put_back();
-            set.let_go();
-            // A batch can grow during each wait.
-            reserved = bytes.max(2 * reserved);
-            held = budget.take(reserved).await;
         }
         // A long search found nothing: give other tasks a chance to run.
         tokio::task::yield_now().await;

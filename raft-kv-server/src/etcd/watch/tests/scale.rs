@@ -144,19 +144,26 @@ async fn small_events_pass_large_ones_that_wait_for_budget() {
     let budget = ResponseBudget::of(1 << 20);
     member.service = member.service.with_budget(budget.clone());
     let all = budget.take(1 << 20).await;
-    let [mut from_disk, mut from_memory, mut small] = [(); 3].map(|()| member.open());
-    from_disk.created(WatchCreateRequest { start_revision: old, ..watch("large") }).await;
-    from_memory.created(watch("large")).await;
-    small.created(watch("small")).await;
+    let mut stream = member.open();
+    let from_disk = WatchCreateRequest { start_revision: old, ..watch("large") };
+    for request in [from_disk, watch("large"), watch("large"), watch("small")] {
+        stream.created(request).await;
+    }
     member.put("large", &"v".repeat(100_000)).await;
-    let (first, second, ()) = tokio::join!(from_disk.next(), from_memory.next(), async {
-        for _ in 0..3 {
-            let revision = member.put("small", &"v".repeat(10_000)).await;
-            assert_eq!(kind(&small.next().await), format!("0: +small@{revision}"));
-        }
-        drop(all);
-    });
-    assert_eq!([kind(&first), kind(&second)], ["0: +large@2", "0: +large@3"]);
+    for _ in 0..3 {
+        let revision = member.put("small", &"v".repeat(10_000)).await;
+        assert_eq!(kind(&stream.next().await), format!("3: +small@{revision}"));
+    }
+    stream.cancel(1);
+    assert_eq!(kind(&stream.next().await), "canceled 1, compacted 0");
+    drop(all);
+    let mut events = Vec::new();
+    while events.len() < 3 {
+        let response = stream.next().await;
+        events.extend(response.events.iter().map(|event| (response.watch_id, revision_of(event))));
+    }
+    events.sort_by_key(|(watcher, _)| *watcher);
+    assert_eq!(events, [(0, 2), (0, 3), (2, 3)]);
 }
 
 /// The frames of a stream's response, as a connection receives them.

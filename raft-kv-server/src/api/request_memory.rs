@@ -18,14 +18,14 @@ use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use raft_kv::certificates::Identity;
-use raft_kv::limits::{OPEN_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
-use raft_kv::serving::{BudgetShare, FairBudget, FairQueue, Turn};
+use raft_kv::limits::{OPEN_REQUEST_BYTES, REQUEST_READ_TIMEOUT, SMALL_REQUEST_BYTES};
+use raft_kv::serving::{BudgetShare, FairBudget, FairQueue};
 use raft_kv::{NodeId, Role};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
-use crate::api::connection::Connection;
+use crate::api::connection::{BodyTurn, Connection};
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::status::text;
 use crate::api::unread_response;
@@ -76,7 +76,7 @@ struct HeldMemory {
     body: usize,
     /// Whether the body is a stream of messages. It never waits, because it would keep its turn.
     is_stream: bool,
-    turn: Option<Arc<Turn>>,
+    turn: Option<Arc<BodyTurn>>,
     _complete: Option<BudgetShare<NodeId>>,
 }
 
@@ -132,13 +132,12 @@ impl RequestMemory {
             if held.is_stream {
                 return Room::None;
             }
-            let connection = Connection::current();
-            let mut shared = connection.turn.lock();
-            let new_turn = || held.budget.turns.try_turn(held.caller, 1).map(Arc::new);
-            let Some(turn) = held.turn.take().or_else(|| shared.upgrade()).or_else(new_turn) else {
-                return Room::NoTurn;
-            };
-            *shared = Arc::downgrade(held.turn.insert(turn));
+            if held.turn.is_none() && needed > SMALL_REQUEST_BYTES {
+                held.turn = Connection::current().join_turn(|| held.budget.turns.try_turn(held.caller, 1));
+                if held.turn.is_none() {
+                    return Room::NoTurn;
+                }
+            }
             // The rest is for new requests.
             if !held.share.resize_within(needed, |free| free - free / 8) {
                 return if held.budget.complete.is_used_by(held.caller) { Room::Soon } else { Room::None };

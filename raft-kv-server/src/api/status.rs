@@ -34,8 +34,8 @@ pub mod text {
     pub const NO_LEADER: &str = "etcdserver: no leader";
     /// A request that learners do not serve.
     pub const LEARNER: &str = "etcdserver: rpc not supported for learner";
-    /// A request for which there is no room at the moment.
-    pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+    /// A request for which there is no room at the moment. Go's client would give etcd's exact text etcd's code.
+    pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests; try again";
     /// A request that exceeds a size limit.
     pub const TOO_LARGE: &str = "etcdserver: request is too large";
 }
@@ -168,7 +168,7 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::NotLeader => Status::unavailable("etcdserver: leader changed"),
         // etcd has the code `ResourceExhausted` for this, which clients take as final.
         NotDone::Busy => Status::unavailable(text::TOO_MANY_REQUESTS),
-        NotDone::TooManyJoinFailures { .. } => Status::resource_exhausted(text::TOO_MANY_REQUESTS),
+        NotDone::TooManyJoinFailures { .. } => Status::resource_exhausted("etcdserver: too many requests"),
         // etcd has no such limits.
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())

@@ -193,7 +193,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
     let not_done = [
         (NotDone::NoLeader, Unavailable, "etcdserver: no leader"),
         (NotDone::NotLeader, Unavailable, "etcdserver: leader changed"),
-        (NotDone::Busy, Unavailable, "etcdserver: too many requests"),
+        (NotDone::Busy, Unavailable, "etcdserver: too many requests; try again"),
         (NotDone::ShuttingDown, Unavailable, "etcdserver: server stopped"),
         (NotDone::Deadline, Unavailable, "etcdserver: request timed out"),
         (NotDone::ChangeInProgress, Unavailable, "etcdserver: unhealthy cluster"),

@@ -235,7 +235,7 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
     let mut ended = 0;
     for wire in &mut stalled {
         if let Err(status) = wire.frame().await {
-            assert_eq!(status.message(), "etcdserver: too many requests");
+            assert_eq!(status.message(), "etcdserver: too many requests; try again");
             ended += 1;
         }
     }

@@ -1,8 +1,8 @@
 //! A control loop of the leader: it records which nodes are connected, and gives up the tasks of
 //! nodes that are down for too long. All writes use the leader's fence.
 //!
-//! A node is connected while its liveness key exists, which is bound to the lease of its session. A
-//! new leader renews all leases, so that a change of leader does not mark nodes as down.
+//! A node is connected while its liveness key exists, which is bound to the lease of its session.
+//! Leases lose no time in an election, so that a change of leader does not mark nodes as down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

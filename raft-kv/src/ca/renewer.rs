@@ -301,6 +301,8 @@ impl MemberRenewer {
                 self.hosts = hosts;
                 self.pause = FIRST_PAUSE;
                 self.failure = None;
+                // A voter has recorded the witness's certificate. In an older state, it would look unrenewed.
+                self.is_caught_up = !self.ca.member.is_witness();
                 tracing::info!(root = %wanted, "renewed this member's certificate");
             }
             Err(error) => {

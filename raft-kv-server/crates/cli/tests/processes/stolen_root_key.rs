@@ -155,6 +155,9 @@ async fn stolen_root_key_gives_no_access() {
         assert_no_access(&members, own, &attacker, "root").await;
     }
 
+    // The kill would leave the result of a write in progress unknown.
+    assert!(legitimate.stop().await > 0);
+
     // The attacker remains excluded after a restart, and with an old token.
     members[2].running.kill();
     let data_dir = members[2].data_dir.clone();
@@ -163,8 +166,7 @@ async fn stolen_root_key_gives_no_access() {
     let join = members[0].join_command("four", &old_token, &[]);
     Member::start_command(join, &folder.path().join("four")).unwrap_err().assert_fails(1, &[]);
 
-    assert!(legitimate.stop().await > 0);
-    members[1].cli(&["get", "k"]).json();
+    ClientFiles(files).cli(&members[1].addr, &["get", "k"]).json();
 }
 
 /// Requests a certificate of the new root repeatedly. Returns the number of attempts, and whether
@@ -252,6 +254,11 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     );
     assert_rejected(readmit(&as_alice, &token, &endpoints[..2]).await, "token");
 
+    // The kill takes the quorum away, and would leave the result of a write in progress unknown.
+    for writer in legitimate {
+        assert!(writer.stop().await > 0);
+    }
+
     // On all members and listeners, also after a restart.
     let data_dir = members[1].data_dir.clone();
     for restarted in [false, true] {
@@ -268,7 +275,5 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     }
     let status = members[0].cli(&["ca", "status"]).json();
     assert!(status["rotation"].is_null(), "{status}");
-    for writer in legitimate {
-        assert!(writer.stop().await > 0);
-    }
+    ClientFiles(folder.path().join("alice")).cli(&members[1].addr, &["put", "k", "v"]).assert_success();
 }

@@ -26,6 +26,7 @@ use tonic::{Request, Status};
 
 use self::response_budget::ResponseBudget;
 use crate::telemetry::metrics::Metrics;
+#[cfg(feature = "otlp")]
 use crate::telemetry::traces::Tracer;
 
 /// The metadata with the reason for a change.
@@ -77,6 +78,7 @@ pub struct EtcdApi {
     pub(crate) leadership: Receiver<Leadership>,
     budget: ResponseBudget,
     pub(crate) watch_progress_interval: Duration,
+    #[cfg(feature = "otlp")]
     tracer: Option<Tracer>,
     options: ApiOptions,
     metrics: Arc<Metrics>,
@@ -149,6 +151,7 @@ impl EtcdApi {
             leadership,
             budget,
             watch_progress_interval,
+            #[cfg(feature = "otlp")]
             tracer: None,
             options,
             metrics,
@@ -204,11 +207,13 @@ impl EtcdApi {
 
     /// Lets the listener trace requests.
     #[must_use]
+    #[cfg(feature = "otlp")]
     pub fn with_tracer(self, tracer: Option<Tracer>) -> Self {
         Self { tracer, ..self }
     }
 
     /// Selects the requests that are traced; `None` if traces are off.
+    #[cfg(feature = "otlp")]
     pub fn tracer(&self) -> Option<&Tracer> {
         self.tracer.as_ref()
     }

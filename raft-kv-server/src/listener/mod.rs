@@ -64,6 +64,7 @@ use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::orchestrator::worker::{WorkerService, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
+#[cfg(feature = "otlp")]
 use crate::telemetry::traces::Tracer;
 use crate::{gateway, monitoring as pages};
 
@@ -253,6 +254,7 @@ impl ListenerBuilder {
             keys: Arc::new(KeyCalls::new(etcd.clone(), grpc.clone())),
             grpc,
             own: Arc::new(own),
+            #[cfg(feature = "otlp")]
             tracer: etcd.tracer().cloned(),
             metrics: etcd.metrics().clone(),
             pages: pages::router(etcd, recent, json_api),
@@ -292,6 +294,7 @@ struct ListenerContext {
     own: Arc<OwnServices>,
     pages: axum::Router,
     metrics: Arc<Metrics>,
+    #[cfg(feature = "otlp")]
     tracer: Option<Tracer>,
     stage: watch::Receiver<ListenerState>,
     connections: ConnectionSlots,
@@ -571,6 +574,7 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
     let metrics = shared.metrics.clone();
     let keys = shared.keys.clone();
     let workers = shared.workers.clone();
+    #[cfg(feature = "otlp")]
     let tracer = shared.tracer.clone();
     let own = shared.own.clone();
     let in_flight = InFlight::default();
@@ -600,6 +604,7 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         };
         let counted = is_grpc && target != RequestTarget::Rejected;
         let rpc = if counted { metrics.rpcs.begin(request.uri().path()) } else { None };
+        #[cfg(feature = "otlp")]
         let trace = tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
         let memory = RequestMemory::take(&requests, caller);
         let in_flight = in_flight.clone();
@@ -612,14 +617,12 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
                 let _under_way = in_flight;
                 // Boxed, because the future of a request is moved several times before it runs.
                 let response = Box::pin(keys.respond(call, request, &certificate));
-                let response = match trace {
-                    Some(trace) => {
-                        let Ok(response) = Box::pin(trace.follow(response.map(Ok))).await;
-                        response
-                    }
-                    None => response.await,
-                };
-                Ok::<_, Infallible>(until_sent(response, rpc, Some(memory)))
+                #[cfg(feature = "otlp")]
+                if let Some(trace) = trace {
+                    let Ok(response) = Box::pin(trace.follow(async { Ok(response.await) })).await;
+                    return Ok(until_sent(response, rpc, Some(memory)));
+                }
+                Ok::<_, Infallible>(until_sent(response.await, rpc, Some(memory)))
             });
         }
         started.start_next_apart();
@@ -646,10 +649,12 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         };
         Either::Right(async move {
             let _under_way = in_flight;
-            let response: Result<Response<axum::body::Body>, Infallible> = match trace {
-                Some(trace) => Box::pin(trace.follow(response)).await,
-                None => response.await,
-            };
+            #[cfg(feature = "otlp")]
+            if let Some(trace) = trace {
+                let response = Box::pin(trace.follow(response)).await;
+                return response.map(|response| until_sent(response, rpc, memory));
+            }
+            let response: Result<Response<axum::body::Body>, Infallible> = response.await;
             response.map(|response| until_sent(response, rpc, memory))
         })
     };

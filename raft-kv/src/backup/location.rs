@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 
+#[cfg(feature = "cloud-storage")]
 use super::object::ObjectLocation;
 use crate::member::start_error::StartError;
 
@@ -20,10 +21,13 @@ pub(crate) const ALIVE: &str = "alive.rkb";
 
 /// The name of a backup or an archive. Functions that take one also take a `&Path`.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Location {
     /// A file, or the folder of an archive.
     Path(PathBuf),
-    /// An object, or the prefix of an archive. Only encrypted backups are written there.
+    /// An object, or the prefix of an archive. Only encrypted backups are written there. Needs the feature
+    /// `cloud-storage`.
+    #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation),
 }
 
@@ -43,6 +47,7 @@ impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Path(path) => path.display().fmt(f),
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.fmt(f),
         }
     }
@@ -56,14 +61,20 @@ impl Location {
     pub async fn is_folder(&self) -> Result<bool, StartError> {
         match self.clone() {
             Self::Path(path) => Ok(path.is_dir()),
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Ok(!blocking(move || object.exists()).await?),
         }
+    }
+
+    pub(crate) fn is_in_object_storage(&self) -> bool {
+        !matches!(self, Self::Path(_))
     }
 
     /// The file with this name in the folder.
     pub(crate) fn join(&self, name: &str) -> Self {
         match self {
             Self::Path(path) => Self::Path(path.join(name)),
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Self::Object(object.join(name)),
         }
     }
@@ -84,6 +95,7 @@ impl Location {
                 Ok(file) => Ok(Box::new(BufReader::with_capacity(READ_BYTES, file))),
                 Err(error) => Err(invalid_backup(self, format!("it can't be opened: {error}"))),
             },
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => Ok(Box::new(object.open()?)),
         }
     }
@@ -96,6 +108,7 @@ impl Location {
                 let names = fs::read_dir(path).and_then(|files| files.map(name).collect());
                 names.map_err(failed(path, "listing it"))
             }
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.list(),
         }
     }
@@ -110,6 +123,7 @@ impl Location {
                 }
                 sync_folder(path)
             }
+            #[cfg(feature = "cloud-storage")]
             Self::Object(object) => object.remove(names),
         }
     }

@@ -12,6 +12,7 @@ pub(crate) mod etcd_snapshot;
 pub(crate) mod export;
 pub(crate) mod incremental;
 pub(crate) mod location;
+#[cfg(feature = "cloud-storage")]
 pub(crate) mod object;
 pub(crate) mod partial_file;
 mod replay;

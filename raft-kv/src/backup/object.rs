@@ -113,7 +113,7 @@ impl ObjectLocation {
         }
     }
 
-    pub(super) fn rejected(&self, why: impl Into<String>) -> StartError {
+    fn rejected(&self, why: impl Into<String>) -> StartError {
         Rejection::invalid(format!("location {self}"), why).into()
     }
 

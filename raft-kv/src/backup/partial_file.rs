@@ -14,6 +14,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::location::{Location, sync_parent};
+#[cfg(feature = "cloud-storage")]
 use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
 use crate::member::start_error::StartError;
@@ -55,13 +56,10 @@ impl<W: Write> Write for HashingWriter<W> {
 
 /// Rejects a backup without a key if it would leave this machine.
 pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> Result<(), StartError> {
-    if let Location::Object(object) = location
-        && key.is_none()
-        && !mutation!(UploadUnencrypted)
-    {
+    if location.is_in_object_storage() && key.is_none() && !mutation!(UploadUnencrypted) {
         let why = "backups in object storage must be encrypted; create a key with `raft-kv backup key`, and \
                    pass it with --key-file";
-        return Err(object.rejected(why));
+        return Err(Rejection::invalid(format!("location {location}"), why).into());
     }
     Ok(())
 }
@@ -69,6 +67,7 @@ pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> R
 pub(crate) fn exists(file: &Location) -> Result<bool, StartError> {
     match file {
         Location::Path(path) => Ok(fs::symlink_metadata(path).is_ok()),
+        #[cfg(feature = "cloud-storage")]
         Location::Object(object) => object.exists(),
     }
 }
@@ -85,6 +84,7 @@ pub(crate) struct PartialFile {
 enum Target {
     File(PathBuf, TemporaryFile),
     /// The upload begins when the name and the size are known.
+    #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation, Option<Box<Upload>>),
 }
 
@@ -94,6 +94,7 @@ impl PartialFile {
             Location::Path(path) if path.is_dir() => {
                 return Err(refused(file, "it is a directory; use the name of a file"));
             }
+            #[cfg(feature = "cloud-storage")]
             Location::Object(object) if object.is_root() => {
                 return Err(refused(file, "it is a bucket; add the name of an object"));
             }
@@ -107,6 +108,7 @@ impl PartialFile {
         }
         let target = match file {
             Location::Path(path) => Target::File(path.clone(), TemporaryFile::create(&path)?),
+            #[cfg(feature = "cloud-storage")]
             Location::Object(object) => Target::Object(object, None),
         };
         Ok(Self { target, force })
@@ -116,6 +118,7 @@ impl PartialFile {
     pub(crate) fn file(&self) -> Option<&File> {
         match &self.target {
             Target::File(_, temporary) => Some(&temporary.open),
+            #[cfg(feature = "cloud-storage")]
             Target::Object(..) => None,
         }
     }
@@ -123,6 +126,7 @@ impl PartialFile {
     pub(crate) fn location(&self) -> Location {
         match &self.target {
             Target::File(path, _) => path.into(),
+            #[cfg(feature = "cloud-storage")]
             Target::Object(object, _) => Location::Object(object.clone()),
         }
     }
@@ -132,7 +136,9 @@ impl PartialFile {
     pub(crate) fn named(mut self, file: Location) -> Self {
         match (&mut self.target, file) {
             (Target::File(path, _), Location::Path(new)) => *path = new,
+            #[cfg(feature = "cloud-storage")]
             (Target::Object(object, _), Location::Object(new)) => *object = new,
+            #[cfg(feature = "cloud-storage")]
             _ => unreachable!("the new name is in the same folder"),
         }
         self
@@ -148,6 +154,7 @@ impl PartialFile {
         let file = self.location();
         check_encrypted(&file, key)?;
         let summary = match &mut self.target {
+            #[cfg(feature = "cloud-storage")]
             Target::Object(object, written) => {
                 let mut upload = object.upload(info.bytes);
                 let summary = match seal(&mut upload, &file, info, key, blocks) {
@@ -174,6 +181,7 @@ impl PartialFile {
         }
         match self.target {
             Target::File(path, temporary) => temporary.rename(&path),
+            #[cfg(feature = "cloud-storage")]
             Target::Object(_, upload) => upload.expect("it was written").finish(),
         }
     }

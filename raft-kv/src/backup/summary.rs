@@ -39,7 +39,7 @@ pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
             why: format!("the backup is damaged at byte {offset}: {why}"),
             next: "nothing was restored from it; use another copy of the file, or another backup".into(),
         }),
-        BackupError::Io(why) if matches!(file, Location::Object(_)) => {
+        BackupError::Io(why) if file.is_in_object_storage() => {
             Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
         }
         BackupError::Io(why) => StartError::Storage(StorageFailure {

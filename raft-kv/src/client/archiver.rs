@@ -130,7 +130,7 @@ impl Client {
         let mut stop = std::pin::pin!(stop);
         let folder = folder.into();
         check_encrypted(&folder, plan.key.as_ref())?;
-        if matches!(folder, Location::Object(_)) && !folder.is_folder().await? {
+        if folder.is_in_object_storage() && !folder.is_folder().await? {
             return Err(invalid_backup(
                 &folder,
                 "it is a single backup; choose another prefix for the archive",

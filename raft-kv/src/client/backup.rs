@@ -141,7 +141,7 @@ async fn create(file: Location, key: Option<&BackupKey>, force: bool) -> Result<
     check_encrypted(&file, key)?;
     blocking(move || {
         // The object would hide the archive.
-        if matches!(file, Location::Object(_)) && !Catalog::read(&file)?.is_empty() {
+        if file.is_in_object_storage() && !Catalog::read(&file)?.is_empty() {
             return Err(invalid_backup(&file, "it is an archive; choose another name"));
         }
         PartialFile::create(file, force)

@@ -75,6 +75,15 @@ impl Failure {
         Self::new(Kind::Usage, message)
     }
 
+    /// The command needs a cargo feature that this build lacks.
+    #[cfg(not(all(feature = "cloud-storage", feature = "otlp", feature = "webhooks")))]
+    pub fn missing_feature(feature: &str) -> Self {
+        Self::usage(format!(
+            "this raft-kv was built without the feature {feature}; install a package, or build it with \
+             `cargo xtask build`"
+        ))
+    }
+
     /// A command that is refused, and has changed nothing.
     pub fn rejected(message: impl Into<String>) -> Self {
         Self::new(Kind::Rejected, message)

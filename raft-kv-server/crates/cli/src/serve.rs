@@ -18,11 +18,12 @@ use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
 use raft_kv_server::listener::socket::Socket;
 use raft_kv_server::listener::{ClientListener, open_files, start_leader_tasks};
+#[cfg(feature = "otlp")]
 use raft_kv_server::telemetry::traces::Tracer;
 use sd_notify::NotifyState;
 use serde::Serialize;
 
-use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, Settings, SignerArgs, TraceArgs, parse_duration};
+use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, Settings, SignerArgs, parse_duration};
 use crate::etcd_command::convert::convert;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -276,10 +277,13 @@ fn open_monitoring(settings: &Settings, policy: Option<ClientPolicy>) -> Result<
 
 /// What the listeners share.
 fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
-    let TraceArgs { trace_endpoint, trace_ratio } = settings.traces.clone();
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id())
-        .with_options(compat::api_options(&settings.compat))
-        .with_tracer(trace_endpoint.map(|endpoint| Tracer::start(endpoint, trace_ratio, node)));
+        .with_options(compat::api_options(&settings.compat));
+    #[cfg(feature = "otlp")]
+    let etcd = {
+        let start = |endpoint| Tracer::start(endpoint, settings.traces.trace_ratio, node);
+        etcd.with_tracer(settings.traces.trace_endpoint.clone().map(start))
+    };
     // As in etcd, 0 means the default, and a short interval is no error.
     let interval = settings.watch_progress_notify_interval;
     let shortest = WATCH_PROGRESS_INTERVALS.0;

@@ -47,7 +47,7 @@ impl ArchiveFile {
     /// A new file in `folder`.
     pub(crate) fn new_in(folder: &Location, info: &BackupInfo) -> Self {
         let tag = || if mutation!(ArchiversShareNames) { 0 } else { rand::random() };
-        Self::of(info, matches!(folder, Location::Object(_)).then(tag))
+        Self::of(info, folder.is_in_object_storage().then(tag))
     }
 
     pub(crate) fn is_full(self) -> bool {

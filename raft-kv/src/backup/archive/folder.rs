@@ -114,6 +114,7 @@ impl ArchiveFolder {
     pub(crate) fn open(folder: Location) -> Result<Self, StartError> {
         let lock = match &folder {
             Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
+            #[cfg(feature = "cloud-storage")]
             Location::Object(_) => None,
         };
         Ok(Self {
@@ -479,6 +480,12 @@ mod tests {
         use crate::mutation::with;
         assert!(!with(Some(mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
     }
+}
+
+#[cfg(test)]
+#[cfg(feature = "cloud-storage")]
+mod object_tests {
+    use super::*;
 
     /// An empty bucket. The runtime serves its requests.
     fn bucket(runtime: &tokio::runtime::Runtime) -> Location {

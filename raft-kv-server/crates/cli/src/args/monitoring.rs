@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
+#[cfg(feature = "otlp")]
 use raft_kv_server::telemetry::traces::TraceEndpoint;
 
 use super::start::parse_socket_addr;
@@ -47,6 +48,20 @@ pub struct TraceArgs {
     /// client decides
     #[arg(long, value_name = "RATIO", value_parser = parse_ratio, default_value = "0.001")]
     pub trace_ratio: f64,
+}
+
+/// Without traces, no endpoint is valid.
+#[cfg(not(feature = "otlp"))]
+#[derive(Clone, Debug)]
+pub enum TraceEndpoint {}
+
+#[cfg(not(feature = "otlp"))]
+impl std::str::FromStr for TraceEndpoint {
+    type Err = String;
+
+    fn from_str(_: &str) -> Result<Self, String> {
+        Err(crate::failure::Failure::missing_feature("otlp").message)
+    }
 }
 
 fn parse_ratio(text: &str) -> Result<f64, String> {

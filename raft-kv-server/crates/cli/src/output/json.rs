@@ -16,6 +16,7 @@ use crate::bytes_arg::to_base64;
 /// The results that consist of a few plain fields.
 #[derive(Serialize)]
 #[serde(untagged)]
+#[cfg_attr(not(feature = "webhooks"), allow(dead_code))]
 pub enum Summary<'a> {
     Added { id: &'a str, added: bool },
     AlertEnded { cause: &'a str, subject: &'a str, ended: bool },

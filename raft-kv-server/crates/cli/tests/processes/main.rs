@@ -65,7 +65,10 @@ mod stolen_witness;
 mod tenants;
 mod theft;
 mod tokens;
+#[cfg(feature = "otlp")]
 mod traces;
 mod unwritable_log;
 mod usage;
+#[cfg(feature = "webhooks")]
+mod webhooks;
 mod workers;

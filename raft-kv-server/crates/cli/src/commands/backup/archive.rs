@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::object_storage::location;
+use super::location::location;
 use super::summary::changes_text;
 use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
 use crate::connect::connect_for_long;

@@ -10,7 +10,7 @@ use raft_kv::backups::{
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use tokio::task::spawn_blocking;
 
-use super::object_storage::location;
+use super::location::location;
 use super::summary::RestoredJson;
 use crate::args::BackupExportArgs;
 use crate::failure::Failure;

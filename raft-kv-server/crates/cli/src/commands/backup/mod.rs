@@ -3,6 +3,8 @@
 
 mod archive;
 mod etcd_format;
+mod location;
+#[cfg(feature = "cloud-storage")]
 mod object_storage;
 mod summary;
 
@@ -17,7 +19,7 @@ use raft_kv::tls::write_private;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
-use self::object_storage::location;
+use self::location::location;
 use self::summary::{RestoredJson, summary_text};
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;

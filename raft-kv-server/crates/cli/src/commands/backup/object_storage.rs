@@ -1,7 +1,6 @@
 //! Converts the arguments of `backup` that are URLs to locations in object storage. Credentials, regions
 //! and endpoints come from the environment variables of each provider.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,13 +17,9 @@ const RETRIES: usize = 5;
 /// No request is repeated after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The location of a path or a URL. Makes no request.
-pub fn location(argument: &Path) -> Result<Location, Failure> {
-    let is_scheme = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric());
-    let url = argument.to_str().unwrap_or_default();
-    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) else {
-        return Ok(argument.into());
-    };
+/// The location of the URL `scheme://rest`. Makes no request.
+pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
+    let url = &format!("{scheme}://{rest}");
     let (bucket, name) = rest.split_once('/').unwrap_or((rest, ""));
     if bucket.contains(['@', ':']) || !["s3", "gs", "az"].contains(&scheme) {
         // The URL is not repeated, because it may contain a secret.
@@ -102,17 +97,15 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_invalid_urls_are_recognized() {
-        for path in ["nightly.rkb", "/backup/s3:/a", "./s3://bucket/a"] {
-            assert_eq!(location(Path::new(path)), Ok(path.into()));
-        }
+    fn invalid_urls_are_rejected() {
         for (url, why) in [
             ("ftp://bucket/a", "must be s3://"),
             ("s3:///a", "no bucket"),
             ("s3://bucket/a/../b", "illegal character sequence"),
             ("s3://key:secret@bucket/a", "in the environment"),
         ] {
-            let message = location(Path::new(url)).unwrap_err().message;
+            let (scheme, rest) = url.split_once("://").unwrap();
+            let message = object(scheme, rest).unwrap_err().message;
             assert!(message.contains(why) && !message.contains("secret"), "{url}: {message}");
         }
     }

@@ -1,16 +1,17 @@
 //! `feed`: creates, lists and removes change feeds, and delivers their changes to standard output or to a
 //! webhook. A change is acknowledged only after it was delivered.
 
+#[cfg(feature = "webhooks")]
 mod webhook;
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_kv::feeds::{Feed, FeedBatch};
 use raft_kv::history::Attribution;
 use raft_kv::{Client, Error, Event, Rejection, Revision};
 use serde::Serialize;
 
+#[cfg(feature = "webhooks")]
 use self::webhook::Webhook;
 use crate::args::{FeedArgs, FeedCommand, FeedCreateArgs};
 use crate::bytes_arg::escape;
@@ -18,9 +19,8 @@ use crate::commands::history::{AuthorJson, author_json};
 use crate::connect::{connect, connect_for_long};
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
-use crate::output::text::{count, table, text_or, timestamp};
+use crate::output::text::{table, text_or, timestamp};
 use crate::output::{EventJson, Output, event_json, event_text};
-use crate::secret::WEBHOOK_SECRET;
 use crate::signals::Signals;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
@@ -39,8 +39,11 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
             };
             follow(args, name, !no_ack, print).await
         }
+        #[cfg(not(feature = "webhooks"))]
+        FeedCommand::Send { .. } => Err(Failure::missing_feature("webhooks")),
+        #[cfg(feature = "webhooks")]
         FeedCommand::Send { name, url, secret_file } => {
-            let secret = WEBHOOK_SECRET.read(secret_file.as_deref())?;
+            let secret = crate::secret::WEBHOOK_SECRET.read(secret_file.as_deref())?;
             let webhook = Webhook::new(url, secret.as_deref().map(String::as_str))?;
             output.never_wait();
             follow(args, name, true, async |batch: &FeedBatch| send(&webhook, name, batch, output).await)
@@ -209,6 +212,7 @@ fn change_text(event: &Event, by: Option<&Attribution>) -> String {
     format!("{}\t# {} by {by}\n", line.trim_end_matches('\n'), timestamp(*time))
 }
 
+#[cfg(feature = "webhooks")]
 #[derive(Serialize)]
 struct WebhookBody<'a> {
     feed: &'a str,
@@ -217,12 +221,13 @@ struct WebhookBody<'a> {
 }
 
 /// Posts the events of a batch until the webhook accepts them.
+#[cfg(feature = "webhooks")]
 async fn send(webhook: &Webhook, name: &str, batch: &FeedBatch, output: &mut Output) -> Result<(), Failure> {
     let (Some(first), Some(last)) = (batch.changes.first(), batch.changes.last()) else { return Ok(()) };
     let from = first.revision;
     let to = last.revision;
     let events: Vec<_> = batch.events().map(|(event, by)| change_json(event, by)).collect();
-    let body = Bytes::from(
+    let body = bytes::Bytes::from(
         json::value(WebhookBody { feed: name, position: batch.position, events: &events }).to_string(),
     );
     let mut pause = PAUSE;
@@ -232,6 +237,11 @@ async fn send(webhook: &Webhook, name: &str, batch: &FeedBatch, output: &mut Out
     }
     output.print(
         || Summary::FeedSent { from_revision: from, revision: to, events: events.len() },
-        || format!("revisions {from} to {to}: sent {}", count(events.len() as u64, "change")),
+        || {
+            format!(
+                "revisions {from} to {to}: sent {}",
+                crate::output::text::count(events.len() as u64, "change")
+            )
+        },
     )
 }

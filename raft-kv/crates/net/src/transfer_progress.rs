@@ -216,7 +216,6 @@ mod tests {
             out.set_total(1000);
             out.add_reused(200);
             out.add_transferred(300);
-            arriving.set_total(0);
             arriving.add_transferred(7);
             let counts = all.counts();
             let status = &counts.sending[0];
@@ -224,7 +223,7 @@ mod tests {
                 (status.member, status.bytes, status.done, status.percent()),
                 (NodeId(2), 1000, 500, 50)
             );
-            assert_eq!(counts.receiving[0].percent(), 100);
+            assert_eq!(counts.receiving[0].percent(), 0, "its size is not known yet");
             assert_eq!((counts.sent, counts.reused, counts.received), (300, 200, 7));
             assert_eq!((out.totals().0, out.totals().1), (300, 200));
             drop((out, arriving));

@@ -17,9 +17,9 @@ pub struct TransferStatus {
 wire_report!(TransferStatus { member, bytes, done, rate });
 
 impl TransferStatus {
-    /// The progress in whole percent.
+    /// The progress in whole percent; 0 until the size is known.
     pub fn percent(&self) -> u64 {
-        (self.done.min(self.bytes).saturating_mul(100)).checked_div(self.bytes).unwrap_or(100)
+        (self.done.min(self.bytes).saturating_mul(100)).checked_div(self.bytes).unwrap_or(0)
     }
 }
 

@@ -89,10 +89,21 @@ impl TestBuild {
     }
 }
 
+/// Cargo for the two unoptimized builds.
+fn unoptimized(workspace: &Workspace) -> Command {
+    let mut command = workspace.cargo();
+    // The checkout of an earlier commit may not have the script.
+    let wrapper = workspace.root.join("xtask/rustc-wrapper.sh");
+    if std::env::var_os("RUSTC_WRAPPER").is_none() && wrapper.exists() {
+        command.env("RUSTC_WRAPPER", wrapper);
+    }
+    command
+}
+
 /// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the compiler
 /// of the workspace's own crates, so that the lints need no build of their own.
 pub fn cargo_test(workspace: &Workspace, exclude: &[&str]) -> Command {
-    let mut command = workspace.cargo();
+    let mut command = unoptimized(workspace);
     command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
     // The only default feature is jemalloc, which takes minutes to compile.
     command.args(["test", "--workspace", "--no-default-features"]);
@@ -105,7 +116,7 @@ pub fn cargo_test(workspace: &Workspace, exclude: &[&str]) -> Command {
 pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
     const PROGRAMS: [&str; 2] = ["raft-kv", "orchestrator"];
     prepare(workspace, Optimize::Little)?;
-    let mut command = workspace.cargo();
+    let mut command = unoptimized(workspace);
     command.args(["build", "--no-default-features"]);
     command.args(["-p", CLI, "-p", "raft-kv-orchestrator-example", "-p", "raft-kv-features"]);
     build(command.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])))?;
@@ -124,8 +135,8 @@ pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
 
 /// How long [`shipped`] will take, from the times of two cores.
 pub fn shipped_estimate(workspace: &Workspace) -> String {
-    const ROCKSDB_CORE_MINUTES: usize = 13;
-    const CRATES_CORE_MINUTES: usize = 16;
+    const ROCKSDB_CORE_MINUTES: usize = 7;
+    const CRATES_CORE_MINUTES: usize = 14;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let minutes = |core_minutes: usize| core_minutes.div_ceil(cores).max(2);
     let crates = minutes(CRATES_CORE_MINUTES);
@@ -135,7 +146,7 @@ pub fn shipped_estimate(workspace: &Workspace) -> String {
     } else if !workspace.target.join("shipped").exists() {
         format!("about {crates} minutes this first time")
     } else {
-        "seconds, or a minute after a change".to_owned()
+        "seconds, or a few minutes after a change".to_owned()
     }
 }
 
@@ -207,7 +218,7 @@ pub fn optimizing(
 ) -> Result<Command, String> {
     prepare(workspace, Optimize::Fully)?;
     let mut command = workspace.cargo();
-    command.env("ROCKSDB_LIB_DIR", workspace.rocksdb(Optimize::Fully));
+    command.envs(workspace.rocksdb_variables(Optimize::Fully));
     command.args(["build", "--profile", profile, "-p", package, "--bin", program]);
     Ok(command)
 }

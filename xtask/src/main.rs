@@ -11,6 +11,7 @@ mod files;
 mod fuzz;
 mod package;
 mod pool;
+mod progress;
 mod rocksdb;
 mod server;
 mod setup;
@@ -83,6 +84,7 @@ Other
   setup                    install the C++ compiler and libclang, and build RocksDB
 
 Environment: RAFT_KV_CACHE is the directory for builds (default: raft-kv in the user's cache directory).
+ROCKSDB_LIB_DIR names a RocksDB of the version in Cargo.lock, which is then not built.
 ";
 
 fn main() -> ExitCode {
@@ -135,7 +137,7 @@ fn run(words: Vec<String>) -> Result<(), String> {
         "bench" => run_attached(&mut bench::command(&workspace, rest)?),
         "setup" => {
             Arguments::parse(rest, &[], &[])?;
-            builds::prepare(&workspace, Optimize::Little)
+            progress::showing("building", || builds::prepare(&workspace, Optimize::Little))
         }
         other => Err(format!("unknown command {other:?}; see `cargo xtask help`")),
     }

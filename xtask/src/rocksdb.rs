@@ -1,6 +1,6 @@
 //! Builds RocksDB from the sources in the crate `librocksdb-sys`, which then links the library
-//! instead of compiling it. Compiling the source files in groups takes a third of the time that the
-//! crate itself needs.
+//! instead of compiling it. Compiling the source files in large groups takes a fraction of the time that
+//! the crate itself needs, because most of it goes into the headers that they share.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,9 +11,10 @@ use std::{fs, thread};
 use crate::files;
 use crate::workspace::{Optimize, Workspace, run};
 
-/// Source files that are compiled as one. More of them make two files clash that define the same
-/// name.
-const GROUP: usize = 12;
+/// The least number of groups. The compiler needs about 2.5 GB for the largest.
+const MIN_GROUPS: usize = 4;
+/// The number of groups with full optimization. It decides what is inlined, so it is the same on every machine.
+const MAX_GROUPS: usize = 25;
 
 /// The parts of RocksDB's directory `utilities` that a database refers to. The others, a fifth of
 /// the compile time, are only used by functions that nothing here calls and the linker drops. If it
@@ -60,13 +61,27 @@ const OPTIONS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// Builds the library if the cache does not have it.
+/// Builds the library, unless the cache has it or the user has given one.
 pub fn ensure(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
+    if let Some(given) = workspace.given_rocksdb() {
+        return check_given(&given);
+    }
     let directory = workspace.rocksdb(optimize);
     if !directory.join("librocksdb.a").exists() {
         build(workspace, &directory, optimize)?;
     }
     link_runtime_statically(&directory)
+}
+
+fn check_given(directory: &Path) -> Result<(), String> {
+    if ["librocksdb.a", "librocksdb.so"].iter().any(|name| directory.join(name).exists()) {
+        return Ok(());
+    }
+    Err(format!(
+        "ROCKSDB_LIB_DIR is {}, which has neither librocksdb.a nor librocksdb.so; correct it, or unset it to \
+         build RocksDB",
+        directory.display()
+    ))
 }
 
 /// Makes the linker find the static versions of the C++ library and of the unwinder before the shared
@@ -141,7 +156,12 @@ impl Sources {
     }
 
     fn compile(&self, scratch: &Path, optimize: Optimize) -> Result<(), String> {
-        let groups = groups(&files::read(&self.rocksdb.join("rocksdb_lib_sources.txt"))?);
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let count = match optimize {
+            Optimize::Little => cores.clamp(MIN_GROUPS, MAX_GROUPS),
+            Optimize::Fully => MAX_GROUPS,
+        };
+        let groups = groups(&files::read(&self.rocksdb.join("rocksdb_lib_sources.txt"))?, count);
         for (number, group) in groups.iter().enumerate() {
             files::write(&scratch.join(format!("{number}.cc")), group)?;
         }
@@ -152,7 +172,6 @@ impl Sources {
             self.compile_group(scratch, at, optimize)
         };
         let worker = || std::iter::from_fn(next).try_for_each(compile);
-        let cores = thread::available_parallelism().map_or(1, usize::from);
         thread::scope(|scope| {
             let workers: Vec<_> = (0..cores).map(|_| scope.spawn(worker)).collect();
             workers.into_iter().try_for_each(|worker| worker.join().expect("a compile thread does not panic"))
@@ -181,16 +200,18 @@ impl Sources {
     }
 }
 
-/// Source files that each include `GROUP` files of RocksDB, from its list of files.
-fn groups(list: &str) -> Vec<String> {
+/// At most `count` source files that together include those in RocksDB's list, and one for its version.
+fn groups(list: &str, count: usize) -> Vec<String> {
     let needed = |file: &&str| match file.strip_prefix("utilities/") {
         Some(utility) => UTILITIES.iter().any(|part| utility.starts_with(part)),
         None => !["util/build_version.cc", "tools/dump/db_dump_tool.cc"].contains(file),
     };
     let files: Vec<&str> = list.split_whitespace().filter(needed).collect();
     let include = |file: &&str| format!("#include \"rocksdb/{file}\"\n");
-    let mut groups: Vec<String> =
-        files.chunks(GROUP).map(|group| group.iter().map(include).collect()).collect();
+    let mut groups: Vec<String> = files
+        .chunks(files.len().div_ceil(count).max(1))
+        .map(|group| group.iter().map(include).collect())
+        .collect();
     groups.push("#include \"build_version.cc\"\n".to_owned());
     groups
 }
@@ -203,8 +224,16 @@ mod tests {
     fn every_source_file_that_is_needed_is_in_one_group() {
         let list: String = (0..25).map(|number| format!("db/{number}.cc\n")).collect();
         let unused = "util/build_version.cc\nutilities/cassandra/format.cc\n";
-        let groups = groups(&(list + unused));
-        assert_eq!(groups.iter().map(|group| group.lines().count()).collect::<Vec<_>>(), [12, 12, 1, 1]);
+        let groups = groups(&(list + unused), 3);
+        assert_eq!(groups.iter().map(|group| group.lines().count()).collect::<Vec<_>>(), [9, 9, 7, 1]);
         assert!(groups[3].contains("\"build_version.cc\""));
+    }
+
+    #[test]
+    fn a_given_directory_must_have_the_library() {
+        let given = tempfile::tempdir().unwrap();
+        assert!(check_given(given.path()).unwrap_err().contains("ROCKSDB_LIB_DIR"));
+        fs::write(given.path().join("librocksdb.so"), "").unwrap();
+        assert_eq!(check_given(given.path()), Ok(()));
     }
 }

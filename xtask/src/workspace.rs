@@ -1,6 +1,7 @@
 //! The project's directories, and the environment of every `cargo` command. It must always be the
 //! same, because a difference would recompile many crates.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -61,13 +62,33 @@ impl Workspace {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = self.program(Path::new(&cargo));
         command.env("CARGO_TARGET_DIR", &self.target);
-        command.env("ROCKSDB_LIB_DIR", self.rocksdb(Optimize::Little)).env("ROCKSDB_STATIC", "1");
+        command.envs(self.rocksdb_variables(Optimize::Little));
         command.env_remove("LD_LIBRARY_PATH").env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS");
         command
     }
 
-    /// The directory of the RocksDB library in the build cache, whether it has been built or not.
+    /// The variables with which cargo links RocksDB instead of compiling it.
+    pub fn rocksdb_variables(&self, optimize: Optimize) -> Vec<(&'static str, OsString)> {
+        let directory = self.rocksdb(optimize);
+        let is_static = !directory.join("librocksdb.so").exists();
+        let mut variables = vec![("ROCKSDB_LIB_DIR", directory.into())];
+        variables.extend(is_static.then(|| ("ROCKSDB_STATIC", "1".into())));
+        variables
+    }
+
+    /// The directory of the user's own RocksDB. One in the cache does not count: it may be of another
+    /// version, or less optimized.
+    pub fn given_rocksdb(&self) -> Option<PathBuf> {
+        let given =
+            files::absolute(env::var_os("ROCKSDB_LIB_DIR").filter(|value| !value.is_empty())?).ok()?;
+        (!given.starts_with(self.cache.join("rocksdb"))).then_some(given)
+    }
+
+    /// The directory of the RocksDB library, whether it has been built or not.
     pub fn rocksdb(&self, optimize: Optimize) -> PathBuf {
+        if let Some(given) = self.given_rocksdb() {
+            return given;
+        }
         let lock = fs::read_to_string(self.root.join("Cargo.lock")).unwrap_or_default();
         self.cache.join("rocksdb").join(format!("{}{}", locked_version(&lock), optimize.flag()))
     }

@@ -14,9 +14,9 @@ use record::Record;
 use test_kit::catch_interrupts;
 
 use crate::arguments::Arguments;
-use crate::builds;
 use crate::files::absolute;
 use crate::workspace::{Workspace, now};
+use crate::{builds, progress};
 
 /// Numbers of members that `--nodes` accepts.
 const NODES: std::ops::RangeInclusive<u64> = 1..=9;
@@ -46,7 +46,7 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
                 "building raft-kv and the example orchestrator: {}",
                 builds::shipped_estimate(workspace)
             );
-            builds::shipped(workspace)?
+            progress::showing("building", || builds::shipped(workspace))?
         }
     };
     let dir = match arguments.value("--dir") {

@@ -75,6 +75,8 @@ Benchmarks
      --profile P           the build of raft-kv: dist (default), pgo, release or dev
 
 Other
+  build [--profile P]      build an optimized raft-kv with all features, and print its path; release (default)
+                           compiles faster, dist and pgo run faster
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
                            inventory of libraries
      [--profile P]         pgo (default) compiles twice, and optimizes for what a test run has
@@ -82,6 +84,7 @@ Other
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
   setup                    install the C++ compiler and libclang, and build RocksDB
+  env                      print the variables with which cargo and rust-analyzer use that RocksDB
 
 Environment: RAFT_KV_CACHE is the directory for builds (default: raft-kv in the user's cache directory).
 ROCKSDB_LIB_DIR names a RocksDB of the version in Cargo.lock, which is then not built.
@@ -135,9 +138,29 @@ fn run(words: Vec<String>) -> Result<(), String> {
         "fuzz" => fuzz::fuzz(&workspace, rest),
         "soak" => soak::soak(&workspace, rest),
         "bench" => run_attached(&mut bench::command(&workspace, rest)?),
+        "build" => {
+            let arguments = Arguments::parse(rest, &[], &["--profile"])?;
+            let profile = arguments.value("--profile").unwrap_or("release");
+            let program = progress::showing("building", || server::build(&workspace, profile))?;
+            builds::reject_test_hooks(&program)?;
+            println!("{}", program.display());
+            Ok(())
+        }
         "setup" => {
             Arguments::parse(rest, &[], &[])?;
-            progress::showing("building", || builds::prepare(&workspace, Optimize::Little))
+            progress::showing("building", || builds::prepare(&workspace, Optimize::Little))?;
+            eprintln!("RocksDB is ready. To let cargo use it in this shell: eval \"$(cargo xtask env)\"");
+            Ok(())
+        }
+        "env" => {
+            Arguments::parse(rest, &[], &[])?;
+            if !workspace.rocksdb(Optimize::Little).exists() {
+                return Err("RocksDB is not built yet; run `cargo xtask setup` first".to_owned());
+            }
+            for (name, value) in workspace.rocksdb_variables(Optimize::Little) {
+                println!("export {name}='{}'", value.to_string_lossy().replace('\'', r"'\''"));
+            }
+            Ok(())
         }
         other => Err(format!("unknown command {other:?}; see `cargo xtask help`")),
     }

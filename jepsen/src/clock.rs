@@ -81,7 +81,7 @@ fn set(file: &Path, ahead: f64) -> std::io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests_with_tools {
+mod tests {
     use std::process::Command;
     use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -95,6 +95,7 @@ mod tests_with_tools {
     }
 
     #[test]
+    #[ignore = "needs faketime"]
     fn a_clock_can_be_skewed_and_reset() {
         let dir = tempfile::tempdir().unwrap();
         let mut clock = Clock::new(&dir.path().join("clock")).unwrap();

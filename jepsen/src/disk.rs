@@ -201,12 +201,13 @@ fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
 }
 
 #[cfg(test)]
-mod tests_with_tools {
+mod tests {
     use std::io::{Read, Write};
 
     use super::*;
 
     #[test]
+    #[ignore = "needs root"]
     fn a_power_cut_loses_only_unsynced_data() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
@@ -229,6 +230,7 @@ mod tests_with_tools {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn another_mount_namespace_does_not_keep_a_disk_failed() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
@@ -244,6 +246,7 @@ mod tests_with_tools {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn every_disk_fault_can_be_undone() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();

@@ -81,7 +81,7 @@ impl Drop for CgroupLimit {
 }
 
 #[cfg(test)]
-mod tests_with_tools {
+mod tests {
     use std::process::Command;
     use std::time::Instant;
 
@@ -92,6 +92,7 @@ mod tests_with_tools {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_process_beyond_its_memory_limit_is_killed() {
         let mut child = perl("sleep 1; my $all = 'x' x 200_000_000; sleep 1");
         let limit = CgroupLimit::new(child.id(), LimitedResource::Memory(16 << 20)).unwrap();
@@ -104,6 +105,7 @@ mod tests_with_tools {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_cpu_limit_slows_a_process_until_it_is_removed() {
         let mut child = perl("for (my $i = 0; $i < 20_000_000; $i++) {}");
         let limit = CgroupLimit::new(child.id(), LimitedResource::Cpu(2)).unwrap();

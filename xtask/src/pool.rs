@@ -19,9 +19,6 @@ use crate::files;
 use crate::summary::TestSummary;
 use crate::workspace::{Workspace, now, run};
 
-/// A test that needs root, or a program that Linux and the compilers do not bring, has this in its
-/// name or in that of its module or file.
-pub const WITH_TOOLS: &str = "with_tools";
 /// A test that is still running after this time has failed.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of slowest tests that are listed.
@@ -33,33 +30,38 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 pub struct Test {
     /// The directory of its package, its program, and its name there.
     pub name: String,
+    /// Whether it is marked as ignored, because it needs root or a program besides the compilers.
+    pub needs_tools: bool,
     command: Command,
     is_example: bool,
 }
 
 /// Lists all tests and examples of a build.
 pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, String> {
-    let test = |program: &Program, name: Option<&str>| {
+    let test = |program: &Program, name: Option<&str>, needs_tools: bool| {
         let package = program.package.strip_prefix(&workspace.root).unwrap_or(&program.package);
         let mut command = workspace.program(&program.path);
         command.current_dir(&program.package).env("CARGO_MANIFEST_DIR", &program.package);
-        command.args(name.into_iter().flat_map(|name| ["--exact", name, "--nocapture"]));
+        command.args(name.into_iter().flat_map(|name| ["--exact", name, "--include-ignored", "--nocapture"]));
         let full = format!("{} {} {}", package.display(), program.name, name.unwrap_or("(example)"));
         // Without a cache, a test that needs etcd fails even on a machine that has Go.
-        let cache = match full.contains(WITH_TOOLS) {
+        let cache = match needs_tools {
             true => workspace.cache.clone(),
-            false => format!("/dev/null/the name of a test that needs etcd must contain {WITH_TOOLS}").into(),
+            false => "/dev/null/a test that needs etcd must be marked as ignored".into(),
         };
         command.env("RAFT_KV_CACHE", cache);
-        Test { name: full, command, is_example: name.is_none() }
+        Test { name: full, needs_tools, command, is_example: name.is_none() }
     };
     // The example of the fuzz targets is a tool that writes their corpora.
     let examples = build.examples.iter().filter(|example| !example.package.ends_with("fuzz"));
-    let mut tests: Vec<Test> = examples.map(|example| test(example, None)).collect();
+    let mut tests: Vec<Test> = examples.map(|example| test(example, None, false)).collect();
     for program in &build.tests {
-        let listed = run(workspace.program(&program.path).args(["--list", "--format", "terse"]))?;
-        let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
-        tests.extend(names.map(|name| test(program, Some(name))));
+        let list = |which| run(workspace.program(&program.path).args(["--list", "--format", "terse", which]));
+        let ignored = list("--ignored")?;
+        for line in list("--include-ignored")?.lines() {
+            let needs_tools = ignored.lines().any(|other| other == line);
+            tests.extend(line.strip_suffix(": test").map(|name| test(program, Some(name), needs_tools)));
+        }
     }
     Ok(tests)
 }
@@ -196,7 +198,7 @@ mod tests {
     fn test(script: &str) -> Test {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        Test { name: script.to_owned(), command, is_example: false }
+        Test { name: script.to_owned(), needs_tools: false, command, is_example: false }
     }
 
     #[test]

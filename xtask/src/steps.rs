@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::arguments::Arguments;
 use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
 use crate::fuzz::{self, Fuzzer};
-use crate::pool::{self, WITH_TOOLS};
+use crate::pool;
 use crate::setup::{
     self, BROWSER, DISK_TOOLS, FAKETIME, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
     PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
@@ -245,7 +245,7 @@ impl Run<'_> {
     /// Runs the tests that need tools, or all others.
     fn pool(&self, with_tools: bool) -> Outcome {
         let mut tests = pool::list(self.workspace, &self.build()?)?;
-        tests.retain(|test| test.name.contains(WITH_TOOLS) == with_tools && test.name.contains(self.filter));
+        tests.retain(|test| test.needs_tools == with_tools && test.name.contains(self.filter));
         pool::run_all(tests, &self.workspace.target)
     }
 

@@ -106,6 +106,8 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         findings.push(Finding::new(path, 1, "a file must begin with a //! comment that states its purpose"));
     }
     let tokens = tokens(code);
+    let says_its_need =
+        |line: usize| text.lines().nth(line - 1).is_some_and(|line| line.contains("= \"needs "));
     let timeless = TIMELESS.iter().any(|folder| path.starts_with(folder));
     for (at, window) in tokens.windows(3).enumerate() {
         let [first, second, third] = [window[0].text, window[1].text, window[2].text];
@@ -113,8 +115,8 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         if UNWRITTEN.contains(&first) && second == "!" {
             findings.push(Finding::new(path, line, format!("{first}! marks missing code")));
         }
-        if first == "#" && second == "[" && third == "ignore" {
-            findings.push(Finding::new(path, line, "an ignored test: run it or remove it"));
+        if first == "#" && second == "[" && third == "ignore" && !says_its_need(line) {
+            findings.push(Finding::new(path, line, "a test may only be ignored because it \"needs …\""));
         }
         if first == "#" && second == "[" && third == "path" {
             findings.push(Finding::new(path, line, "#[path] hides where a module is; move the file instead"));

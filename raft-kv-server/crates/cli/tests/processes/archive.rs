@@ -242,8 +242,9 @@ fn archiving_continues_after_a_crash_at_any_point() {
 }
 
 #[test]
-fn archiving_continues_after_a_full_disk_with_tools() {
-    with_small_disk("archive::archiving_continues_after_a_full_disk_with_tools", 4, check_full_disk);
+#[ignore = "needs a mount of its own"]
+fn archiving_continues_after_a_full_disk() {
+    with_small_disk("archive::archiving_continues_after_a_full_disk", 4, check_full_disk);
 }
 
 fn check_full_disk(disk: &Path) {

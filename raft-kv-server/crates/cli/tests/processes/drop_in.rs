@@ -99,7 +99,8 @@ fn etcdctl_with_input(folder: &Path, words: &str, input: &str) -> CommandOutput 
 }
 
 #[test]
-fn manifest_of_kubeadm_runs_a_member_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn manifest_of_kubeadm_runs_a_member() {
     let folder = tempfile::tempdir().unwrap();
     let ca = EtcdCa::new(folder.path());
     ca.issue("server", "node1", &["node1", "localhost", "127.0.0.1"]);
@@ -179,7 +180,8 @@ fn options_that_can_not_be_replaced_are_named() {
 }
 
 #[test]
-fn a_common_name_is_a_user_only_with_client_cert_auth_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn a_common_name_is_a_user_only_with_client_cert_auth() {
     let folder = tempfile::tempdir().unwrap();
     let ca = EtcdCa::new(folder.path());
     ca.issue("server", "node1", &["127.0.0.1"]);
@@ -207,7 +209,8 @@ fn a_common_name_is_a_user_only_with_client_cert_auth_with_tools() {
 }
 
 #[test]
-fn transports_and_limits_are_those_of_the_options_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn transports_and_limits_are_those_of_the_options() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     EtcdCa::new(folder).issue("stranger", "root", &[]);
@@ -261,7 +264,8 @@ fn force_new_cluster_continues_with_one_member() {
 }
 
 #[test]
-fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let certificates = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/version-1");
@@ -301,7 +305,8 @@ fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<Str
 }
 
 #[test]
-fn real_configurations_listen_where_etcd_does_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn real_configurations_listen_where_etcd_does() {
     let certificates = tempfile::tempdir().unwrap();
     EtcdCa::new(certificates.path()).issue("server", "node1", &["localhost", "127.0.0.1", "10.0.0.1"]);
     let etcd = test_kit::etcd("", Path::new(""), "", "", "").unwrap();
@@ -324,7 +329,8 @@ fn real_configurations_listen_where_etcd_does_with_tools() {
 }
 
 #[test]
-fn a_control_plane_node_joins_as_kubeadm_adds_it_with_tools() {
+#[ignore = "needs etcd and openssl"]
+fn a_control_plane_node_joins_as_kubeadm_adds_it() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let ca = EtcdCa::new(folder);

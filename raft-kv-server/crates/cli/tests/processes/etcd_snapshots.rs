@@ -107,7 +107,8 @@ fn export(member: &Member, folder: &Path) -> PathBuf {
 }
 
 #[test]
-fn data_moves_from_etcd_and_back_with_tools() {
+#[ignore = "needs etcd"]
+fn data_moves_from_etcd_and_back() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let old = Etcd::start(&path("old"), &[]);
@@ -168,7 +169,8 @@ fn data_moves_from_etcd_and_back_with_tools() {
 }
 
 #[test]
-fn directory_of_one_stopped_etcd_is_converted_with_tools() {
+#[ignore = "needs etcd"]
+fn directory_of_one_stopped_etcd_is_converted() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("data");
     let start = || Member::start_command(new_member("default", &[]), &dir);

@@ -71,7 +71,8 @@ fn check_tls_handshake(member: &Member, root: &CustomRoot) {
 }
 
 #[test]
-fn cluster_with_custom_root_and_internal_key_with_tools() {
+#[ignore = "needs openssl"]
+fn cluster_with_custom_root_and_internal_key() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
     let options = ["--ca-cert", &root.file("chain.pem"), "--ca-key", &root.file("signing.key")];
@@ -99,7 +100,8 @@ fn cluster_with_custom_root_and_internal_key_with_tools() {
 }
 
 #[test]
-fn cluster_with_external_key_changes_its_root_with_tools() {
+#[ignore = "needs openssl"]
+fn cluster_with_external_key_changes_its_root() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
     let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));
@@ -148,7 +150,8 @@ fn cluster_with_external_key_changes_its_root_with_tools() {
 }
 
 #[test]
-fn invalid_roots_are_rejected_with_tools() {
+#[ignore = "needs openssl"]
+fn invalid_roots_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
     let file = |name: &str| root.file(name);
@@ -173,7 +176,8 @@ fn invalid_roots_are_rejected_with_tools() {
 }
 
 #[test]
-fn faulty_signers_are_rejected_with_tools() {
+#[ignore = "needs openssl"]
+fn faulty_signers_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
     let stranger = custom_root(folder.path(), "stranger");
@@ -214,7 +218,8 @@ fn faulty_signers_are_rejected_with_tools() {
 }
 
 #[test]
-fn member_serves_without_its_signer_with_tools() {
+#[ignore = "needs openssl"]
+fn member_serves_without_its_signer() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
     let data_dir =
@@ -229,7 +234,8 @@ fn member_serves_without_its_signer_with_tools() {
 }
 
 #[test]
-fn members_renew_after_a_change_to_an_external_key_with_tools() {
+#[ignore = "needs openssl"]
+fn members_renew_after_a_change_to_an_external_key() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (custom_root(folder.path(), "old"), custom_root(folder.path(), "new"));
     let file = |name: &str| old.file(name);

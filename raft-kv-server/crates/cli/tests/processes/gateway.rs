@@ -393,7 +393,8 @@ fn without_old_fields(mut line: Value) -> Value {
 /// Sends every request to etcd and to the gateway, whose services return etcd's response. Status
 /// and JSON must be equal, except for the fields of errors that etcd no longer sends.
 #[tokio::test]
-async fn responses_equal_those_of_etcd_with_tools() {
+#[ignore = "needs etcd"]
+async fn responses_equal_those_of_etcd() {
     let etcd = RealEtcd::start().await;
     let mut compared = 0;
     for (path, body) in gateway_fixtures::requests() {

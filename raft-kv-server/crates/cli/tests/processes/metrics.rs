@@ -48,7 +48,8 @@ fn values(page: &str, name: &str, labels: &str) -> Vec<f64> {
 }
 
 #[test]
-fn all_metrics_of_etcds_dashboard_and_alerts_are_served_with_tools() {
+#[ignore = "needs etcd"]
+fn all_metrics_of_etcds_dashboard_and_alerts_are_served() {
     let (folder, members) = cluster_of(3);
     let etcdctl = Etcdctl::of(&members[0], folder.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();

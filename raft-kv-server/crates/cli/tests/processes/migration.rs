@@ -215,7 +215,8 @@ fn mirror(member: &Member, etcd: &SourceEtcd, more: &[&str]) -> Process {
 }
 
 #[test]
-fn killed_import_continues_with_an_exact_copy_with_tools() {
+#[ignore = "needs etcd"]
+fn killed_import_continues_with_an_exact_copy() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     // In key order, the large values are between a few and many small ones.
@@ -244,7 +245,8 @@ fn killed_import_continues_with_an_exact_copy_with_tools() {
 }
 
 #[test]
-fn mirror_follows_a_changing_source_with_tools() {
+#[ignore = "needs etcd"]
+fn mirror_follows_a_changing_source() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     etcd.fill(400, 4);
@@ -294,7 +296,8 @@ fn mirror_follows_a_changing_source_with_tools() {
 }
 
 #[test]
-fn differences_are_found_and_corrected_with_tools() {
+#[ignore = "needs etcd"]
+fn differences_are_found_and_corrected() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     etcd.put("a", "1", 0);
@@ -322,7 +325,8 @@ fn differences_are_found_and_corrected_with_tools() {
 }
 
 #[test]
-fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
+#[ignore = "needs etcd"]
+fn reserved_keys_are_neither_imported_nor_overwritten() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     let member = Member::init(folder.path());
@@ -357,7 +361,8 @@ fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
 }
 
 #[test]
-fn source_with_tls_and_users_is_imported_with_tools() {
+#[ignore = "needs etcd"]
+fn source_with_tls_and_users_is_imported() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), true);
     etcd.put("a", "1", 0);

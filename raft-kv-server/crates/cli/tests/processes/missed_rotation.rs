@@ -232,7 +232,8 @@ fn certificate_expiry(data_dir: &Path) -> SystemTime {
 }
 
 #[test]
-fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
+#[ignore = "needs openssl"]
+fn cluster_with_expired_certificates_recovers_with_its_signer() {
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("signer.sh");
     std::fs::write(&script, SIGNER).unwrap();

@@ -10,7 +10,8 @@ use crate::process::{Member, one_member, run, wait_until};
 use crate::small_disk::with_small_disk;
 
 #[test]
-fn quota_is_reported_and_enforced_with_tools() {
+#[ignore = "needs etcd"]
+fn quota_is_reported_and_enforced() {
     let (folder, member) = one_member();
     let shown = member.cli(&["quota", "show"]).json();
     assert_eq!((&shown["live_bytes"], &shown["quota"]), (&0.into(), &(8u64 << 30).into()), "{shown}");
@@ -132,13 +133,15 @@ fn is_disk_low(member: &Member) -> bool {
 }
 
 #[test]
-fn writes_stop_on_a_full_disk_and_resume_with_tools() {
-    with_small_disk("quota::writes_stop_on_a_full_disk_and_resume_with_tools", DISK_MIB, check_full_disk);
+#[ignore = "needs a mount of its own"]
+fn writes_stop_on_a_full_disk_and_resume() {
+    with_small_disk("quota::writes_stop_on_a_full_disk_and_resume", DISK_MIB, check_full_disk);
 }
 
 #[test]
-fn a_small_disk_serves_a_hot_key_and_recovers_with_tools() {
-    let name = "quota::a_small_disk_serves_a_hot_key_and_recovers_with_tools";
+#[ignore = "needs a mount of its own"]
+fn a_small_disk_serves_a_hot_key_and_recovers() {
+    let name = "quota::a_small_disk_serves_a_hot_key_and_recovers";
     with_small_disk(name, 320, |disk| {
         let member = Member::init(disk);
         let mut value = vec![0_u8; 1 << 20];

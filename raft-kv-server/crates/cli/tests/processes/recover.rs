@@ -192,7 +192,8 @@ fn recovery_of_a_locked_directory_needs_its_key() {
 
 /// Like the example of `docs/src/operate/external-ca.md`: the signing key is not stored in the cluster.
 #[test]
-fn recovery_with_an_external_key_needs_the_signer_with_tools() {
+#[ignore = "needs openssl"]
+fn recovery_with_an_external_key_needs_the_signer() {
     let folder = tempfile::tempdir().unwrap();
     let root = CustomRoot::new(folder.path().join("ca"), &[&example("signer.sh")]);
     let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));

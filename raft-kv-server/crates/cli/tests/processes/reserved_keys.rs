@@ -5,7 +5,8 @@ use crate::etcdctl::Etcdctl;
 use crate::process::one_member;
 
 #[test]
-fn raw_requests_cannot_write_reserved_keys_with_tools() {
+#[ignore = "needs etcd"]
+fn raw_requests_cannot_write_reserved_keys() {
     let (folder, member) = one_member();
     let etcdctl = Etcdctl::of(&member, folder.path());
     let said = ["_rk/", "typed API"];

@@ -13,7 +13,8 @@ fn listed(asked: &Member, name: &str) -> Value {
 }
 
 #[test]
-fn a_replica_serves_etcd_clients_and_stays_a_replica_with_tools() {
+#[ignore = "needs etcd"]
+fn a_replica_serves_etcd_clients_and_stays_a_replica() {
     let (folder, one) = one_member();
     let options = ["--replica", "--max-lag", "2s", "--label", "zone=far,rack=7"];
     let replica = one.add_member_with("replica", folder.path(), &options);
@@ -61,7 +62,8 @@ fn a_spare_replaces_a_killed_voter() {
 }
 
 #[test]
-fn two_members_and_a_witness_survive_each_loss_with_tools() {
+#[ignore = "needs etcd"]
+fn two_members_and_a_witness_survive_each_loss() {
     let (folder, mut members) = cluster_of(2);
     members[0].cli(&["put", "before", SECRET]).assert_success();
     members.push(members[0].add_member_with("witness", folder.path(), &["--witness"]));

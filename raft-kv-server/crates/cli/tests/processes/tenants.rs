@@ -6,7 +6,8 @@ use crate::etcdctl::Etcdctl;
 use crate::process::{one_member, wait_until};
 
 #[test]
-fn limits_are_shown_and_enforced_with_tools() {
+#[ignore = "needs etcd"]
+fn limits_are_shown_and_enforced() {
     let (folder, member) = one_member();
     member.cli(&["put", "a/key", "12345"]).assert_success();
     member

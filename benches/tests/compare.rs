@@ -6,6 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 
 #[test]
+#[ignore = "needs etcd"]
 fn the_program_measures_etcd_twice_and_the_baseline() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));

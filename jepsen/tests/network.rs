@@ -29,6 +29,7 @@ fn hears(network: &Network, addresses: &[String], from: usize, to: usize) -> boo
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cut_direction_is_silent_and_no_other() {
     enter(true).unwrap();
     let mut network = Network::new().unwrap();

@@ -13,16 +13,19 @@ async fn check(falsify: Option<usize>, auth: bool, expect: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn two_etcds_do_not_differ() {
     check(None, false, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn two_etcds_do_not_differ_with_authentication() {
     check(None, true, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn falsified_response_is_detected() {
     check(Some(100), false, 1).await;
 }

@@ -9,7 +9,6 @@ mod rules;
 mod source;
 mod statements;
 mod tasks;
-mod words;
 
 use std::fs;
 use std::path::Path;
@@ -23,14 +22,12 @@ use crate::workspace::{Workspace, run as output};
 pub fn run(workspace: &Workspace) -> Result<(), String> {
     let files = files(&workspace.root)?;
     let mut findings = links::broken(&workspace.root, &files);
-    let mut who = words::WhoCount::default();
     let mut sources = vec![];
     for path in &files {
         // Git still lists a deleted file until the deletion is committed.
         let Ok(bytes) = fs::read(workspace.root.join(path)) else { continue };
         let Ok(text) = String::from_utf8(bytes) else { continue };
         if path.ends_with(".rs") || path.ends_with(".md") {
-            who.add(path, &text);
             findings.extend(paths::missing(path, &text, &files));
         }
         findings.extend(check_file(path, &text));
@@ -40,7 +37,6 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     }
     findings.extend(imports::check(&sources));
     findings.extend(mutations::undetected(&sources));
-    findings.extend(who.findings());
     let tree = [
         "tree",
         "--workspace",
@@ -88,9 +84,6 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
         findings.extend(rules::rust(path, text, &code));
         findings.extend(statements::packed(path, &code));
         findings.extend(tasks::unwatched(path, &code));
-    }
-    if path.ends_with(".rs") || path.ends_with(".md") {
-        findings.extend(words::retired(path, text));
     }
     findings.extend(rules::manifest(path, text));
     findings

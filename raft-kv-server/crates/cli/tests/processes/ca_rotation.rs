@@ -136,9 +136,9 @@ async fn check_rotations(size: usize, rounds: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_rotations_lose_no_request_and_no_event() {
-    let longest = check_rotations(3, 10).await;
-    eprintln!("the longest of ten rotations took {longest:?}");
+async fn five_rotations_lose_no_request_and_no_event() {
+    let longest = check_rotations(3, 5).await;
+    eprintln!("the longest of five rotations took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

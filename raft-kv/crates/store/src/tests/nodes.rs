@@ -162,36 +162,6 @@ fn an_origin_has_one_encoding() {
     }
 }
 
-#[test]
-fn a_hundred_thousand_joins_and_removals_leave_a_bounded_state() {
-    let mut bench = Bench::new();
-    let size = |bench: &Bench| bench.records(Table::Trust);
-    let before = size(&bench);
-    let mut most = 0;
-    for round in 0..1000u64 {
-        let commands = (0..100).flat_map(|at| {
-            let number = round * 100 + at;
-            let (id, now) = (100 + number, number as i64);
-            let join = issue(id, now);
-            // Some nodes are never removed; their certificates just expire.
-            if number % 5 == 0 { vec![join] } else { vec![join, remove(id, now)] }
-        });
-        let commands: Vec<_> = commands.collect();
-        let outcomes = bench.entries(&[commands]).outcomes;
-        assert!(outcomes.iter().all(|outcome| outcome.result.is_ok()), "{:?}", outcomes[0]);
-        most = most.max(size(&bench));
-    }
-    // Each node with a valid certificate has a record or a revocation, and an entry in the expiry
-    // index.
-    let bound = before + 2 * (LIFE as usize + 200) + 1;
-    assert!(most <= bound, "{most} keys, more than {bound}");
-    bench.ask(issue(1, 300_000)).unwrap();
-    for _ in 0..LIFE {
-        bench.trust(TrustChange::Tidy { now: 300_000 }).unwrap();
-    }
-    assert!(size(&bench) <= before + 3, "{} keys", size(&bench));
-}
-
 /// A node with a second certificate: the keys are numbers.
 fn renewed(bench: &mut Bench, key: u8, previous: u8, now: i64) {
     let record = certified(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));

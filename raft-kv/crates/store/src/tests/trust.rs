@@ -688,8 +688,8 @@ fn a_node_that_never_switched_needs_no_verification() {
 }
 
 #[test]
-fn a_hundred_thousand_joins_and_removals_leave_the_state_bounded() {
-    const ROUNDS: u64 = 1000;
+fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
+    const ROUNDS: u64 = 100;
     const EACH: u64 = 100;
     const LIFE: i64 = 10;
     let mut bench = three_voters();

@@ -8,15 +8,23 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+use crate::tiers::Tier;
 use crate::workspace::{Optimize, Workspace, run};
 use crate::{files, rocksdb, setup};
 
 /// The package of the program `raft-kv`.
 pub const CLI: &str = "raft-kv-cli";
-/// The packages that the build with test hooks contains only on request.
-pub const CONFORMANCE: &str = "raft-kv-conformance";
-/// See [`CONFORMANCE`].
+/// The package of the program `bench`.
 pub const BENCHES: &str = "raft-kv-benches";
+
+/// Whether `raft-kv` is built with cloud storage, OTLP and webhooks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Integrations {
+    /// For the first two commands, which would compile 40 more crates.
+    Without,
+    /// As in the packages.
+    With,
+}
 
 /// A program that cargo has built.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,13 +50,13 @@ pub struct TestBuild {
 }
 
 impl TestBuild {
-    /// Builds all tests, examples and programs, except those of the packages in `exclude`.
+    /// Builds all tests, examples and programs of a tier.
     ///
     /// Both builds write the file that the process tests start as `raft-kv`. Therefore call this again
     /// after [`shipped`]; cargo then only restores the file.
-    pub fn new(workspace: &Workspace, exclude: &[&str]) -> Result<Self, String> {
+    pub fn new(workspace: &Workspace, tier: Tier) -> Result<Self, String> {
         prepare(workspace, Optimize::Little)?;
-        let mut command = cargo_test(workspace, exclude);
+        let mut command = cargo_test(workspace, tier);
         command.args(["--no-run", "--message-format", "json"]).stdout(Stdio::piped());
         let mut cargo = command.spawn().map_err(|error| format!("cargo: {error}"))?;
         let mut built = Self::default();
@@ -90,8 +98,13 @@ impl TestBuild {
 }
 
 /// Cargo for the two unoptimized builds.
-fn unoptimized(workspace: &Workspace) -> Command {
+fn unoptimized(workspace: &Workspace, subcommand: &str, integrations: Integrations) -> Command {
     let mut command = workspace.cargo();
+    // Without jemalloc, which takes minutes to compile.
+    command.args([subcommand, "--no-default-features"]);
+    if integrations == Integrations::With {
+        command.arg(format!("--features={CLI}/integrations"));
+    }
     // The checkout of an earlier commit may not have the script.
     let wrapper = workspace.root.join("xtask/rustc-wrapper.sh");
     if std::env::var_os("RUSTC_WRAPPER").is_none() && wrapper.exists() {
@@ -102,22 +115,20 @@ fn unoptimized(workspace: &Workspace) -> Command {
 
 /// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the compiler
 /// of the workspace's own crates, so that the lints need no build of their own.
-pub fn cargo_test(workspace: &Workspace, exclude: &[&str]) -> Command {
-    let mut command = unoptimized(workspace);
+pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
+    let integrations = if tier == Tier::Test { Integrations::Without } else { Integrations::With };
+    let mut command = unoptimized(workspace, "test", integrations);
     command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
-    // The only default feature is jemalloc, which takes minutes to compile.
-    command.args(["test", "--workspace", "--no-default-features"]);
-    command.args(exclude.iter().flat_map(|package| ["--exclude", package]));
+    command.arg("--workspace").args(tier.excluded().flat_map(|package| ["--exclude", package]));
     command
 }
 
 /// Builds `raft-kv` and the example `orchestrator` without test hooks. Returns the path of `raft-kv`
 /// in a directory that contains both, and that the build with test hooks does not change.
-pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
+pub fn shipped(workspace: &Workspace, integrations: Integrations) -> Result<PathBuf, String> {
     const PROGRAMS: [&str; 2] = ["raft-kv", "orchestrator"];
     prepare(workspace, Optimize::Little)?;
-    let mut command = unoptimized(workspace);
-    command.args(["build", "--no-default-features"]);
+    let mut command = unoptimized(workspace, "build", integrations);
     command.args(["-p", CLI, "-p", "raft-kv-orchestrator-example", "-p", "raft-kv-features"]);
     build(command.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])))?;
     let directory = workspace.target.join("shipped");
@@ -170,7 +181,7 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
         files::create(&earlier.root)?;
         git(&["archive", "--output", &earlier.root.join("sources.tar").to_string_lossy(), &commit])?;
         run(Command::new("tar").current_dir(&earlier.root).args(["-xf", "sources.tar"]))?;
-        fs::rename(shipped(&earlier)?, &program).map_err(files::at(&program))?;
+        fs::rename(shipped(&earlier, Integrations::Without)?, &program).map_err(files::at(&program))?;
         files::remove(&earlier.root)?;
     }
     Ok(program)

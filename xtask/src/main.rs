@@ -20,6 +20,7 @@ mod soak;
 mod steps;
 mod suites;
 mod summary;
+mod tiers;
 mod tool;
 mod up;
 mod workspace;
@@ -46,12 +47,12 @@ Checks and tests
   fix                      format the code
   test                     format, source rules, lints, tests, the simulator, and real processes that are
                            killed; ends with `N passed, N failed, N skipped`
-     --ci                  also the tests that need root or etcd, partitions, power cuts, and the comparison
-                           with etcd's responses
+     --ci                  also the slow tests, those that need root or etcd, partitions, power cuts, and the
+                           comparison with etcd's responses
      --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and
                            more; fails if a step is skipped
      --only WORD,…         only the steps, of any tier, whose name contains one of these words
-     --filter TEXT         only the tests whose name contains this text
+     --filter TEXT         only the tests whose name contains this text, also slow ones
   sim --seeds N [--start S] [--bug NAME]
                            simulate one cluster for each seed, in a single thread each
      --seed X [--trace]    repeat one seed

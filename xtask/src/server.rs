@@ -13,7 +13,7 @@ use crate::{builds, files};
 /// time. Returns its path.
 pub fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf, String> {
     match profile {
-        "dev" => builds::shipped(workspace),
+        "dev" => builds::shipped(workspace, builds::Integrations::With),
         "release" | "dist" => builds::optimized(workspace, profile, builds::CLI, "raft-kv"),
         "pgo" => profile_guided(workspace),
         _ => Err(format!("unknown profile {profile:?}; use dist, pgo, release or dev")),

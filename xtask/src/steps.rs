@@ -1,32 +1,22 @@
 //! `cargo xtask test`: the table of steps, and the loop that runs them and reports their results
 //! and times. Only a failed build stops the other steps, so that one run shows all failures.
 
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
 use crate::arguments::Arguments;
-use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
+use crate::builds::{self, Integrations, TestBuild};
 use crate::fuzz::{self, Fuzzer};
-use crate::pool;
 use crate::setup::{
     self, BROWSER, DISK_TOOLS, FAKETIME, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
     PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
-use crate::workspace::Workspace;
-use crate::{bench, check, deny, docs, package, sim, up};
-
-/// How thorough a run is. Each tier includes those before it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Tier {
-    /// For every change. It needs only the compilers, and no optimized build.
-    Test,
-    /// What CI runs. It also needs root, and Go to build etcd.
-    Ci,
-    /// Everything. A skipped step fails the run.
-    All,
-}
+use crate::tiers::{self, Tier};
+use crate::workspace::{self, Workspace};
+use crate::{bench, check, deny, docs, package, pool, progress, sim, up};
 
 /// The result of a step. An error counts as one failed test.
 type Outcome = Result<TestSummary, String>;
@@ -45,21 +35,21 @@ const TEST: &[Step] = &[
     Step("build with test hooks", &[], |run| passed(run.build())),
     Step("lints", &[], |run| run.lints()),
     Step(TESTS, &[], |run| run.pool(false)),
+];
+
+const CI: &[Step] = &[
     // Only these tests have a file in their name. `--doc` would also compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
-        let mut command = builds::cargo_test(run.workspace, &[BENCHES, CONFORMANCE]);
+        let mut command = builds::cargo_test(run.workspace, Tier::Ci);
         counted(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The tests of the simulator have run the seeds below 12.
     Step("simulator, 24 seeds", &[], |run| counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))),
-    Step("build as shipped", &[], |run| passed(builds::shipped(run.workspace))),
+    Step("build as shipped", &[], |run| passed(run.shipped())),
     Step("the shipped program has no hooks", &[], |run| run.hooks()),
     Step("real processes that are killed and paused", &[], |run| {
         run.against_shipped("jepsen", &["--seconds=10", "--nemesis=kill,pause,kill-leader,kill-all"])
     }),
-];
-
-const CI: &[Step] = &[
     Step(
         "tests that need tools or root",
         &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &FAKETIME, &STRACE],
@@ -109,7 +99,7 @@ const ALL: &[Step] = &[
     Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace)?.run_all())),
     Step("upgrade from the commit of the newest fixture", &[], |run| {
         let earlier = builds::of_newest_fixture(run.workspace)?;
-        let shipped = builds::shipped(run.workspace)?;
+        let shipped = run.shipped()?;
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(earlier).arg("--other-bin").arg(shipped);
         command.arg("--workload=register,append,set,lease,tasks,workers,feed");
@@ -120,7 +110,7 @@ const ALL: &[Step] = &[
     }),
     Step("documentation without warnings", &[], |run| {
         let mut command = run.workspace.cargo();
-        command.args(["doc", "--workspace", "--no-default-features", "--no-deps"]);
+        command.args(["doc", "--workspace", "--no-default-features", "--features=integrations", "--no-deps"]);
         counted(command.env("RUSTDOCFLAGS", "-D warnings"))
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
@@ -183,8 +173,21 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     }
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
     lines.iter().for_each(|line| println!("  {line}"));
+    if words.is_empty() && is_built {
+        let more = tests_in_sources(workspace)?.saturating_sub(total.passed + total.failed);
+        println!(
+            "`cargo xtask test --ci` adds about {} tests, and faults of disks and networks",
+            more / 10 * 10
+        );
+    }
     println!("\n{}", total.line());
     if is_success(total, tier) { Ok(()) } else { Err(String::new()) }
+}
+
+/// The number of tests that CI runs. Listing them would need its build.
+fn tests_in_sources(workspace: &Workspace) -> Result<u64, String> {
+    let words = ["grep", "-hE", r"^ *#\[(tokio::)?test\b", "--", "*.rs", ":!benches"];
+    Ok(workspace::run(workspace.program("git".as_ref()).args(words))?.lines().count() as u64)
 }
 
 fn is_success(total: TestSummary, tier: Tier) -> bool {
@@ -223,17 +226,14 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// The packages that this tier neither builds nor tests.
-    fn excluded(&self) -> &'static [&'static str] {
-        match self.tier {
-            Tier::Test => &[BENCHES, CONFORMANCE],
-            Tier::Ci => &[BENCHES],
-            Tier::All => &[],
-        }
+    fn build(&self) -> Result<TestBuild, String> {
+        progress::showing("building", || TestBuild::new(self.workspace, self.tier))
     }
 
-    fn build(&self) -> Result<TestBuild, String> {
-        TestBuild::new(self.workspace, self.excluded())
+    /// The program without hooks. In CI, it is that of `up`, which saves a build.
+    fn shipped(&self) -> Result<PathBuf, String> {
+        let integrations = if self.tier == Tier::All { Integrations::With } else { Integrations::Without };
+        builds::shipped(self.workspace, integrations)
     }
 
     fn lints(&self) -> Outcome {
@@ -245,13 +245,15 @@ impl Run<'_> {
     /// Runs the tests that need tools, or all others.
     fn pool(&self, with_tools: bool) -> Outcome {
         let mut tests = pool::list(self.workspace, &self.build()?)?;
+        tiers::check_patterns(&Vec::from_iter(tests.iter().map(|test| test.name.as_str())))?;
+        tests.retain(|test| self.tier.runs(&test.name) || !self.filter.is_empty());
         tests.retain(|test| test.needs_tools == with_tools && test.name.contains(self.filter));
         pool::run_all(tests, &self.workspace.target)
     }
 
     /// Also searches the program that has hooks, which shows that the search can find them.
     fn hooks(&self) -> Outcome {
-        builds::reject_test_hooks(&builds::shipped(self.workspace)?)?;
+        builds::reject_test_hooks(&self.shipped()?)?;
         if builds::has_test_hooks(self.build()?.program("raft-kv")?)? {
             Ok(TestSummary::PASSED)
         } else {
@@ -266,7 +268,7 @@ impl Run<'_> {
 
     /// Runs a program that tests `raft-kv` as it is shipped.
     fn against_shipped(&self, program: &str, words: &[&str]) -> Outcome {
-        let shipped = builds::shipped(self.workspace)?;
+        let shipped = self.shipped()?;
         counted(self.program(program)?.arg("--bin").arg(shipped).args(words))
     }
 

@@ -6,8 +6,9 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
+use crate::builds::{self, Integrations, TestBuild};
 use crate::summary::TestSummary;
+use crate::tiers::Tier;
 use crate::workspace::{Workspace, now, run, run_or};
 use crate::{files, setup};
 
@@ -34,8 +35,8 @@ impl Suites {
     /// Builds the server and the test program.
     pub fn build(workspace: &Workspace) -> Result<Self, String> {
         setup::install(setup::SUITES)?;
-        let server = builds::shipped(workspace)?;
-        let program = TestBuild::new(workspace, &[BENCHES, CONFORMANCE])?.program("jepsen")?.to_owned();
+        let server = builds::shipped(workspace, Integrations::With)?;
+        let program = TestBuild::new(workspace, Tier::Ci)?.program("jepsen")?.to_owned();
         let text = run(Command::new(&program).arg("--list-suites"))?;
         let names: Vec<String> =
             text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();

@@ -46,7 +46,7 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
                 "building raft-kv and the example orchestrator: {}",
                 builds::shipped_estimate(workspace)
             );
-            progress::showing("building", || builds::shipped(workspace))?
+            progress::showing("building", || builds::shipped(workspace, builds::Integrations::Without))?
         }
     };
     let dir = match arguments.value("--dir") {

@@ -24,8 +24,8 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     Ok(site.join("index.html"))
 }
 
-/// Writes the programs of the documentation into a project of its own, with the repository's lock
-/// file as the documentation says. Returns the command that checks it.
+/// Writes the programs of the documentation into a project of its own, which gets the newest versions of
+/// all crates, as that of a reader would. Returns the command that checks it.
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
@@ -42,19 +42,16 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
         block("orchestrate/testing", "toml", "[dev-dependencies]")?,
     ];
     let dependencies = dependencies.concat().replace("../raft-kv/", &root);
-    // With the same profiles, dependencies that the repository has compiled are used again.
-    let manifest = read("Cargo.toml")?;
-    let profiles = manifest.split("\n[").filter(|section| section.starts_with("profile."));
-    let profiles: String = profiles.map(|section| format!("[{section}\n")).collect();
     let package = "[package]\nname = \"manager\"\nedition = \"2024\"\n\n[workspace]\n";
     let project = workspace.target.join("linked-program");
     let write = |path: &str, text: &str| files::write(&project.join(path), text);
+    files::remove(&project)?;
     files::create(&project.join("src/bin"))?;
     files::create(&project.join("tests"))?;
-    write("Cargo.toml", &format!("{package}\n{dependencies}\n{profiles}"))?;
-    write("Cargo.lock", &read("Cargo.lock")?)?;
+    write("Cargo.toml", &format!("{package}\n{dependencies}"))?;
     write("src/main.rs", &block("get-started/link", "rust", "fn main()")?)?;
     write("src/bin/readme.rs", &block("README", "rust", "fn main()")?)?;
+    write("src/bin/scheduler.rs", &read("raft-kv/examples/manager/src/main.rs")?)?;
     write("src/listener.rs", &block("get-started/link", "rust", "ClientListener")?)?;
     write("src/tasks.rs", &block("orchestrate/tasks", "rust", "Orchestrator")?)?;
     write("src/worker.rs", &block("orchestrate/workers", "rust", "Agent")?)?;

@@ -1,0 +1,100 @@
+//! The programs of the README do what it says, as real processes.
+
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use raft_kv::orchestration::{Kind, Orchestrator, SystemClock};
+use raft_kv::{Client, Role};
+use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use test_kit::{LIMIT, Process, free_addr, run, wait_for};
+
+const PAUSE: Duration = Duration::from_millis(50);
+
+#[test]
+fn the_readme_quotes_the_programs() {
+    let blocks = include_str!("../../../../README.md").split("```rust\n").skip(1);
+    let blocks: Vec<&str> = blocks.filter_map(|rest| rest.split("```").next()).collect();
+    let [counter, manager] = blocks[..] else { panic!("it has {} programs", blocks.len()) };
+    assert!(include_str!("../src/bin/counter.rs").ends_with(counter));
+    for line in manager.lines().map(str::trim).filter(|line| !line.starts_with("// …")) {
+        assert!(include_str!("../src/main.rs").contains(line), "{line}");
+    }
+}
+
+#[test]
+fn the_counter_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut counter = Command::new(env!("CARGO_BIN_EXE_counter"));
+    counter.current_dir(&dir).arg(free_addr().unwrap().to_string());
+    for expect in ["start number 1", "start number 2"] {
+        assert_eq!(run(&counter, &[]).unwrap().success().unwrap().trim(), expect);
+    }
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Service {
+    image: String,
+    replicas: u64,
+}
+
+impl Kind for Service {
+    const NAME: &str = "service";
+}
+
+/// Works until it has this many tasks of `image`. Those of the image `broken` fail.
+async fn work_until(agent: &mut Agent, image: &str, count: usize) {
+    while agent.tasks().values().filter(|task| task.spec == image).count() < count {
+        let changes = tokio::time::timeout(LIMIT, agent.next()).await.expect(image).unwrap();
+        for id in changes.tasks {
+            let is_broken = agent.tasks()[&id].spec == "broken";
+            let state = if is_broken { TaskState::Failed } else { TaskState::Running };
+            agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
+    let dir = tempfile::tempdir().unwrap();
+    let [member_addr, client_addr] = [(); 2].map(|()| free_addr().unwrap().to_string());
+    let start = async || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_manager"));
+        let manager =
+            Process::start(command.current_dir(&dir).args(["one", &member_addr, &client_addr])).unwrap();
+        let credentials = || Ok(raft_kv::certificates::credentials_of(&dir.path().join("data/one")).ok());
+        let (credentials, addr) = wait_for("the manager's certificate", LIMIT, credentials).unwrap();
+        let connect = async {
+            loop {
+                if let Ok(client) = Client::connect(std::slice::from_ref(&addr), credentials.clone()).await
+                    && client.get("ready").await.is_ok()
+                {
+                    return client;
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        (manager, tokio::time::timeout(LIMIT, connect).await.expect("the manager serves"))
+    };
+    let service = |image: &str| Service { image: image.into(), replicas: 2 };
+
+    let (mut manager, client) = start().await;
+    let config = Config::new(dir.path().join("worker"), "worker").manager(&member_addr, &client_addr);
+    let mut agent = Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
+    let orchestrator = Orchestrator::new(client, SystemClock);
+    orchestrator.save("web", &service("web:1")).await.unwrap();
+    let is_deployed = async {
+        while orchestrator.named::<Service>("web").await.unwrap().unwrap().status != "web:1" {
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    tokio::select! {
+        () = work_until(&mut agent, "web:1", 3) => panic!("the service has too many tasks"),
+        () = is_deployed => {}
+    }
+
+    manager.kill();
+    let (_manager, client) = start().await;
+    Orchestrator::new(client, SystemClock).save("web", &service("broken")).await.unwrap();
+    work_until(&mut agent, "broken", 1).await;
+    work_until(&mut agent, "web:1", 2).await;
+}

@@ -240,6 +240,10 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
+        // Its log may be in memory, or in a directory that the failing test removes.
+        if std::thread::panicking() {
+            eprintln!("{} was ended by the failure{}", self.name, self.tail());
+        }
     }
 }
 

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
 use http::StatusCode;
 use http_body::Frame;
@@ -23,7 +24,7 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstDecoder;
 
 use super::failure;
-use super::request::{FromJson, Messages, RequestHead, message};
+use super::request::{FromJson, Messages, RequestHead, decode, message, whole_body};
 use crate::api::RpcResult;
 use crate::api::deadline::deadline_exceeded;
 use crate::api::response_budget::{self, Http1Connection, SendTracker};
@@ -47,17 +48,28 @@ where
     U: Future<Output = RpcResult<A>> + Send + 'static,
 {
     let service = service.clone();
+    unary_route(Arc::new(move |head, body| {
+        let response = call(service.clone(), head.with(decode(&body)?));
+        Ok(Box::pin(async {
+            let mut response = response.await?;
+            let tracker = response.extensions_mut().remove::<SendTracker>();
+            Ok((json::encode(response.get_ref()).map_err(unwritable)?, tracker))
+        }))
+    }))
+}
+
+type JsonResponse = BoxFuture<'static, Result<(Bytes, Option<SendTracker>), Status>>;
+type UnaryCall = dyn Fn(RequestHead, Bytes) -> Result<JsonResponse, Status> + Send + Sync;
+
+/// It is not generic, so that it is compiled once, and not for each call of the API.
+fn unary_route(call: Arc<UnaryCall>) -> MethodRouter {
     post(move |request: axum::extract::Request| async move {
         let (parts, body) = request.into_parts();
         let result = async {
             let head = RequestHead::of(parts)?;
             let deadline = deadline(&head);
-            let response =
-                async { call(service, head.with(message(body, REQUEST_READ_TIMEOUT).await?)).await };
-            let mut response =
-                before(deadline, response).await.unwrap_or_else(|| Err(deadline_exceeded()))?;
-            let tracker = response.extensions_mut().remove::<SendTracker>();
-            Ok((json::encode(response.get_ref()).map_err(unwritable)?, tracker))
+            let response = async { call(head, whole_body(body, REQUEST_READ_TIMEOUT).await?)?.await };
+            before(deadline, response).await.unwrap_or_else(|| Err(deadline_exceeded()))
         };
         match result.await {
             Ok((bytes, tracker)) => failure::json(StatusCode::OK, response_budget::bytes(bytes, tracker)),

@@ -71,6 +71,16 @@ fn metadata(headers: &HeaderMap) -> MetadataMap {
 
 /// The only message of a request, read from the whole body. The body must arrive within this time.
 pub async fn message<T: FromJson>(body: Body, within: Duration) -> Result<T, Status> {
+    decode(&whole_body(body, within).await?)
+}
+
+/// The message in a whole body.
+pub fn decode<T: FromJson>(body: &[u8]) -> Result<T, Status> {
+    json::decode(body, BOUNDS).map_err(rejected)
+}
+
+/// Reads a body, which must arrive within this time.
+pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, Status> {
     let body = TimedBody::new(body, within);
     let whole = Limited::new(body, BOUNDS.bytes).collect().await.map_err(|error| {
         if error.is::<http_body_util::LengthLimitError>() {
@@ -79,7 +89,7 @@ pub async fn message<T: FromJson>(body: Body, within: Duration) -> Result<T, Sta
             status_in(&*error).unwrap_or_else(|| Status::cancelled("the request body is incomplete"))
         }
     })?;
-    json::decode(&whole.to_bytes(), BOUNDS).map_err(rejected)
+    Ok(whole.to_bytes())
 }
 
 /// The reason why this member has stopped reading a body; `None` if the client has stopped sending

@@ -257,7 +257,8 @@ impl BackgroundTasks {
                 )));
             }
         };
-        self.running.spawn_on(guarded, runtime);
+        // Boxed, so that the code that runs a task is compiled once.
+        self.running.spawn_on(guarded.boxed(), runtime);
     }
 
     /// Lets the tasks run on without this value.

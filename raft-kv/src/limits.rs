@@ -163,8 +163,10 @@ pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget
 /// of other clients.
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;
-/// Requests up to this size do not wait behind a burst of larger ones, in bytes.
+/// Requests up to this size pass larger ones that wait for their turn, in bytes.
 pub const SMALL_REQUEST_BYTES: usize = 16 * 1024;
+/// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can use half of it.
+pub const MAX_LARGE_WRITE_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of copies of the whole state, for backups and snapshots, that one node sends to
 /// clients at the same time. One caller can have half of them.
 pub const MAX_STATE_COPIES: usize = 4;

@@ -4,16 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_net::{BudgetShare, FairBudget, FairQueue};
+use raft_kv_net::{BudgetShare, FairBudget, FairQueue, Turn};
 use raft_kv_types::NodeId;
 use raft_kv_types::error::Error;
 use tokio::sync::Semaphore;
 
 use super::origin::RequestOrigin;
-use crate::limits::{MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
+use crate::limits::{MAX_LARGE_WRITE_BYTES, MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
 
-/// What a large request leaves of its caller's share, so that small ones need not wait.
-const ROOM_FOR_SMALL: usize = 2 * 1024 * 1024;
 /// How often the first request of a line looks for room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -21,8 +19,10 @@ type Share = BudgetShare<Option<NodeId>>;
 
 pub(crate) struct RequestQueue {
     budget: Arc<FairBudget<Option<NodeId>>>,
-    /// Each caller has a line for large requests and one for the others. The first request in it has the turn.
-    lines: FairQueue<(Option<NodeId>, bool)>,
+    /// The requests of each caller that wait for the budget. The first one has the turn.
+    lines: FairQueue<Option<NodeId>>,
+    /// The bytes of large requests. Few are let in, because nothing can pass them in the log.
+    large: FairQueue<Option<NodeId>>,
 }
 
 impl RequestQueue {
@@ -30,6 +30,7 @@ impl RequestQueue {
         Self {
             budget: FairBudget::new(MAX_WAITING_BYTES, MAX_WAITING_BYTES / 8),
             lines: FairQueue::new(Semaphore::MAX_PERMITS, 1),
+            large: FairQueue::new(MAX_LARGE_WRITE_BYTES, MAX_LARGE_WRITE_BYTES / 2),
         }
     }
 
@@ -39,30 +40,31 @@ impl RequestQueue {
         origin: &RequestOrigin,
         content: usize,
         timeout: &mut Duration,
-    ) -> Result<Share, Error> {
+    ) -> Result<(Share, Option<Turn>), Error> {
         let is_anyone_waiting = self.lines.free() < Semaphore::MAX_PERMITS;
-        if !is_anyone_waiting && let Some(share) = self.try_take(origin.node, content) {
-            return Ok(share);
+        if !is_anyone_waiting
+            && content <= SMALL_REQUEST_BYTES
+            && let Some(share) = self.try_take(origin.node, content)
+        {
+            return Ok((share, None));
         }
         Box::pin(origin.queue(timeout, self.take(origin.node, content))).await
     }
 
-    async fn take(&self, node: Option<NodeId>, content: usize) -> Share {
-        let _first = self.lines.turn((node, content > SMALL_REQUEST_BYTES), 1).await;
+    async fn take(&self, node: Option<NodeId>, content: usize) -> (Share, Option<Turn>) {
+        let large =
+            if content > SMALL_REQUEST_BYTES { Some(self.large.turn(node, content).await) } else { None };
+        let _first = self.lines.turn(node, 1).await;
         loop {
             match self.try_take(node, content) {
-                Some(share) => return share,
+                Some(share) => return (share, large),
                 None => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     fn try_take(&self, node: Option<NodeId>, content: usize) -> Option<Share> {
-        let bytes = WAITING_REQUEST_BYTES + content;
-        let spare = if content > SMALL_REQUEST_BYTES { ROOM_FOR_SMALL } else { 0 };
-        let mut share = self.budget.try_take(node, bytes + spare, node.is_none())?;
-        share.resize(bytes);
-        Some(share)
+        self.budget.try_take(node, WAITING_REQUEST_BYTES + content, node.is_none())
     }
 }
 
@@ -82,7 +84,7 @@ mod tests {
             queue.enter(&origin, content, &mut Duration::from_millis(10)).await
         };
         let mut burst = Vec::from_iter(std::iter::from_fn(|| enter(1, LARGE, true).now_or_never()));
-        assert!((MAX_WAITING_BYTES / 4..MAX_WAITING_BYTES / 2).contains(&(burst.len() * LARGE)));
+        assert_eq!(burst.len() * LARGE, MAX_LARGE_WRITE_BYTES / 2);
         let mut patient = Box::pin(enter(1, LARGE, true));
         assert!((&mut patient).now_or_never().is_none());
         enter(1, 100, false).await.unwrap();

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use raft_kv::certificates::Identity;
+use raft_kv::limits::MAX_WORKER_MESSAGE_BYTES;
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
@@ -20,12 +21,10 @@ use raft_kv_grpc::worker_messages;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::api::{EtcdApi, RpcResult};
 
-/// Maximum size of a message from a worker, in bytes.
-pub const MAX_WORKER_MESSAGE: usize = 1024 * 1024;
 /// Maximum number of messages per second in a session; further ones are delayed.
 const MAX_MESSAGES_PER_SECOND: u32 = 100;
 /// Number of messages that are buffered for a worker.
@@ -69,7 +68,7 @@ impl WorkerService {
     /// The gRPC server of the service.
     pub fn server(self) -> WorkerServer<Self> {
         WorkerServer::new(self)
-            .max_decoding_message_size(MAX_WORKER_MESSAGE)
+            .max_decoding_message_size(MAX_WORKER_MESSAGE_BYTES)
             .max_encoding_message_size(usize::MAX)
     }
 }
@@ -146,6 +145,16 @@ impl From<Error> for SessionEnd {
     }
 }
 
+/// A message could not be read. A slow network or a busy member is no mistake of the worker.
+impl From<Status> for SessionEnd {
+    fn from(status: Status) -> Self {
+        Self::Why(match status.code() {
+            Code::DeadlineExceeded | Code::Unavailable => WorkerEndedWhy::WorkerEndedAgain,
+            _ => WorkerEndedWhy::WorkerEndedMistake,
+        })
+    }
+}
+
 /// Returns `Ok` if the worker has disconnected.
 async fn run_session(
     dispatcher: &Sessions,
@@ -156,6 +165,7 @@ async fn run_session(
     let mistake = || SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake);
     let open = match timeout(OPEN_TIMEOUT, requests.message()).await {
         Ok(Ok(Some(WorkerSays { says: Some(Says::Open(open)) }))) => open,
+        Ok(Err(status)) => return Err(status.into()),
         Ok(_) => return Err(mistake()),
         Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
     };
@@ -185,8 +195,7 @@ async fn run_session(
                 next.set(updated(session));
             }
             message = requests.message() => {
-                let Ok(message) = message else { return Err(mistake()) };
-                let Some(WorkerSays { says }) = message else { return Ok(()) };
+                let Some(WorkerSays { says }) = message? else { return Ok(()) };
                 until = Instant::now() + silence_timeout;
                 pace.keep().await;
                 let response = match says {

@@ -15,6 +15,9 @@ use parking_lot::Mutex;
 use raft_kv_net::connect_first;
 use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
+use raft_kv_orchestration::limits::{
+    MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES, MAX_STATUSES_PER_REPORT,
+};
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{ObjectKey, TaskStatus};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
@@ -42,8 +45,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// Number of heartbeat intervals without a message after which a connection is closed.
 const MAX_MISSED_HEARTBEATS: u32 = 3;
-/// Maximum number of statuses in a report.
-const MAX_STATUSES: usize = 100;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
@@ -101,9 +102,19 @@ struct PendingReports {
 
 impl Reporter {
     /// Reports the status of a task. The report is repeated until it is stored. A later status
-    /// replaces it.
-    pub fn report(&self, id: impl Into<String>, status: TaskStatus) {
-        self.0.statuses.lock().insert(id.into(), status);
+    /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can set is logged
+    /// and not sent: a worker reports those from `Accepted` to `Rejected`.
+    pub fn report(&self, id: impl Into<String>, mut status: TaskStatus) {
+        let id = id.into();
+        if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES {
+            return tracing::warn!(
+                task = id,
+                state = status.state.as_str(),
+                "a worker can't report this status"
+            );
+        }
+        status.truncate();
+        self.0.statuses.lock().insert(id, status);
         self.0.more.notify_one();
     }
 
@@ -151,6 +162,9 @@ impl WorkerClient {
     ) -> Result<Self, String> {
         if endpoints.is_empty() {
             return Err("the list of endpoints is empty".into());
+        }
+        if description.len() > MAX_DESCRIPTION_BYTES {
+            return Err(format!("the description has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it"));
         }
         Ok(Self {
             tls: config(credentials).map_err(|error| error.to_string())?,
@@ -400,7 +414,7 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
     if waiting.is_empty() {
         return true;
     }
-    let ids: Vec<String> = waiting.keys().take(MAX_STATUSES).cloned().collect();
+    let ids: Vec<String> = waiting.keys().take(MAX_STATUSES_PER_REPORT).cloned().collect();
     let statuses: Vec<(String, TaskStatus)> = ids.iter().filter_map(|id| waiting.remove_entry(id)).collect();
     *number += 1;
     let sent =
@@ -450,4 +464,22 @@ async fn connect(endpoint: String, tls: Arc<ClientConfig>) -> Result<Channel, to
         }
     });
     Endpoint::from_static("http://raft-kv").connect_with_connector(connector).await
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_orchestration::TaskState;
+    use raft_kv_orchestration::limits::MAX_STATUS_TEXT_BYTES;
+
+    use super::*;
+
+    #[test]
+    fn nothing_is_reported_that_would_end_the_session() {
+        let reporter = Reporter::default();
+        let status = |state| TaskStatus::new(state, std::time::UNIX_EPOCH).error("x".repeat(2 << 20));
+        reporter.report("a", status(TaskState::Failed));
+        reporter.report("b", status(TaskState::Pending));
+        assert_eq!(reporter.waiting(), 1);
+        assert_eq!(reporter.0.statuses.lock()["a"].error.len(), MAX_STATUS_TEXT_BYTES);
+    }
 }

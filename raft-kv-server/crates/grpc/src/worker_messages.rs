@@ -84,8 +84,12 @@ fn to_object(object: WorkerObject) -> Option<RequiredObject> {
 pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
     let WorkerTaskStatus { id, state, message, error, exit_code, at } = status;
     let state = messages::to_state(state).ok()?;
-    let may = state > TaskState::Assigned && state < TaskState::Remove;
-    may.then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
+    is_reportable(state).then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
+}
+
+/// Whether a worker can report this state.
+pub(crate) fn is_reportable(state: TaskState) -> bool {
+    state > TaskState::Assigned && state < TaskState::Remove
 }
 
 /// A status as a message.

@@ -20,8 +20,13 @@ pub const MAX_REFS: usize = 64;
 pub const MAX_SPEC_BYTES: usize = 512 * 1024;
 /// Maximum size of an object's status, in bytes.
 pub const MAX_OBJECT_STATUS_BYTES: usize = 128 * 1024;
-/// Maximum length of the message and of the error in a task's status, in bytes each.
+/// Maximum length of the message and of the error in a task's status, in bytes each. Those of a worker are
+/// truncated.
 pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
+/// Maximum number of statuses in one report of a worker.
+pub const MAX_STATUSES_PER_REPORT: usize = 100;
+/// Maximum size of a message from a worker, in bytes.
+pub const MAX_WORKER_MESSAGE_BYTES: usize = 1024 * 1024;
 /// Maximum size of a node's description, in bytes.
 pub const MAX_DESCRIPTION_BYTES: usize = 128 * 1024;
 /// Length of a generated task ID, in letters and digits.
@@ -83,6 +88,10 @@ const _: () = {
     assert!(
         2 * MAX_REPORTS_PER_TXN * MAX_STATUS_TEXT_BYTES + MAX_SPEC_BYTES + MAX_OBJECT_STATUS_BYTES
             < MAX_REQUEST_BYTES
+    );
+    assert!(
+        MAX_STATUSES_PER_REPORT * 2 * (MAX_STATUS_TEXT_BYTES + MAX_ORCHESTRATION_NAME_BYTES)
+            < MAX_WORKER_MESSAGE_BYTES
     );
     assert!(MAX_ORCHESTRATION_READ_KEYS * MAX_SPEC_BYTES <= MAX_RANGE_BYTES);
 };

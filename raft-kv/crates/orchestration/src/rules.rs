@@ -166,7 +166,7 @@ pub fn may_follow(before: TaskState, after: TaskState) -> bool {
 
 /// Rejects a status that a node can't report for any task, and brings others into their stored form.
 pub fn reported(given: &mut TaskStatus) -> Result<(), Rejection> {
-    status(given)?;
+    given.truncate();
     given.at = whole_millis(given.at);
     if matches!(given.state, TaskState::Remove | TaskState::Orphaned) {
         return Err(Rejection::invalid("state", "a node can't report this state"));

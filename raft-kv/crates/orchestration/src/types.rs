@@ -7,6 +7,8 @@ use bytes::Bytes;
 use raft_kv_types::{NodeId, Revision, setters, wire_enum, wire_struct};
 use serde::Serialize;
 
+use crate::limits::MAX_STATUS_TEXT_BYTES;
+
 /// User-defined names and values, sorted by name. Names are unique.
 pub type Labels = Vec<(String, String)>;
 
@@ -213,6 +215,17 @@ impl TaskStatus {
     /// A status without message, error and exit code, observed at the time `at`.
     pub fn new(state: TaskState, at: SystemTime) -> Self {
         Self { state, message: String::new(), error: String::new(), exit_code: None, at }
+    }
+
+    /// Shortens the message and the error to [`MAX_STATUS_TEXT_BYTES`] each. A shortened text ends with `…`.
+    pub fn truncate(&mut self) {
+        for text in [&mut self.message, &mut self.error] {
+            if text.len() > MAX_STATUS_TEXT_BYTES {
+                let end =
+                    (0..=MAX_STATUS_TEXT_BYTES - '…'.len_utf8()).rfind(|end| text.is_char_boundary(*end));
+                text.replace_range(end.unwrap_or(0).., "…");
+            }
+        }
     }
 }
 

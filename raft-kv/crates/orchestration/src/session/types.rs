@@ -118,12 +118,6 @@ pub struct SessionSettings {
     pub max_bytes: usize,
     /// Maximum number of sessions on one member.
     pub max_sessions: usize,
-    /// Maximum number of statuses in one report.
-    pub max_reports: usize,
-    /// Maximum size in bytes of a status message, a status error and a name.
-    pub max_text: usize,
-    /// Maximum size of a node's description in bytes.
-    pub max_description: usize,
     /// Tasks on a node that is down for longer than this are given up.
     pub orphan_after: Duration,
     /// How often the leader checks for such nodes.
@@ -140,9 +134,6 @@ setters!(SessionSettings {
     max_items: usize,
     max_bytes: usize,
     max_sessions: usize,
-    max_reports: usize,
-    max_text: usize,
-    max_description: usize,
     orphan_after: Duration,
     tick: Duration,
 });
@@ -159,9 +150,6 @@ impl Default for SessionSettings {
             max_items: 200,
             max_bytes: 512 * 1024,
             max_sessions: 10_000,
-            max_reports: 100,
-            max_text: 4 * 1024,
-            max_description: 64 * 1024,
             orphan_after: Duration::from_secs(24 * 3600),
             tick: Duration::from_secs(1),
         }

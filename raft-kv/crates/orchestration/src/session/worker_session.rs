@@ -14,6 +14,7 @@ use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenSealer};
 use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerView;
+use crate::limits::MAX_STATUSES_PER_REPORT;
 use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
 use crate::{Reported, layout, rules};
@@ -263,25 +264,18 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// Stores status reports for the node's tasks and returns one result for each. They are
     /// committed when this returns. Missing tasks and tasks of other nodes get the same result.
     /// Concurrent reports of several sessions on this member share a transaction. The reports of a
-    /// worker that has written too much are delayed.
+    /// worker that has written too much are delayed. Long texts are truncated.
     ///
     /// # Errors
-    /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](SessionSettings) is
+    /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](crate::limits) is
     /// exceeded, and errors of the store.
-    pub async fn report(&self, reports: Vec<(String, TaskStatus)>) -> Result<Vec<Reported>, Error> {
+    pub async fn report(&self, mut reports: Vec<(String, TaskStatus)>) -> Result<Vec<Reported>, Error> {
         self.still_newest()?;
-        let SessionSettings { max_reports, max_text, heartbeat, .. } = self.0.inner.settings;
-        if reports.len() > max_reports {
-            return Err(
-                Rejection::invalid("report", format!("it has more than {max_reports} statuses")).into()
-            );
+        if reports.len() > MAX_STATUSES_PER_REPORT {
+            let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
+            return Err(Rejection::invalid("report", why).into());
         }
-        let too_long = |(id, status): &(String, TaskStatus)| {
-            id.len() > max_text || status.message.len() > max_text || status.error.len() > max_text
-        };
-        if reports.iter().any(too_long) {
-            return Err(Rejection::invalid("report", format!("a text has more than {max_text} bytes")).into());
-        }
+        reports.iter_mut().for_each(|(_, status)| status.truncate());
         if reports.is_empty() {
             return Ok(Vec::new());
         }
@@ -291,7 +285,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         };
         let size = reports.iter().map(size).sum();
         while let Err(wait) = writes.admit(self.0.node, size, orchestrator.clock().now()) {
-            orchestrator.clock().sleep(wait.min(heartbeat)).await;
+            orchestrator.clock().sleep(wait.min(self.0.inner.settings.heartbeat)).await;
             // The worker's own heartbeats wait behind this report.
             self.heartbeat().await?;
         }
@@ -305,11 +299,6 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// As [`report`](Self::report).
     pub async fn describe(&self, name: String, description: Bytes) -> Result<(), Error> {
         self.still_newest()?;
-        let SessionSettings { max_text, max_description, .. } = self.0.inner.settings;
-        if name.len() > max_text || description.len() > max_description {
-            let why = format!("a name has at most {max_text} bytes, a description {max_description}");
-            return Err(Rejection::invalid("description", why).into());
-        }
         rules::description(&name, &description)?;
         *self.0.description.lock() = Some((name, description));
         self.store_description().await

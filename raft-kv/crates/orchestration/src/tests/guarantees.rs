@@ -216,7 +216,7 @@ fn limits_are_inclusive() {
     let mut long = status(TaskState::Running);
     long.message = "x".repeat(MAX_STATUS_TEXT_BYTES + 1);
     let report = run(orch.report(NodeId(5), vec![("t".into(), long)]));
-    assert!(matches!(report, Err(Error::Rejected(Rejection::Invalid { .. }))), "{report:?}");
+    assert_eq!(report, Ok(vec![Reported::NotAssigned]), "a long text is no error");
     let strange: Vec<_> =
         ["", "\0", "/", &"x".repeat(70_000)].map(|id| (id.to_owned(), status(TaskState::Running))).into();
     assert_eq!(run(orch.report(NodeId(5), strange)).unwrap(), [Reported::NotAssigned; 4]);

@@ -468,9 +468,16 @@ async fn a_node_can_report_only_its_own_tasks() {
     assert_eq!(answers, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
     assert_eq!(orch.task("theirs").await.unwrap().unwrap().status.state, TaskState::Assigned);
     assert!(session.handle().report(report(&["x"; 101])).await.is_err());
-    let long = TaskStatus { message: "x".repeat(5000), ..status(TaskState::Running) };
-    assert!(session.handle().report(vec![("mine".into(), long)]).await.is_err());
-    assert!(session.handle().describe(String::new(), vec![0; 70_000].into()).await.is_err());
+    let long = TaskStatus { message: "ä".repeat(5000), ..status(TaskState::Running) };
+    session.handle().report(vec![("mine".into(), long)]).await.unwrap();
+    assert_eq!(orch.task("mine").await.unwrap().unwrap().status.message, "ä".repeat(2046) + "…");
+    assert!(
+        session
+            .handle()
+            .describe(String::new(), vec![0; crate::limits::MAX_DESCRIPTION_BYTES + 1].into())
+            .await
+            .is_err()
+    );
     assert!(session.handle().describe("a\u{1b}[2J\nb".into(), Bytes::new()).await.is_err());
     session.handle().describe("rack7".into(), "linux".into()).await.unwrap();
     assert_eq!(orch.worker(NODE).await.unwrap().unwrap().name, "rack7");

@@ -72,6 +72,19 @@ func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.Node
 	return changes
 }
 
+// listAll reads the pages of a list until one has no successor.
+func listAll[T any](read func(after []byte) ([]T, []byte, error)) (all []T, err error) {
+	var items []T
+	var next []byte
+	for {
+		items, next, err = read(next)
+		all = append(all, items...)
+		if err != nil || len(next) == 0 {
+			return all, err
+		}
+	}
+}
+
 // follow signals each message of a watch. When the watch ends, so does the leadership.
 func follow[T any](watch grpc.ServerStreamingClient[T], changed chan struct{}, end context.CancelCauseFunc) {
 	for {
@@ -121,16 +134,22 @@ func lead(client *clientv3.Client) error {
 		case <-changed:
 		}
 		// Lists are linearizable, so they show the changes of the previous round.
-		services, serviceErr := state.List(ctx, &pb.ListObjectsRequest{Kind: "service", Limit: 1000})
-		all, taskErr := tasks.List(ctx, &pb.ListTasksRequest{Limit: 1000})
-		nodes, nodeErr := tasks.ListNodes(ctx, &pb.ListNodesRequest{Limit: 1000})
+		services, serviceErr := listAll(func(after []byte) ([]*pb.StateObject, []byte, error) {
+			page, err := state.List(ctx, &pb.ListObjectsRequest{Kind: "service", After: after})
+			return page.GetObjects(), page.GetNext(), err
+		})
+		all, taskErr := listAll(func(after []byte) ([]*pb.TaskRecord, []byte, error) {
+			page, err := tasks.List(ctx, &pb.ListTasksRequest{After: after})
+			return page.GetTasks(), page.GetNext(), err
+		})
+		nodes, nodeErr := listAll(func(after []byte) ([]*pb.NodeInfo, []byte, error) {
+			page, err := tasks.ListNodes(ctx, &pb.ListNodesRequest{After: after})
+			return page.GetNodes(), page.GetNext(), err
+		})
 		if err := errors.Join(serviceErr, taskErr, nodeErr); err != nil {
 			return err
 		}
-		if len(services.Next)+len(all.Next)+len(nodes.Next) > 0 {
-			log.Fatal("this example reads only one page of each list; pass Next as After to read more")
-		}
-		if changes := decide(services.Objects, all.Tasks, nodes.Nodes); len(changes) > 0 {
+		if changes := decide(services, all, nodes); len(changes) > 0 {
 			// A batch has a limited size. It is a change itself, so the rest follows in the next round.
 			batch := &pb.ApplyRequest{Changes: changes[:min(len(changes), 32)], FenceName: name, Fence: term}
 			if _, err := state.Apply(ctx, batch); err != nil {

@@ -124,7 +124,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         let mut listed = Vec::new();
         for family in FAMILIES {
             let page = if revision == 0 { Page::all() } else { Page::at(revision) };
-            let found = page::keys(store, family.keys(), page, true).await?;
+            let found = page::keys(store, family.keys(), page).await?;
             revision = found.revision;
             let keys: Vec<Bytes> = found.kvs.into_iter().map(|kv| kv.key).collect();
             listed.extend(page::read_all(store, &keys, revision).await?.into_iter().flatten());

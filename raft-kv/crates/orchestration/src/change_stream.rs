@@ -10,7 +10,7 @@ use futures_util::stream::{self, Stream};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Event, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 
-use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, MAX_PAGE_BYTES, ORCHESTRATION_WATCH_RETRY_PAUSE};
 use crate::object_records::opened;
 use crate::orchestrator::Orchestrator;
 use crate::page::Page;
@@ -25,7 +25,7 @@ pub struct ChangeStep {
     /// Revision up to which the stream is complete. Pass it to [`follow`](Orchestrator::follow) to
     /// continue from there later.
     pub revision: Revision,
-    /// More steps follow for the initial list, or for a revision that is too large for one step.
+    /// More steps follow for the initial list, or for changes that are too large for one step.
     pub more: bool,
     /// Objects that were created or changed.
     pub objects: Vec<Object>,
@@ -73,7 +73,8 @@ impl FollowTarget {
         let mut parts = layout::parts(&event.kv.key)?;
         let ours = match (self, parts.len(), parts[0].as_str()) {
             (Self::Objects(kind), 3, "o") => parts[1] == *kind,
-            (Self::Tasks, 2, "t" | "s") | (Self::Workers, 2, "w") => true,
+            (Self::Tasks, 2, "t" | "s") => true,
+            (Self::Workers, 2, "w") => u64::from_str_radix(&parts[1], 16).is_ok(),
             _ => false,
         };
         parts.pop().filter(|_| ours)
@@ -132,11 +133,13 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         }
         loop {
             if let Some(PendingChanges { revision, more, ids }) = self.changed.clone() {
-                let complete_to = if more { self.complete_to } else { revision };
-                let followed = self.read(revision, complete_to, more, ids).await?;
-                self.changed = None;
-                self.complete_to = complete_to;
-                self.revision_incomplete = more;
+                let (mut followed, count) = self.read(revision, &ids).await?;
+                let ids: BTreeSet<String> = ids.into_iter().skip(count).collect();
+                followed.more = more || !ids.is_empty();
+                followed.revision = if followed.more { self.complete_to } else { revision };
+                self.changed = (!ids.is_empty()).then_some(PendingChanges { revision, more, ids });
+                self.complete_to = followed.revision;
+                self.revision_incomplete = followed.more;
                 return Ok(followed);
             }
             self.wait_for_changes().await?;
@@ -220,22 +223,17 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         Ok(())
     }
 
-    async fn read(
-        &mut self,
-        at: Revision,
-        complete_to: Revision,
-        more: bool,
-        ids: BTreeSet<String>,
-    ) -> Result<ChangeStep, Error> {
-        let mut followed = ChangeStep { revision: complete_to, more, ..ChangeStep::default() };
+    /// Reads as many of the first `ids` as fit into a step, and returns their number.
+    async fn read(&mut self, at: Revision, ids: &BTreeSet<String>) -> Result<(ChangeStep, usize), Error> {
+        let mut followed = ChangeStep::default();
         let store = self.orchestrator.store();
-        match &self.subject {
+        let count = match &self.subject {
             FollowTarget::Objects(kind) => {
                 let of = |id: &String| ObjectKey { kind: kind.clone(), id: id.clone() };
                 let both = |id| [layout::object(&of(id)), layout::object_status(&of(id))];
-                let keys: Vec<_> = ids.iter().flat_map(both).collect();
-                let found = page::read_all(store, &keys, at).await?;
-                for (id, pair) in ids.iter().zip(found.chunks(2)) {
+                let keys: Vec<_> = ids.iter().map(both).collect();
+                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+                for (id, pair) in ids.iter().zip(&found) {
                     match pair {
                         [Some(kv), status] => {
                             followed.objects.push(opened(store, object_of(kv, status.as_ref())?).await?)
@@ -243,31 +241,35 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                         _ => followed.removed_objects.push(of(id)),
                     }
                 }
+                found.len()
             }
             FollowTarget::Tasks => {
                 let both = |id: &String| [layout::task(id), layout::task_status(id)];
-                let keys: Vec<_> = ids.iter().flat_map(both).collect();
-                let found = page::read_all(store, &keys, at).await?;
-                for (id, pair) in ids.into_iter().zip(found.chunks(2)) {
+                let keys: Vec<_> = ids.iter().map(both).collect();
+                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+                for (id, pair) in ids.iter().zip(&found) {
                     match pair {
                         [Some(kv), status] => followed.tasks.push(task_of(kv, status.as_ref())?),
-                        _ => followed.removed_tasks.push(id),
+                        _ => followed.removed_tasks.push(id.clone()),
                     }
                 }
+                found.len()
             }
             FollowTarget::Workers => {
                 let ids: Vec<_> =
                     ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok()).map(NodeId).collect();
-                let keys: Vec<_> = ids.iter().copied().map(layout::node).collect();
-                for (id, kv) in ids.into_iter().zip(page::read_all(store, &keys, at).await?) {
+                let keys: Vec<_> = ids.iter().map(|id| [layout::node(*id)]).collect();
+                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+                for (id, [kv]) in ids.into_iter().zip(&found) {
                     match kv {
-                        Some(kv) => followed.workers.push(node_of(&kv)?),
+                        Some(kv) => followed.workers.push(node_of(kv)?),
                         None => followed.removed_workers.push(id),
                     }
                 }
+                found.len()
             }
-        }
-        Ok(followed)
+        };
+        Ok((followed, count))
     }
 }
 

@@ -42,6 +42,9 @@ pub const MAX_BATCH_WRITES: usize = MAX_BATCH_COMPARES * ORCHESTRATION_NESTED_OP
 pub const MAX_ORCHESTRATION_READ_KEYS: usize = 64;
 /// Maximum number of keys in one step of a listing.
 pub const MAX_KEYS_PER_LIST_STEP: usize = 1000;
+/// A page of a listing, a step of a watch and an update for a worker end with the item that reaches this size, in
+/// bytes.
+pub const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// Minimum interval between two transactions with which a member writes the reports of its workers.
 pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of object kinds that are counted.
@@ -93,5 +96,7 @@ const _: () = {
         MAX_STATUSES_PER_REPORT * 2 * (MAX_STATUS_TEXT_BYTES + MAX_ORCHESTRATION_NAME_BYTES)
             < MAX_WORKER_MESSAGE_BYTES
     );
+    // What gRPC clients accept by default. No item is larger than a request and a status.
+    assert!(MAX_PAGE_BYTES + MAX_REQUEST_BYTES + MAX_OBJECT_STATUS_BYTES < 4 * 1024 * 1024);
     assert!(MAX_ORCHESTRATION_READ_KEYS * MAX_SPEC_BYTES <= MAX_RANGE_BYTES);
 };

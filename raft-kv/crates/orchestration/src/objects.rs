@@ -86,16 +86,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// [`Rejection::Invalid`] for a cursor of another listing, [`Rejection::Compacted`] if its
     /// revision has been compacted, and errors of the store.
     pub async fn objects(&self, kind: &str, by: ObjectBy, page: Page) -> Result<ListPage<Object>, Error> {
-        let range = by.range(kind);
-        let page::Keys { kvs, revision, next } = page::keys(&self.store, range, page, true).await?;
-        let of = |kv: &raft_kv_types::KeyValue| layout::last_part(&kv.key);
-        let ids: Vec<ObjectKey> =
-            kvs.iter().filter_map(of).map(|id| ObjectKey { kind: kind.into(), id }).collect();
-        let wanted: Vec<Bytes> =
-            ids.iter().flat_map(|id| [layout::object(id), layout::object_status(id)]).collect();
-        let found = page::read_all(&self.store, &wanted, revision).await?;
-        let mut items = Vec::with_capacity(ids.len());
-        for pair in found.chunks(2) {
+        let keys_of = |key: &Bytes| {
+            let key = ObjectKey { kind: kind.into(), id: layout::last_part(key)? };
+            Some([layout::object(&key), layout::object_status(&key)])
+        };
+        let ListPage { items: found, revision, next } =
+            page::items(&self.store, by.range(kind), page, keys_of).await?;
+        let mut items = Vec::with_capacity(found.len());
+        for pair in &found {
             if let [Some(kv), status] = pair {
                 items.push(opened(&self.store, object_of(kv, status.as_ref())?).await?);
             }

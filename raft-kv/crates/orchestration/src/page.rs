@@ -5,7 +5,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{KeyRange, KeyValue, RangeRequest, Revision, wire_struct};
 
-use crate::limits::{MAX_KEYS_PER_LIST_STEP, MAX_ORCHESTRATION_READ_KEYS};
+use crate::limits::{MAX_KEYS_PER_LIST_STEP, MAX_ORCHESTRATION_READ_KEYS, MAX_PAGE_BYTES};
 use crate::store::KeyValueStore;
 use crate::txn_builder::read_keys;
 
@@ -14,7 +14,8 @@ use crate::txn_builder::read_keys;
 pub struct Page {
     /// [`ListPage::next`] of the previous page; `None` for the first page.
     pub after: Option<Bytes>,
-    /// Maximum number of items; at least 1.
+    /// Maximum number of items; at least 1. A page also ends at [`MAX_PAGE_BYTES`], except with [`all`](Self::all)
+    /// and [`at`](Self::at).
     pub limit: usize,
 }
 
@@ -62,13 +63,8 @@ pub struct Keys {
     pub next: Option<Bytes>,
 }
 
-/// Reads one page of the keys in `range`.
-pub async fn keys<S: KeyValueStore>(
-    store: &S,
-    range: KeyRange,
-    page: Page,
-    keys_only: bool,
-) -> Result<Keys, Error> {
+/// Reads one page of the keys in `range`, without their values.
+pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> Result<Keys, Error> {
     let mut from = range.key.clone();
     let mut revision = 0;
     if page.limit == 0 {
@@ -92,7 +88,8 @@ pub async fn keys<S: KeyValueStore>(
     loop {
         let wanted = (page.limit - kvs.len()).min(MAX_KEYS_PER_LIST_STEP);
         let rest = KeyRange { key: from.clone(), end: range.end.clone() };
-        let request = RangeRequest { revision, keys_only, ..RangeRequest::new(rest).limit(wanted as i64) };
+        let request =
+            RangeRequest { revision, keys_only: true, ..RangeRequest::new(rest).limit(wanted as i64) };
         let (header, found) = store.range(request).await?;
         if revision == 0 {
             revision = header.revision;
@@ -108,6 +105,47 @@ pub async fn keys<S: KeyValueStore>(
         }
         from = behind(&last.key);
     }
+}
+
+/// Reads one page of items. Each key in `range` names one, and `keys_of` returns the keys of its records.
+pub async fn items<S: KeyValueStore, const N: usize>(
+    store: &S,
+    range: KeyRange,
+    page: Page,
+    keys_of: impl Fn(&Bytes) -> Option<[Bytes; N]>,
+) -> Result<ListPage<[Option<KeyValue>; N]>, Error> {
+    let max_bytes = if page.limit == usize::MAX { usize::MAX } else { MAX_PAGE_BYTES };
+    let Keys { kvs, revision, mut next } = keys(store, range, page).await?;
+    let (wanted, names): (Vec<_>, Vec<_>) =
+        kvs.into_iter().filter_map(|kv| Some((keys_of(&kv.key)?, kv.key))).unzip();
+    let items = read_within(store, &wanted, revision, max_bytes).await?;
+    if items.len() < wanted.len() {
+        next = Some(Cursor { revision, after: names[items.len() - 1].clone() }.to_bytes());
+    }
+    Ok(ListPage { items, revision, next })
+}
+
+/// Reads the records of the first items, up to the one with which they have `max_bytes`.
+pub async fn read_within<S: KeyValueStore, const N: usize>(
+    store: &S,
+    wanted: &[[Bytes; N]],
+    revision: Revision,
+    max_bytes: usize,
+) -> Result<Vec<[Option<KeyValue>; N]>, Error> {
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    for wanted in wanted.chunks(MAX_ORCHESTRATION_READ_KEYS / N) {
+        let mut found = read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
+        for keys in wanted {
+            let records = std::array::from_fn(|_| found.next().flatten());
+            bytes += keys[0].len() + records.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
+            items.push(records);
+            if bytes >= max_bytes {
+                return Ok(items);
+            }
+        }
+    }
+    Ok(items)
 }
 
 /// Reads any number of keys at one revision.

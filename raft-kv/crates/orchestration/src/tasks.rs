@@ -103,13 +103,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// As [`objects`](Self::objects).
     pub async fn tasks(&self, by: TaskBy, page: Page) -> Result<ListPage<Task>, Error> {
-        let page::Keys { kvs, revision, next } = page::keys(&self.store, by.range(), page, true).await?;
-        let ids: Vec<String> = kvs.iter().filter_map(|kv| layout::last_part(&kv.key)).collect();
-        let wanted: Vec<Bytes> =
-            ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
-        let found = page::read_all(&self.store, &wanted, revision).await?;
-        let mut items = Vec::with_capacity(ids.len());
-        for pair in found.chunks(2) {
+        let keys_of =
+            |key: &Bytes| layout::last_part(key).map(|id| [layout::task(&id), layout::task_status(&id)]);
+        let ListPage { items: found, revision, next } =
+            page::items(&self.store, by.range(), page, keys_of).await?;
+        let mut items = Vec::with_capacity(found.len());
+        for pair in &found {
             if let [Some(kv), status] = pair {
                 items.push(task_of(kv, status.as_ref())?);
             }

@@ -29,8 +29,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// As for [`objects`](Self::objects).
     pub async fn workers(&self, page: Page) -> Result<ListPage<Worker>, Error> {
-        let found = page::keys(&self.store, layout::nodes(), page, false).await?;
-        let items = found.kvs.iter().map(node_of).collect::<Result<_, _>>()?;
+        let found = page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
+        let items = found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
         Ok(ListPage { items, revision: found.revision, next: found.next })
     }
 

@@ -114,7 +114,7 @@ pub struct SessionSettings {
     pub retry_delay: Duration,
     /// Maximum number of tasks and objects in one update.
     pub max_items: usize,
-    /// Approximate maximum size of an update in bytes. A single task or object can exceed it.
+    /// An update ends with the task or object that reaches this size in bytes; at most 1 MiB.
     pub max_bytes: usize,
     /// Maximum number of sessions on one member.
     pub max_sessions: usize,

@@ -11,6 +11,7 @@ use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, Txn
 
 use super::token::SyncPosition;
 use super::types::{AssignedTask, RequiredObject, SessionSettings};
+use crate::limits::MAX_PAGE_BYTES;
 use crate::object_records::plain_spec;
 use crate::store::KeyValueStore;
 use crate::stored::{object_of, task_of};
@@ -122,18 +123,22 @@ impl WorkerView {
         }
         let mut budget = UpdateBudget::of(settings);
         let mut tasks = Vec::new();
+        let mut more = false;
         let mut rest = changed.chunks(READ_AT_ONCE);
         while budget.left()
             && let Some(ids) = rest.next()
         {
             for (id, read) in ids.iter().zip(read_tasks(store, ids, revision).await?) {
                 let Some(task) = read else { continue };
-                budget.take(task.weight());
+                if !budget.take(task.weight()) {
+                    more = true;
+                    break;
+                }
                 held.tasks.insert((*id).clone(), SentTask { changed: index[*id], refs: task.refs.clone() });
                 tasks.push(task);
             }
         }
-        let mut more = rest.next().is_some();
+        more |= rest.next().is_some();
         let (objects, removed_objects) = held.step_objects(store, revision, &mut budget, &mut more).await?;
         Ok(StateChanges { revision, more, tasks, removed, objects, removed_objects, held })
     }
@@ -166,7 +171,10 @@ impl WorkerView {
         {
             for (key, object) in keys.iter().zip(read_objects(store, keys, revision).await?) {
                 let Some(object) = object else { continue };
-                budget.take(object.weight());
+                if !budget.take(object.weight()) {
+                    *more = true;
+                    break;
+                }
                 self.objects.insert(key.clone(), now[key]);
                 objects.push(object);
             }
@@ -184,16 +192,19 @@ struct UpdateBudget {
 
 impl UpdateBudget {
     fn of(settings: &SessionSettings) -> Self {
-        Self { items: settings.max_items.max(1), bytes: settings.max_bytes.max(1) }
+        Self { items: settings.max_items.max(1), bytes: settings.max_bytes.clamp(1, MAX_PAGE_BYTES) }
     }
 
     fn left(&self) -> bool {
         self.items > 0 && self.bytes > 0
     }
 
-    fn take(&mut self, bytes: usize) {
+    /// Returns whether there was space left for one more item.
+    fn take(&mut self, bytes: usize) -> bool {
+        let fits = self.left();
         self.items = self.items.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
+        fits
     }
 }
 

@@ -643,3 +643,42 @@ async fn a_reconnecting_worker_writes_little() {
         assert!(member.open(NODE, None).await.is_ok(), "the worker can connect again soon");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn large_items_are_spread_over_pages_steps_and_updates() {
+    const COUNT: usize = 12;
+    let (_, orch) = orchestrator();
+    let spec = Bytes::from(vec![0; 400_000]);
+    for id in 0..COUNT as u8 {
+        orch.create(Object { spec: spec.clone(), ..object(id, 0) }).await.unwrap();
+        orch.create_task(Task { spec: spec.clone(), ..task(&id.to_string(), &[id]) }).await.unwrap();
+        orch.assign(&id.to_string(), NODE).await.unwrap();
+    }
+    let all = orch.tasks(crate::TaskBy::All, crate::Page::all()).await.unwrap();
+    assert_eq!(all.items.len(), COUNT);
+    // One small revision changes all tasks.
+    let reports = all.items.iter().map(|task| (task.id.clone(), status(TaskState::Running)));
+    orch.report(NODE, reports.collect()).await.unwrap();
+
+    use crate::FollowTarget::{Objects, Tasks};
+    for (target, after) in [(Objects("secret".into()), 0), (Tasks, 0), (Tasks, all.revision)] {
+        let mut steps = orch.follow(target, after);
+        let mut ids = std::collections::BTreeSet::new();
+        for is_last in [false, false, false, true] {
+            let step = steps.next().await.unwrap();
+            assert_eq!((step.more, step.revision > after), (!is_last, is_last));
+            ids.extend(step.objects.into_iter().map(|object| object.key.id));
+            ids.extend(step.tasks.into_iter().map(|task| task.id));
+        }
+        assert_eq!(ids.len(), COUNT);
+    }
+
+    let mut session =
+        Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
+    let mut worker = TestWorker::default();
+    while worker.tasks.len() + worker.objects.len() < 2 * COUNT {
+        let update = session.next().await.unwrap();
+        assert_eq!(update.tasks.len() + update.objects.len(), 2);
+        worker.take(update).unwrap();
+    }
+}

@@ -63,17 +63,19 @@ def work(channel, name):
         incoming.put(pb.ManagerSays(ended=pb.WorkerEnded()))
 
     threading.Thread(target=receive, daemon=True).start()
-    tasks, is_complete, next_beat, heard = {}, False, None, time.monotonic()
+    tasks, is_complete, next_beat, deadline = {}, False, None, time.monotonic() + 5
     try:
-        while time.monotonic() < heard + 20:
+        while time.monotonic() < deadline or not incoming.empty():
             try:
-                message, heard = incoming.get(timeout=0.1), time.monotonic()
+                message = incoming.get(timeout=0.1)
             except queue.Empty:
                 message = pb.ManagerSays()
             if message.HasField("ended"):
                 return message.ended.why
             if message.HasField("beat"):
-                next_beat = heard + message.beat.milliseconds / 1000
+                interval = message.beat.milliseconds / 1000
+                next_beat = time.monotonic() + interval
+                deadline = next_beat + interval / 2  # leaves enough time to reach another manager
             if message.HasField("update"):
                 if not message.update.applies_to:
                     tasks.clear()

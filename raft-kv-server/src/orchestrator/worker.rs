@@ -182,7 +182,8 @@ async fn run_session(
     if !send(messages, beat_of(beat)).await {
         return Ok(());
     }
-    let silence_timeout = dispatcher.settings().heartbeat * dispatcher.settings().missed;
+    let interval = dispatcher.settings().heartbeat;
+    let silence_timeout = interval * dispatcher.settings().missed;
     let mut until = Instant::now() + silence_timeout;
     let mut pace = MessageRate::begun();
     let mut next = Box::pin(updated(session));
@@ -199,12 +200,15 @@ async fn run_session(
                 until = Instant::now() + silence_timeout;
                 pace.keep().await;
                 let response = match says {
-                    Some(Says::Heartbeat(_)) => {
-                        // This member may hear its leader, but not reach it.
-                        let renewed = timeout(dispatcher.settings().heartbeat, Box::pin(voice.heartbeat())).await;
-                        Some(beat_of(renewed.unwrap_or(Err(Error::NotDone(NotDone::Deadline)))?))
+                    Some(Says::Heartbeat(_)) => Some(Box::pin(renewed(&voice, interval)).await?),
+                    Some(Says::Report(report)) => {
+                        let acknowledged = tokio::select! {
+                            acknowledged = Box::pin(reported(&voice, report)) => acknowledged?,
+                            ended = Box::pin(keep_beating(&voice, interval, messages)) => return ended,
+                        };
+                        until = Instant::now() + silence_timeout;
+                        Some(acknowledged)
                     }
-                    Some(Says::Report(report)) => Some(Box::pin(reported(&voice, report)).await?),
                     Some(Says::Describe(WorkerDescription { name, description })) => {
                         Box::pin(voice.describe(name, description)).await?;
                         None
@@ -228,6 +232,28 @@ type Session = session::Session<Client, SystemClock>;
 async fn updated(mut session: Session) -> (Session, Result<session::SessionUpdate, Error>) {
     let update = session.next().await;
     (session, update)
+}
+
+/// Renews the session. There is a time limit, because this member may hear its leader, but not reach it.
+async fn renewed(
+    voice: &SessionHandle<Client, SystemClock>,
+    limit: Duration,
+) -> Result<ManagerMessage, Error> {
+    timeout(limit, voice.heartbeat()).await.unwrap_or(Err(Error::NotDone(NotDone::Deadline))).map(beat_of)
+}
+
+/// Responds to the heartbeats that wait behind a delayed report. The worker would take this member for hung.
+async fn keep_beating(
+    voice: &SessionHandle<Client, SystemClock>,
+    interval: Duration,
+    messages: &MessageSender,
+) -> Result<(), SessionEnd> {
+    loop {
+        tokio::time::sleep(interval / 3).await;
+        if !send(messages, renewed(voice, interval).await?).await {
+            return Ok(());
+        }
+    }
 }
 
 fn beat_of(beat: Duration) -> ManagerMessage {

@@ -43,8 +43,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial pause before the next endpoint is tried. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// Number of heartbeat intervals without a message after which a connection is closed.
-const MAX_MISSED_HEARTBEATS: u32 = 3;
+/// A manager has half of a heartbeat interval to respond, so that more than one interval is left for a move. If the
+/// next one is late, too, the cause may be the network or the load, and the time doubles up to this factor.
+const MAX_SLOWNESS: u32 = 8;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
@@ -55,6 +56,10 @@ pub struct WorkerClient {
     endpoints: Vec<String>,
     endpoint: usize,
     pause: Duration,
+    /// The last interval between heartbeats that a manager has asked for.
+    beat: Duration,
+    /// The factor of the time that a manager has to respond.
+    slowness: u32,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -128,9 +133,9 @@ impl Reporter {
 struct SessionConnection {
     outgoing: mpsc::Sender<WorkerSays>,
     incoming: Streaming<ManagerSays>,
-    beat: Duration,
     beat_at: Instant,
-    last_message: Instant,
+    /// When the worker began to wait for a response, unless a message has arrived since.
+    asked: Option<Instant>,
     unacknowledged: Option<SentReport>,
 }
 
@@ -171,6 +176,8 @@ impl WorkerClient {
             endpoint: rand::random_range(0..endpoints.len()),
             endpoints,
             pause: PAUSE,
+            beat: CONNECT_TIMEOUT,
+            slowness: 1,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -301,13 +308,11 @@ impl WorkerClient {
             timeout(CONNECT_TIMEOUT, stub.session(ReceiverStream::new(receiver))).await.map_err(within)?;
         let incoming = opened.map_err(|status| status.message().to_owned())?.into_inner();
         let now = Instant::now();
-        let beat = CONNECT_TIMEOUT;
         Ok(SessionConnection {
             outgoing,
             incoming,
-            beat,
-            beat_at: now + beat,
-            last_message: now,
+            beat_at: now + self.beat,
+            asked: Some(now),
             unacknowledged: None,
         })
     }
@@ -319,23 +324,29 @@ impl WorkerClient {
         {
             return SessionEvent::Disconnected;
         }
-        let given_up = connection.last_message + connection.beat * MAX_MISSED_HEARTBEATS;
+        let given_up = connection.asked.map(|asked| asked + self.beat / 2 * self.slowness);
         tokio::select! {
+            // After a pause of this process, the response may be waiting.
+            biased;
+            () = sleep_until(connection.beat_at) => {
+                connection.beat_at = Instant::now() + self.beat;
+                connection.asked.get_or_insert_with(Instant::now);
+                let sent = connection.outgoing.try_send(WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) });
+                if sent.is_ok() { SessionEvent::Nothing } else { SessionEvent::Disconnected }
+            }
             message = connection.incoming.message() => {
-                connection.last_message = Instant::now();
+                connection.asked = None;
                 match message {
                     Ok(Some(ManagerSays { says: Some(says) })) => self.take(says),
                     Ok(Some(ManagerSays { says: None })) => SessionEvent::Nothing,
                     Ok(None) | Err(_) => SessionEvent::Disconnected,
                 }
             }
-            () = sleep_until(connection.beat_at) => {
-                connection.beat_at = Instant::now() + connection.beat;
-                let sent = connection.outgoing.try_send(WorkerSays { says: Some(Says::Heartbeat(WorkerHeartbeat {})) });
-                if sent.is_ok() { SessionEvent::Nothing } else { SessionEvent::Disconnected }
-            }
             () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
-            () = sleep_until(given_up) => SessionEvent::Disconnected,
+            () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
+                self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
+                SessionEvent::Disconnected
+            }
         }
     }
 
@@ -343,8 +354,8 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
-                connection.beat = Duration::from_millis(beat.milliseconds.max(1).into());
-                connection.beat_at = connection.beat_at.min(Instant::now() + connection.beat);
+                self.beat = Duration::from_millis(beat.milliseconds.max(1).into());
+                connection.beat_at = connection.beat_at.min(Instant::now() + self.beat);
                 SessionEvent::Nothing
             }
             ManagerMessage::Acknowledged(acknowledged) => {
@@ -404,6 +415,7 @@ impl WorkerClient {
             return SessionEvent::Nothing;
         }
         self.pause = PAUSE;
+        self.slowness = 1;
         if news || self.changes != Changes::default() { SessionEvent::Changed } else { SessionEvent::Nothing }
     }
 }

@@ -76,7 +76,7 @@ func work(certDir, name, endpoint string) error {
 	defer connection.Close()
 	ctx, end := context.WithCancelCause(context.Background())
 	defer end(nil)
-	silence := time.AfterFunc(20*time.Second, func() { end(errors.New("the manager is silent")) })
+	silence := time.AfterFunc(5*time.Second, func() { end(errors.New("the manager is silent")) })
 	session, err := pb.NewWorkerClient(connection).Session(ctx)
 	if err != nil {
 		return err
@@ -90,7 +90,6 @@ func work(certDir, name, endpoint string) error {
 			}
 			select {
 			case incoming <- message:
-				silence.Reset(20 * time.Second)
 			case <-ctx.Done():
 			}
 		}
@@ -119,7 +118,9 @@ func work(certDir, name, endpoint string) error {
 				log.Fatalf("the session has ended: %v", why)
 			}
 			if message.GetBeat() != nil {
-				beat = time.After(time.Duration(message.GetBeat().Milliseconds) * time.Millisecond)
+				interval := time.Duration(message.GetBeat().Milliseconds) * time.Millisecond
+				beat = time.After(interval)
+				silence.Reset(interval * 3 / 2) // leaves enough time to reach another manager
 			}
 			if update := message.GetUpdate(); update != nil {
 				if len(update.AppliesTo) == 0 {

@@ -172,6 +172,31 @@ async fn worker_session_continues_after_leader_death() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_leaves_a_hung_follower_before_it_is_down() {
+    let first = FirstMember::new(SessionSettings::default()).await;
+    let (mut two, three) = (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
+    two.wait_for_voters(3);
+    let (own, node) = first.worker("w").await;
+    first.assign_task("before", node, Vec::new()).await;
+    let mut worker = client(&[two.etcd_addr().to_owned()], &own);
+    process_until("its task", &mut worker, |worker| worker.tasks().len() == 1).await;
+    worker.set_endpoints(vec![two.etcd_addr().to_owned(), first.entry()]);
+
+    // The same key stays, unless the lease of the session ends.
+    let session = async || {
+        let keys = first.node.client().get_prefix(raft_kv::limits::ORCHESTRATION_PREFIX).await.unwrap();
+        keys.iter().find(|kv| kv.lease != 0).map(|kv| kv.create_revision)
+    };
+    let before = session().await.unwrap();
+    two.running.signal(test_kit::Signal::STOP).unwrap();
+    first.assign_task("after", node, Vec::new()).await;
+    process_until("the next task", &mut worker, |worker| worker.tasks().len() == 2).await;
+    assert_eq!(session().await, Some(before));
+    drop((worker, two, three));
+    first.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_of_a_failed_node_are_orphaned() {
     let settings = SessionSettings::default()
         .heartbeat(Duration::from_secs(1))

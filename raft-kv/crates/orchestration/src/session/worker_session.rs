@@ -307,16 +307,15 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     async fn store_description(&self) -> Result<(), Error> {
         let SessionContext { inner, node, description, .. } = &*self.0;
         let newest = {
-            let mut waiting = description.lock();
+            let waiting = description.lock();
             let size = waiting.as_ref().map_or(0, |(name, description)| name.len() + description.len());
             let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
-            if admitted.is_ok() { waiting.take() } else { None }
+            if admitted.is_ok() { waiting.clone() } else { None }
         };
-        let Some((name, text)) = newest else { return Ok(()) };
-        let stored = inner.orchestrator.describe_worker(*node, name.clone(), text.clone()).await;
-        if stored.is_err() {
-            description.lock().get_or_insert((name, text));
-        }
-        stored.map(drop)
+        let Some(newest) = newest else { return Ok(()) };
+        inner.orchestrator.describe_worker(*node, newest.0.clone(), newest.1.clone()).await?;
+        // Only now, because the call may fail or be cancelled.
+        description.lock().take_if(|waiting| *waiting == newest);
+        Ok(())
     }
 }

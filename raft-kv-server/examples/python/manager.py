@@ -29,7 +29,8 @@ def list_all(call, request, field):
 
 def decide(services, tasks, nodes):
     """Returns the changes that bring the tasks closer to the services."""
-    load = {node.id: 0 for node in nodes if node.state == pb.NODE_READY}
+    usable = {node.id for node in nodes if node.state == pb.NODE_READY and node.availability != pb.NODE_DRAIN}
+    load = {node.id: 0 for node in nodes if node.id in usable and node.availability == pb.NODE_ACTIVE}
     wanted = {}
     for service in services:
         try:
@@ -39,14 +40,24 @@ def decide(services, tasks, nodes):
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             logging.warning("the service %s is left as it is: %r", service.name, error)
             tasks = [task for task in tasks if task.service != service.key.id]
-    changes = []
+    changes, outdated, starting = [], {}, set()
     for task in tasks:
-        is_alive = task.node in load and task.status.state <= pb.TASK_RUNNING
-        if is_alive and wanted.get((task.service, task.slot)) == task.spec:
-            del wanted[task.service, task.slot]
-            load[task.node] += 1
-        else:
+        spec = wanted.get((task.service, task.slot))
+        is_running = task.status.state == pb.TASK_RUNNING
+        is_starting = task.status.state < pb.TASK_RUNNING and task.spec == spec
+        if task.node not in usable or spec is None or not (is_running or is_starting):
             changes.append(pb.Change(delete_task=task.id))
+            continue
+        del wanted[task.service, task.slot]
+        if task.node in load:
+            load[task.node] += 1
+        if is_starting:
+            starting.add(task.service)
+        elif task.spec != spec:
+            outdated[task.service] = task.id
+    # One outdated task of a service is replaced at a time, while all others run.
+    starting.update(service for service, _ in wanted)
+    changes += [pb.Change(delete_task=id) for service, id in outdated.items() if load and service not in starting]
     for (service, slot), spec in wanted.items() if load else []:
         node = min(load, key=load.get)
         load[node] += 1

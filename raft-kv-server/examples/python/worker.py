@@ -29,9 +29,10 @@ def run(tasks):
     statuses = []
     for task in tasks.values():
         # A task runs at most once, so one that ran before this worker's start is not started again.
-        if task.id not in processes and task.reported < states.TASK_RUNNING and task.desired == states.TASK_RUNNING:
+        if task.id not in processes and task.reported < states.TASK_STARTING and task.desired == states.TASK_RUNNING:
             try:
                 processes[task.id] = subprocess.Popen(shlex.split(task.spec.decode()))
+                processes[task.id].began = time.monotonic()
             except (OSError, ValueError, IndexError) as error:
                 logging.warning("task %s: %s", task.id, error)
                 processes[task.id] = None
@@ -39,7 +40,8 @@ def run(tasks):
         if task.desired > states.TASK_RUNNING:
             state = states.TASK_SHUTDOWN
         elif process and process.poll() is None:
-            state = states.TASK_RUNNING
+            # A command that ends at once never counts as running, so that a deployment stops at its first replica.
+            state = states.TASK_RUNNING if time.monotonic() > process.began + 1 else states.TASK_STARTING
         else:
             state = states.TASK_COMPLETE if process and process.returncode == 0 else states.TASK_FAILED
         if state > task.reported:

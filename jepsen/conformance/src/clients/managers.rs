@@ -126,7 +126,7 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
 
     // The tasks end with the test, because they wait for its directory to go.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());
-    let deploy = |server: &RaftKv, verb: &str, replicas: usize| -> Result<(), String> {
+    let deploy = |server: &RaftKv, verb: &str, command: &str, replicas: usize| -> Result<(), String> {
         let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
         fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
         wait_for("the service is stored", || {
@@ -141,7 +141,7 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
             list(server, &["task", "ls"], "tasks").filter(|all| all.len() == replicas && all.iter().all(runs))
         })
     };
-    deploy(&server, "create", 3)?;
+    deploy(&server, "create", &command, 3)?;
     let before = running(&server, 3, None)?;
 
     leader.kill();
@@ -155,7 +155,18 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
     // Both must connect again, with their new certificates.
     cli(&server, &["ca", "rotate", "--stolen", "--yes"])?;
     server.cluster.kill(0)?;
-    deploy(&server, "update", 4)?;
-    running(&server, 4, Some(&second))?;
+    deploy(&server, "update", &command, 4)?;
+    let before = running(&server, 4, Some(&second))?;
+
+    // A deployment that fails costs one replica.
+    deploy(&server, "update", "false", 4)?;
+    let kept = |tasks: &[Value]| tasks.iter().filter(|task| before.contains(task)).count();
+    wait_for("a task is replaced", || list(&server, &["task", "ls"], "tasks").filter(|all| kept(all) < 4))?;
+    deploy(&server, "update", &command, 4)?;
+    if kept(&running(&server, 4, Some(&second))?) != 3 {
+        return Err("the deployment has stopped more than one replica".into());
+    }
+    cli(&server, &["worker", "set", "worker-2", "--availability", "drain"])?;
+    running(&server, 0, None)?;
     Ok(1)
 }

@@ -29,9 +29,10 @@ type slot struct {
 
 // decide returns the changes that bring the tasks closer to the services.
 func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.NodeInfo) (changes []*pb.Change) {
-	load, wanted := map[string]int{}, map[slot]string{}
+	usable, load, wanted := map[string]bool{}, map[string]int{}, map[slot]string{}
 	for _, node := range nodes {
-		if node.State == pb.NodePresence_NODE_READY {
+		usable[node.Id] = node.State == pb.NodePresence_NODE_READY && node.Availability != pb.NodeAvailability_NODE_DRAIN
+		if usable[node.Id] && node.Availability == pb.NodeAvailability_NODE_ACTIVE {
 			load[node.Id] = 0
 		}
 	}
@@ -49,14 +50,23 @@ func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.Node
 			wanted[slot{service.Key.Id, number + 1}] = spec.Command
 		}
 	}
+	outdated, starting := map[string]string{}, map[string]bool{}
 	for _, task := range tasks {
-		_, isReady := load[task.Node]
 		command, isWanted := wanted[slot{task.Service, task.Slot}]
-		if isReady && isWanted && command == string(task.Spec) && task.Status.State <= pb.TaskState_TASK_RUNNING {
-			delete(wanted, slot{task.Service, task.Slot})
-			load[task.Node]++
-		} else {
+		isRunning := task.Status.State == pb.TaskState_TASK_RUNNING
+		isStarting := task.Status.State < pb.TaskState_TASK_RUNNING && command == string(task.Spec)
+		if !usable[task.Node] || !isWanted || !(isRunning || isStarting) {
 			changes = append(changes, &pb.Change{Change: &pb.Change_DeleteTask{DeleteTask: task.Id}})
+			continue
+		}
+		delete(wanted, slot{task.Service, task.Slot})
+		if _, isActive := load[task.Node]; isActive {
+			load[task.Node]++
+		}
+		if isStarting {
+			starting[task.Service] = true
+		} else if command != string(task.Spec) {
+			outdated[task.Service] = task.Id
 		}
 	}
 	if len(load) == 0 {
@@ -65,9 +75,16 @@ func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.Node
 	for slot, command := range wanted {
 		node := slices.MinFunc(slices.Collect(maps.Keys(load)), func(a, b string) int { return cmp.Compare(load[a], load[b]) })
 		load[node]++
+		starting[slot.service] = true
 		task := &pb.TaskRecord{Service: slot.service, Slot: slot.number, Spec: []byte(command), Node: node,
 			Desired: pb.TaskState_TASK_RUNNING, Status: &pb.TaskStatus{State: pb.TaskState_TASK_ASSIGNED}}
 		changes = append(changes, &pb.Change{Change: &pb.Change_CreateTask{CreateTask: &pb.CreateTaskRequest{Task: task}}})
+	}
+	// One outdated task of a service is replaced at a time, while all others run.
+	for service, id := range outdated {
+		if !starting[service] {
+			changes = append(changes, &pb.Change{Change: &pb.Change_DeleteTask{DeleteTask: id}})
+		}
 	}
 	return changes
 }

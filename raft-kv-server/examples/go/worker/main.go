@@ -28,7 +28,11 @@ var processes = map[string]*process{}
 func start(command string) *process {
 	ctx, stop := context.WithCancel(context.Background())
 	started := &process{stop: stop}
-	started.state.Store(int32(pb.TaskState_TASK_RUNNING))
+	started.state.Store(int32(pb.TaskState_TASK_STARTING))
+	// A command that ends at once never counts as running, so that a deployment stops at its first replica.
+	time.AfterFunc(time.Second, func() {
+		started.state.CompareAndSwap(int32(pb.TaskState_TASK_STARTING), int32(pb.TaskState_TASK_RUNNING))
+	})
 	go func() {
 		state := pb.TaskState_TASK_COMPLETE
 		if exec.CommandContext(ctx, "sh", "-c", "exec "+command).Run() != nil {
@@ -49,7 +53,7 @@ func run(tasks map[string]*pb.WorkerTask) (statuses []*pb.WorkerTaskStatus) {
 	}
 	for id, task := range tasks {
 		// A task runs at most once, so one that ran before this worker's start is not started again.
-		if processes[id] == nil && task.Reported < pb.TaskState_TASK_RUNNING && task.Desired == pb.TaskState_TASK_RUNNING {
+		if processes[id] == nil && task.Reported < pb.TaskState_TASK_STARTING && task.Desired == pb.TaskState_TASK_RUNNING {
 			processes[id] = start(string(task.Spec))
 		}
 		state := pb.TaskState_TASK_FAILED

@@ -1,9 +1,9 @@
 //! A manager. It keeps the replicas of each service running on workers, survives the death of a manager or a
-//! worker, and rolls back a deployment that fails to start.
+//! worker, deploys one replica at a time, and rolls back a deployment that fails to start.
 
 use std::time::Duration;
 
-use raft_kv::orchestration::{Clock, Kind, Leader, Next, Task, TaskState, WorkerState};
+use raft_kv::orchestration::{Availability, Clock, Kind, Leader, Next, Task, TaskState, WorkerState};
 use raft_kv::{Config, Error, Node};
 use raft_kv_server::listener::ClientListener;
 
@@ -46,14 +46,26 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         return roll_back.await.map(|()| Next::Idle);
     }
 
-    // Delete the tasks that are outdated, have ended, or whose worker is down.
-    let workers: Vec<_> = state.workers().filter(|worker| worker.state == WorkerState::Ready).collect();
+    // Delete the tasks that have ended, or whose worker is down or drained.
+    let mut workers: Vec<_> = state.workers().filter(|worker| worker.state == WorkerState::Ready).collect();
+    workers.retain(|worker| worker.availability != Availability::Drain);
+    let mut running = Vec::new();
     for task in &tasks {
+        let is_running = task.status.state == TaskState::Running;
         let has_ended = task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now();
         let is_lost = workers.iter().all(|worker| task.node != Some(worker.id));
-        if task.spec != image || task.slot > *replicas || has_ended || is_lost {
+        if (task.spec != image && !is_running) || task.slot > *replicas || has_ended || is_lost {
             leader.delete_task(&task.id).await?;
+        } else if is_running {
+            running.push(task);
         }
+    }
+
+    // Replace one outdated task at a time, while all others run.
+    workers.retain(|worker| worker.availability == Availability::Active);
+    let may_stop = running.len() as u64 == *replicas && !workers.is_empty();
+    if let Some(outdated) = running.iter().find(|task| may_stop && task.spec != image) {
+        leader.delete_task(&outdated.id).await?;
     }
 
     // Fill one empty slot. This is a change, so the function is called again.

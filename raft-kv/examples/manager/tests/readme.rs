@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::orchestration::{Kind, Orchestrator, SystemClock};
+use raft_kv::orchestration::{Availability, Kind, Orchestrator, SystemClock};
 use raft_kv::{Client, Role};
 use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
 use test_kit::{LIMIT, Process, free_addr, run, wait_for};
@@ -94,7 +94,20 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
 
     manager.kill();
     let (_manager, client) = start().await;
-    Orchestrator::new(client, SystemClock).save("web", &service("broken")).await.unwrap();
+    let orchestrator = Orchestrator::new(client, SystemClock);
+    let before = agent.tasks().clone();
+    orchestrator.save("web", &service("broken")).await.unwrap();
     work_until(&mut agent, "broken", 1).await;
     work_until(&mut agent, "web:1", 2).await;
+    assert!(
+        before.keys().any(|id| agent.tasks().contains_key(id)),
+        "the deployment has stopped all replicas"
+    );
+
+    let mut worker = orchestrator.worker(agent.id()).await.unwrap().unwrap();
+    worker.availability = Availability::Drain;
+    orchestrator.update_worker(worker).await.unwrap();
+    while !agent.tasks().is_empty() {
+        tokio::time::timeout(LIMIT, agent.next()).await.expect("the worker is drained").unwrap();
+    }
 }

@@ -16,6 +16,8 @@ from connection import connect
 
 # The process of each task that this worker has started; None if it could not be started.
 processes = {}
+# The requests for a session that got no beat. A slow manager may still carry one out, which looks like another worker.
+unanswered = 0
 
 
 def run(tasks):
@@ -53,6 +55,8 @@ def run(tasks):
 
 def work(channel, name):
     """Runs one session. It asks for the complete state, so it needs no token of an earlier one."""
+    global unanswered
+    unanswered, interval = min(unanswered + 1, 4), 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
     outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=pb.WorkerDescription(name=name))))
 
@@ -70,11 +74,13 @@ def work(channel, name):
         while time.monotonic() < deadline or not incoming.empty():
             try:
                 message = incoming.get(timeout=0.1)
+                deadline = max(deadline, time.monotonic() + interval / 2)
             except queue.Empty:
                 message = pb.ManagerSays()
             if message.HasField("ended"):
                 return message.ended.why
             if message.HasField("beat"):
+                unanswered -= 0 if interval else 1
                 interval = message.beat.milliseconds / 1000
                 next_beat = time.monotonic() + interval
                 deadline = next_beat + interval / 2  # leaves enough time to reach another manager
@@ -98,7 +104,9 @@ if __name__ == "__main__":
     for endpoint in itertools.cycle(sys.argv[3:]):
         with connect(sys.argv[1], endpoint) as channel:
             why = work(channel, sys.argv[2])
-        if why in (pb.WORKER_ENDED_TAKEN, pb.WORKER_ENDED_MISTAKE):
+        if why == pb.WORKER_ENDED_TAKEN and unanswered:
+            unanswered -= 1
+        elif why in (pb.WORKER_ENDED_TAKEN, pb.WORKER_ENDED_MISTAKE):
             run({})
             sys.exit(f"the session has ended: {pb.WorkerEndedWhy.Name(why)}")
         time.sleep(0.5)

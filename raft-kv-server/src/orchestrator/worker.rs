@@ -106,6 +106,8 @@ async fn serve(
         tokio::select! {
             ended = run_session(&service.dispatcher, node, requests, &messages) => ended,
             () = service.departure() => again,
+            // A session that is still being opened must not replace the worker's next one.
+            () = messages.closed() => Ok(()),
         }
     } else {
         again
@@ -222,7 +224,6 @@ async fn run_session(
                 }
             }
             () = sleep_until(until) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
-            () = messages.closed() => return Ok(()),
         }
     }
 }

@@ -46,6 +46,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// A manager has half of a heartbeat interval to respond, so that more than one interval is left for a move. If the
 /// next one is late, too, the cause may be the network or the load, and the time doubles up to this factor.
 const MAX_SLOWNESS: u32 = 8;
+/// How many unanswered requests for a session are remembered.
+const MAX_UNANSWERED_OPENS: u32 = 4;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
@@ -60,6 +62,9 @@ pub struct WorkerClient {
     beat: Duration,
     /// The factor of the time that a manager has to respond.
     slowness: u32,
+    /// The requests for a session that got no beat. A slow manager may still carry one out, which ends the current
+    /// session as if another worker had taken it.
+    unanswered_opens: u32,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -133,6 +138,7 @@ impl Reporter {
 struct SessionConnection {
     outgoing: mpsc::Sender<WorkerSays>,
     incoming: Streaming<ManagerSays>,
+    has_beat: bool,
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
@@ -178,6 +184,7 @@ impl WorkerClient {
             pause: PAUSE,
             beat: CONNECT_TIMEOUT,
             slowness: 1,
+            unanswered_opens: 0,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -303,6 +310,7 @@ impl WorkerClient {
         let (outgoing, receiver) = mpsc::channel(16);
         let open = WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
         outgoing.try_send(WorkerSays { says: Some(Says::Open(open)) }).expect("space for the first message");
+        self.unanswered_opens = (self.unanswered_opens + 1).min(MAX_UNANSWERED_OPENS);
         let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
         let opened =
             timeout(CONNECT_TIMEOUT, stub.session(ReceiverStream::new(receiver))).await.map_err(within)?;
@@ -311,6 +319,7 @@ impl WorkerClient {
         Ok(SessionConnection {
             outgoing,
             incoming,
+            has_beat: false,
             beat_at: now + self.beat,
             asked: Some(now),
             unacknowledged: None,
@@ -354,6 +363,9 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
+                if !std::mem::replace(&mut connection.has_beat, true) {
+                    self.unanswered_opens -= 1;
+                }
                 self.beat = Duration::from_millis(beat.milliseconds.max(1).into());
                 connection.beat_at = connection.beat_at.min(Instant::now() + self.beat);
                 SessionEvent::Nothing
@@ -371,6 +383,10 @@ impl WorkerClient {
                 SessionEvent::Nothing
             }
             ManagerMessage::Ended(ended) => match ended.why() {
+                WorkerEndedWhy::WorkerEndedTaken if self.unanswered_opens > 0 => {
+                    self.unanswered_opens -= 1;
+                    SessionEvent::Disconnected
+                }
                 WorkerEndedWhy::WorkerEndedTaken => SessionEvent::Ended(Ended::Taken),
                 WorkerEndedWhy::WorkerEndedMistake => SessionEvent::Ended(Ended::Mistake),
                 WorkerEndedWhy::WorkerEndedAgain | WorkerEndedWhy::WorkerEndedSilent => {

@@ -25,6 +25,9 @@ type process struct {
 // The process of each task that this worker has started.
 var processes = map[string]*process{}
 
+// The requests for a session that got no beat. A slow manager may still carry one out, which looks like another worker.
+var unanswered int
+
 func start(command string) *process {
 	ctx, stop := context.WithCancel(context.Background())
 	started := &process{stop: stop}
@@ -102,6 +105,9 @@ func work(certDir, name, endpoint string) error {
 	session.Send(&pb.WorkerSays{Says: &pb.WorkerSays_Open{Open: &pb.WorkerOpen{Description: &pb.WorkerDescription{Name: name}}}})
 	tasks, isComplete, check := map[string]*pb.WorkerTask{}, false, time.Tick(100*time.Millisecond)
 	var beat <-chan time.Time
+	var beatAt time.Time
+	var interval time.Duration
+	unanswered = min(unanswered+1, 4)
 	for {
 		select {
 		case <-ctx.Done():
@@ -117,15 +123,21 @@ func work(certDir, name, endpoint string) error {
 				session.Send(&pb.WorkerSays{Says: &pb.WorkerSays_Report{Report: report}})
 			}
 		case message := <-incoming:
-			if why := message.GetEnded().GetWhy(); why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN || why == pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE {
+			if why := message.GetEnded().GetWhy(); why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN && unanswered > 0 {
+				unanswered--
+			} else if why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN || why == pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE {
 				run(nil)
 				log.Fatalf("the session has ended: %v", why)
 			}
 			if message.GetBeat() != nil {
-				interval := time.Duration(message.GetBeat().Milliseconds) * time.Millisecond
+				if interval == 0 {
+					unanswered--
+				}
+				interval = time.Duration(message.GetBeat().Milliseconds) * time.Millisecond
 				beat = time.After(interval)
-				silence.Reset(interval * 3 / 2) // leaves enough time to reach another manager
+				beatAt = time.Now().Add(interval)
 			}
+			silence.Reset(max(time.Until(beatAt), 0) + interval/2) // leaves enough time to reach another manager
 			if update := message.GetUpdate(); update != nil {
 				if len(update.AppliesTo) == 0 {
 					clear(tasks)

@@ -119,6 +119,7 @@ pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
     let integrations = if tier == Tier::Test { Integrations::Without } else { Integrations::With };
     let mut command = unoptimized(workspace, "test", integrations);
     command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+    command.args((tier == Tier::All).then_some("--features=raft-kv-conformance/rust-client"));
     command.arg("--workspace").args(tier.excluded().flat_map(|package| ["--exclude", package]));
     command
 }

@@ -11,7 +11,9 @@ use std::{fs, thread};
 use crate::files;
 use crate::workspace::{Optimize, Workspace, run};
 
-/// The least number of groups. The compiler needs about 2.5 GB for the largest.
+/// The most memory that the compiler needs for a group, in KiB.
+const GROUP_KIB: usize = 2 * 1024 * 1024;
+/// The least number of groups.
 const MIN_GROUPS: usize = 4;
 /// The number of groups with full optimization. It decides what is inlined, so it is the same on every machine.
 const MAX_GROUPS: usize = 25;
@@ -156,7 +158,7 @@ impl Sources {
     }
 
     fn compile(&self, scratch: &Path, optimize: Optimize) -> Result<(), String> {
-        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let cores = usable_cores();
         let count = match optimize {
             Optimize::Little => cores.clamp(MIN_GROUPS, MAX_GROUPS),
             Optimize::Fully => MAX_GROUPS,
@@ -198,6 +200,14 @@ impl Sources {
         compiler.arg("-I").arg(self.zstd.join("zstd/lib"));
         run(compiler.arg("-c").arg(format!("{number}.cc")).arg("-o").arg(format!("{number}.o"))).map(drop)
     }
+}
+
+/// The number of compilers for which this machine has processors and memory.
+fn usable_cores() -> usize {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let available = memory.split_whitespace().skip_while(|word| *word != "MemAvailable:").nth(1);
+    available.and_then(|kib| kib.parse::<usize>().ok()).map_or(cores, |kib| (kib / GROUP_KIB).clamp(1, cores))
 }
 
 /// At most `count` source files that together include those in RocksDB's list, and one for its version.

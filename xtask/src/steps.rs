@@ -150,7 +150,7 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let (tier, steps) = select(&arguments)?;
     let run = Run { workspace, tier, filter: arguments.value("--filter").unwrap_or_default() };
     let mut needs = setup::BUILD.to_vec();
-    needs.extend((tier >= Tier::Ci).then_some(&PROTOC));
+    needs.extend((tier == Tier::All).then_some(&PROTOC));
     needs.extend(steps.iter().filter(|step| setup::unavailable(step.1).is_none()).flat_map(|step| step.1));
     setup::install(&needs)?;
     eprintln!("build cache: {}", workspace.target.display());
@@ -173,8 +173,11 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     }
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
     lines.iter().for_each(|line| println!("  {line}"));
-    if words.is_empty() && is_built {
-        let more = tests_in_sources(workspace)?.saturating_sub(total.passed + total.failed);
+    if words.is_empty()
+        && is_built
+        && let Ok(all) = tests_in_sources(workspace)
+    {
+        let more = all.saturating_sub(total.passed + total.failed);
         println!(
             "`cargo xtask test --ci` adds about {} tests, and faults of disks and networks",
             more / 10 * 10

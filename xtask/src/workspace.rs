@@ -70,7 +70,7 @@ impl Workspace {
     /// The variables with which cargo links RocksDB instead of compiling it.
     pub fn rocksdb_variables(&self, optimize: Optimize) -> Vec<(&'static str, OsString)> {
         let directory = self.rocksdb(optimize);
-        let is_static = !directory.join("librocksdb.so").exists();
+        let is_static = directory.join("librocksdb.a").exists() || !directory.join("librocksdb.so").exists();
         let mut variables = vec![("ROCKSDB_LIB_DIR", directory.into())];
         variables.extend(is_static.then(|| ("ROCKSDB_STATIC", "1".into())));
         variables

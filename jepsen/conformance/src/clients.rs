@@ -6,6 +6,7 @@ pub mod etcd_tests;
 pub mod etcdctl;
 pub mod go;
 pub mod managers;
+#[cfg(feature = "rust-client")]
 pub mod rust;
 pub mod scripts;
 

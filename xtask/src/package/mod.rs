@@ -39,6 +39,9 @@ pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 
 /// Builds all packages in `out`. Returns their names.
 fn build(workspace: &Workspace, profile: &str, out: &Path) -> Result<Vec<String>, String> {
+    if workspace.given_rocksdb().is_some() {
+        return Err("packages must not depend on a library of this machine; unset ROCKSDB_LIB_DIR".to_owned());
+    }
     setup::install(&[&setup::PACKAGERS])?;
     let program = server::build(workspace, profile)?;
     builds::reject_test_hooks(&program)?;

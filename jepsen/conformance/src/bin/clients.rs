@@ -6,9 +6,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use raft_kv_conformance::clients::{
-    ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, rust, scripts,
-};
+use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, scripts};
 
 const ALL: [&str; 14] = [
     "etcdctl",
@@ -55,7 +53,10 @@ async fn main() -> ExitCode {
         let began = Instant::now();
         let outcome = match name.as_str() {
             "etcdctl" => etcdctl::run(&setting).await,
-            "rust" => rust::run(&setting).await.map(|()| 1),
+            #[cfg(feature = "rust-client")]
+            "rust" => raft_kv_conformance::clients::rust::run(&setting).await.map(|()| 1),
+            #[cfg(not(feature = "rust-client"))]
+            "rust" => Err("this program was built without the feature rust-client".to_owned()),
             "python" => scripts::python(&setting).await.map(|()| 1),
             "node" => scripts::node(&setting).await.map(|()| 1),
             "patroni" => scripts::patroni(&setting).await.map(|()| 1),

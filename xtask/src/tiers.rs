@@ -14,7 +14,8 @@ pub enum Tier {
     All,
 }
 
-/// The packages that the first tier does not build, each with the first one that does.
+/// The packages that the first tier does not build, each with the first one that does. All packages of `up` must
+/// stay: without one, cargo compiles some shared crates differently, and so all that depends on them again.
 const LATER_PACKAGES: &[(&str, Tier)] = &[
     ("raft-kv-benches", Tier::All),
     ("raft-kv-checker", Tier::Ci),
@@ -22,7 +23,6 @@ const LATER_PACKAGES: &[(&str, Tier)] = &[
     ("raft-kv-fuzz", Tier::Ci),
     ("raft-kv-jepsen", Tier::Ci),
     ("raft-kv-manager-example", Tier::Ci),
-    ("raft-kv-orchestrator-example", Tier::Ci),
 ];
 
 /// Tests that take many seconds each.

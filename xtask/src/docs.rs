@@ -14,6 +14,14 @@ use crate::{check, files};
 const MDBOOK: Tool =
     Tool { name: "mdbook", version: "0.5.4", options: &["--no-default-features", "--features", "search"] };
 
+/// A newer version of a crate can compile and still behave differently.
+const CLUSTER_TEST: &str = r#"#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_serves() {
+    let cluster = raft_kv::testing::cluster(3).await.unwrap();
+    cluster.node(2).client().put("key", "value").await.unwrap();
+}
+"#;
+
 /// Checks the links and builds the site. Returns the path of its first page.
 pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     check::links(workspace)?;
@@ -25,7 +33,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
 }
 
 /// Writes the programs of the documentation into a project of its own, which gets the newest versions of
-/// all crates, as that of a reader would. Returns the command that checks it.
+/// all crates, as that of a reader would. Returns the command that builds them, and starts a cluster.
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
@@ -57,9 +65,11 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     write("src/worker.rs", &block("orchestrate/workers", "rust", "Agent")?)?;
     let scheduler = block("orchestrate/services", "rust", "controller")?;
     write("src/lib.rs", &format!("pub mod listener;\npub mod tasks;\npub mod worker;\n\n{scheduler}"))?;
+    write("tests/cluster.rs", CLUSTER_TEST)?;
     write("tests/simulation.rs", &block("orchestrate/testing", "rust", "Simulation")?)?;
     let mut command = workspace.cargo();
-    command.args(["check", "--tests", "--manifest-path"]).arg(project.join("Cargo.toml"));
+    command.args(["test", "--tests", "--manifest-path"]).arg(project.join("Cargo.toml"));
+    command.args(["--config=profile.dev.debug=false", "a_cluster_serves"]);
     Ok(command)
 }
 

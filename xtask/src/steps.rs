@@ -105,7 +105,7 @@ const ALL: &[Step] = &[
         command.arg("--workload=register,append,set,lease,tasks,workers,feed");
         counted(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
     }),
-    Step("the program in the documentation compiles", &[], |run| {
+    Step("the programs in the documentation, with the newest crates", &[], |run| {
         counted(&mut docs::linked_program(run.workspace)?)
     }),
     Step("documentation without warnings", &[], |run| {

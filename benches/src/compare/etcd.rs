@@ -103,8 +103,8 @@ pub fn certificates(dir: &Path) -> Result {
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "root");
-    let root = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-    let key = KeyPair::generate()?;
+    let root = CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()])?.signed_by(&key, &root)?;
     for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())] {
         fs::write(dir.join(name), text).map_err(|error| format!("{name}: {error}"))?;

@@ -204,8 +204,12 @@ mod tests {
         };
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let ca = CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = CertificateParams::new(["peer".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
         let files = KeyPairFiles { cert: write("cert", cert.pem()), key: write("key", key.serialize_pem()) };
         let mut settings = PeerCertificates {

@@ -9,7 +9,7 @@ pub struct NodeKey(KeyPair);
 impl NodeKey {
     /// Generates a P-256 key.
     pub fn generate() -> Self {
-        Self(KeyPair::generate().expect("the system can generate keys"))
+        Self(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system can generate keys"))
     }
 
     /// Restores a key from the value of [`der`](Self::der).

@@ -56,7 +56,8 @@ pub struct RootKey {
 impl RootKey {
     /// Creates a new root for `cluster`: P-256, self-signed, valid until 20 years after `now`.
     pub fn generate(cluster: ClusterId, now: SystemTime) -> Self {
-        let key = KeyPair::generate().expect("the system can generate keys");
+        let key =
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system can generate keys");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         // Each root has its own name. Otherwise verifiers would try all orders of a chain of

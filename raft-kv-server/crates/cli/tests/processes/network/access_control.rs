@@ -295,7 +295,7 @@ fn certificates(
         }
     };
     let self_signed = {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let cert = params(&one, |_| {}).self_signed(&key).unwrap();
         PresentedCertificate { chain: vec![cert.der().to_vec()], key: key.serialize_der() }
     };

@@ -30,7 +30,7 @@ struct SigningCase {
 }
 
 fn request(change: impl Fn(&mut CertificateParams)) -> Vec<u8> {
-    sign_request(&KeyPair::generate().unwrap(), change)
+    sign_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), change)
 }
 
 fn sign_request(key: &KeyPair, change: impl Fn(&mut CertificateParams)) -> Vec<u8> {
@@ -410,7 +410,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
             // Each renewal uses the latest certificate, because an older one can't be used to
             // renew.
             let client = Client::connect(&at, own.clone()).await.unwrap();
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let renewed = client.trust(CaRequest::Renew { request: sign_request(&key, change).into() }).await;
             let (_, reply) = renewed.unwrap_or_else(|error| panic!("{what}: {error}"));
             let CaResponse::Certificate { chain, .. } = reply else { panic!("{what}: {reply:?}") };

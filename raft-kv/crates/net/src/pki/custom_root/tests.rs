@@ -40,11 +40,11 @@ fn direct_root_of(key: KeyPair, change: impl FnOnce(&mut CertificateParams)) -> 
 }
 
 fn root(change: impl FnOnce(&mut CertificateParams)) -> TestCertificate {
-    direct_root_of(KeyPair::generate().unwrap(), change)
+    direct_root_of(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), change)
 }
 
 fn under(above: &TestCertificate, change: impl FnOnce(&mut CertificateParams)) -> TestCertificate {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = params("intermediate", Some(1), 400);
     change(&mut params);
     let issuer = Issuer::from_params(&above.params, &above.key);

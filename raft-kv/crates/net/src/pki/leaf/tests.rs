@@ -69,7 +69,7 @@ fn hosts_are_split_by_what_clients_ask_for() {
 }
 
 fn hostile(change: impl FnOnce(&mut CertificateParams)) -> (KeyPair, Vec<u8>) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     change(&mut params);
@@ -154,7 +154,7 @@ fn an_identity_is_read_strictly() {
     let root = RootKey::generate(ClusterId(0xc1), at(NOW));
     assert!(Identity::from_cert(root.cert_der()).is_err());
     assert!(Identity::from_cert(b"x").is_err());
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let check = |names: &[(DnType, &str)], good: bool| {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();

@@ -3,8 +3,13 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::orchestration::{Availability, Kind, Orchestrator, SystemClock};
+use raft_kv::orchestration::{Availability, Object, ObjectKey, Orchestrator, SystemClock};
 use raft_kv::{Client, Role};
+use raft_kv_grpc::orchestration_messages as messages;
+use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{CreateObjectRequest, UpdateNodeRequest, UpdateObjectRequest};
+use raft_kv_grpc::worker_client::channel;
 use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
 use test_kit::{LIMIT, Process, free_addr, run, wait_for};
 
@@ -29,16 +34,6 @@ fn the_counter_survives_a_restart() {
     for expect in ["start number 1", "start number 2"] {
         assert_eq!(run(&counter, &[]).unwrap().success().unwrap().trim(), expect);
     }
-}
-
-#[derive(serde::Serialize, serde::Deserialize)]
-struct Service {
-    image: String,
-    replicas: u64,
-}
-
-impl Kind for Service {
-    const NAME: &str = "service";
 }
 
 /// Works until it has this many tasks of `image`. Those of the image `broken` fail.
@@ -67,23 +62,26 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
             loop {
                 if let Ok(client) = Client::connect(std::slice::from_ref(&addr), credentials.clone()).await
                     && client.get("ready").await.is_ok()
+                    && let Ok(grpc) = channel(&client_addr, &credentials).await
                 {
-                    return client;
+                    return (client, grpc);
                 }
                 tokio::time::sleep(PAUSE).await;
             }
         };
         (manager, tokio::time::timeout(LIMIT, connect).await.expect("the manager serves"))
     };
-    let service = |image: &str| Service { image: image.into(), replicas: 2 };
+    let key = ObjectKey::new("service", "web");
+    let spec = |image: &str| format!(r#"{{"image": "{image}", "replicas": 2}}"#);
 
-    let (mut manager, client) = start().await;
+    let (mut manager, (client, grpc)) = start().await;
     let config = Config::new(dir.path().join("worker"), "worker").manager(&member_addr, &client_addr);
     let mut agent = Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
     let orchestrator = Orchestrator::new(client, SystemClock);
-    orchestrator.save("web", &service("web:1")).await.unwrap();
+    let object = Some(messages::object(Object::new(key.clone(), "web", spec("web:1"))));
+    StateClient::new(grpc).create(CreateObjectRequest { object, ..Default::default() }).await.unwrap();
     let is_deployed = async {
-        while orchestrator.named::<Service>("web").await.unwrap().unwrap().status != "web:1" {
+        while orchestrator.object(&key).await.unwrap().unwrap().status != "web:1" {
             tokio::time::sleep(PAUSE).await;
         }
     };
@@ -93,10 +91,15 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     }
 
     manager.kill();
-    let (_manager, client) = start().await;
+    let (_manager, (client, grpc)) = start().await;
     let orchestrator = Orchestrator::new(client, SystemClock);
     let before = agent.tasks().clone();
-    orchestrator.save("web", &service("broken")).await.unwrap();
+    let service = orchestrator.object(&key).await.unwrap().unwrap();
+    let object = Some(messages::object(Object { spec: spec("broken").into(), ..service }));
+    StateClient::new(grpc.clone())
+        .update(UpdateObjectRequest { object, ..Default::default() })
+        .await
+        .unwrap();
     work_until(&mut agent, "broken", 1).await;
     work_until(&mut agent, "web:1", 2).await;
     assert!(
@@ -106,7 +109,8 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
 
     let mut worker = orchestrator.worker(agent.id()).await.unwrap().unwrap();
     worker.availability = Availability::Drain;
-    orchestrator.update_worker(worker).await.unwrap();
+    let node = Some(messages::node(worker));
+    TasksClient::new(grpc).update_node(UpdateNodeRequest { node, ..Default::default() }).await.unwrap();
     while !agent.tasks().is_empty() {
         tokio::time::timeout(LIMIT, agent.next()).await.expect("the worker is drained").unwrap();
     }

@@ -201,8 +201,7 @@ impl Cluster {
         let mut command = self.member_command();
         command.args(["--name", &name]);
         match self.managers {
-            None => command.args(["--listen-addr", &addr, "--etcd-addr", "127.0.0.1:0"]),
-            // Workers store these addresses, so they must stay the same after a restart.
+            None => command.args(["--listen-addr", &addr, "--etcd-addr", &free_addr()?.to_string()]),
             Some(_) => command.args(["--listen", &addr, "--etcd", &free_addr()?.to_string()]),
         };
         command.args(options);

@@ -45,7 +45,7 @@ fn verify(folder: &Path) -> Value {
 
 fn restore(folder: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
     let listen = free_address();
-    let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
+    let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", &free_address()];
     cli_on(dir, &[&["backup", "restore", path_str(folder)], &place[..], more].concat())
 }
 

@@ -22,7 +22,7 @@ fn verify(file: &Path, more: &[&str]) -> CommandOutput {
 }
 
 fn restore_args<'a>(file: &'a Path, dir: &'a Path, listen: &'a str) -> Vec<&'a str> {
-    let place = ["--name", "new", "--listen-addr", listen, "--etcd-addr", "127.0.0.1:0", "--json"];
+    let place = ["--name", "new", "--listen-addr", listen, "--etcd-addr", free_address().leak(), "--json"];
     [&["backup", "restore", path_str(file), "--data-dir", path_str(dir)], &place[..]].concat()
 }
 

@@ -49,7 +49,7 @@ impl Cluster {
         let last_addr = listen_addr.parse().unwrap();
         let relay = capture.relay(Protocol::Udp, "last", last_addr);
         let mut start = command(&["start", "--name", "last", "--listen-addr", &listen_addr]);
-        start.args(["--advertise-addr", &relay.addr.to_string(), "--etcd-addr", "127.0.0.1:0"]);
+        start.args(["--advertise-addr", &relay.addr.to_string(), "--etcd-addr", &free_address()]);
         start.args(["--join", &one.addr]).env(TOKEN, one.token());
         let last = Member::start_command(start, &folder.path().join("last")).unwrap();
         one.wait_for_voters(3);

@@ -85,7 +85,7 @@ fn restore(file: &Path, data_dir: &Path) -> CommandOutput {
     let addr = free_address();
     cli_on(
         data_dir,
-        &["backup", "restore", path_str(file), "--listen-addr", &addr, "--etcd-addr", "127.0.0.1:0"],
+        &["backup", "restore", path_str(file), "--listen-addr", &addr, "--etcd-addr", &free_address()],
     )
 }
 

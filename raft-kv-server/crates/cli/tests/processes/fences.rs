@@ -89,7 +89,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     member.kill();
     let restore =
         ["backup", "restore", &path("backup"), "--key-file", &path("key"), "--data-dir", &path("new")];
-    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0", "--json"];
+    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address(), "--json"];
     assert_eq!(raft_kv(&[&restore[..], &place].concat()).json()["closed_fences"], 1);
     let member = Member::restart(&folder.path().join("new"));
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {

@@ -59,7 +59,7 @@ fn check_secrets(member: &Member, folder: &Path) {
 fn restore(folder: &Path, source: &str) -> Member {
     let [source, key, data_dir] = [source, "backup.key", "restored"].map(|name| folder.join(name));
     let restore = ["backup", "restore", path_str(&source), "--key-file", path_str(&key)];
-    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
+    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address()];
     cli_on(&data_dir, &[&restore[..], &place].concat()).assert_success();
     Member::restart(&data_dir)
 }
@@ -69,7 +69,7 @@ fn data_directories_of_earlier_builds_are_opened() {
     check(|folder| {
         let addr = free_address();
         let words =
-            ["start", "--listen-addr", &addr, "--advertise-addr", &addr, "--etcd-addr", "127.0.0.1:0"];
+            ["start", "--listen-addr", &addr, "--advertise-addr", &addr, "--etcd-addr", &free_address()];
         let member = Member::start(&words, &folder.join("data")).unwrap();
         assert_eq!(member.value("app/unflushed"), "logged");
         // A restore drops the history, but a restart does not.

@@ -43,7 +43,7 @@ pub fn cli_on(data_dir: &Path, words: &[&str]) -> CommandOutput {
 pub fn new_member(name: &str, options: &[&str]) -> Command {
     let mut command = command(&["start", "--name", name, "--listen-addr", &free_address()]);
     if !options.contains(&"--etcd-addr") {
-        command.args(["--etcd-addr", "127.0.0.1:0"]);
+        command.args(["--etcd-addr", &free_address()]);
     }
     command.args(options);
     command

@@ -18,8 +18,9 @@ fn same_settings_start_a_member_again() {
     let config = folder.path().join("raft-kv.toml");
     let text = format!(
         "name = \"two\"\njoin = [\"{}\"]\ntoken-file = \"{token}\"\nlisten-addr = \"127.0.0.1:1\"\n\
-         etcd-addr = \"127.0.0.1:0\"\nscrub-rate = \"8MiB\"\n",
-        one.addr
+         etcd-addr = \"{}\"\nscrub-rate = \"8MiB\"\n",
+        one.addr,
+        free_address()
     );
     fs::write(&config, text).unwrap();
     let data_dir = folder.path().join("two");

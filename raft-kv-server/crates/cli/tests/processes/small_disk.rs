@@ -19,7 +19,7 @@ pub fn with_small_disk(name: &str, mib: usize, test: impl FnOnce(&Path)) {
     let script = format!("mount -t tmpfs -o size={mib}m,mode=0700 none \"${DISK_VARIABLE}\" && exec \"$@\"");
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script, "sh"]);
-    command.arg(std::env::current_exe().unwrap()).args(["--exact", name, "--nocapture"]);
+    command.arg(std::env::current_exe().unwrap()).args(["--exact", name, "--include-ignored", "--nocapture"]);
     command.env(DISK_VARIABLE, folder.path());
     let ended = run(command, &[]);
     assert!(

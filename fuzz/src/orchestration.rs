@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv_orchestration::{
     AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page,
-    Queue, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
+    Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
 };
 use raft_kv_sim::limits::ORCHESTRATION_PREFIX;
 use raft_kv_types::error::{Error, Rejection};
@@ -243,7 +243,6 @@ const PLACES: &[&str] = &[
     "_rk/e/no-capacity/s",
     "_rk/f",
     "_rk/k",
-    "_rk/q/work",
 ];
 
 /// Reads and changes everything while one key has the value `bytes`.
@@ -276,7 +275,6 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     let _ = done(orch.workers(Page::all()));
     let alerts = Alerts::new(keys.clone(), StoppedClock);
     let _ = (done(alerts.all()), done(alerts.raise(AlertKind::NoCapacity, "s", "again")));
-    let _ = run(Queue::new(keys.clone(), "work", "_rk/t/").next());
     // A session waits for data that it cannot read, and sends the rest.
     let opened = done(Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None));
     if let Ok(mut session) = opened {

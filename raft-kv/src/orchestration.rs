@@ -50,22 +50,6 @@
 //! }
 //! ```
 //!
-//! # A work queue
-//!
-//! ```no_run
-//! # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-//! use raft_kv::orchestration::{Queue, QueueItem};
-//!
-//! let mut queue = Queue::new(client.clone(), "scheduler", "services/");
-//! loop {
-//!     match queue.next().await? {
-//!         QueueItem::Restart => {} // All existing keys follow. Discard what you know.
-//!         QueueItem::Key(key) => println!("{:?}", client.get(key).await?),
-//!     }
-//! }
-//! # }
-//! ```
-//!
 //! # Alerts
 //!
 //! ```no_run
@@ -91,9 +75,9 @@ use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
     ChangedItem, Clock, Controller, Fence, FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext,
-    ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem,
-    Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, WatchStream, Worker, WorkerState,
-    describe, is_index_key, run_while_leader, session,
+    ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy,
+    TaskState, TaskStatus, Transaction, Typed, WatchStream, Worker, WorkerState, describe, is_index_key,
+    run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};

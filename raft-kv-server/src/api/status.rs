@@ -106,7 +106,7 @@ pub fn rejected(rejection: Rejection) -> Status {
         Rejection::ResponseTooLarge { .. }
         | Rejection::InsufficientDiskSpace { .. }
         | Rejection::LimitExceeded { .. }
-        | Rejection::TooManyNames { .. }
+        | Rejection::TooManyFences { .. }
         | Rejection::TooManySessions => return with_own_text(ResourceExhausted),
         Rejection::ReservedPrefix => return with_own_text(PermissionDenied),
         Rejection::VersionConflict { .. }

@@ -63,11 +63,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::StaleLeader { decided: 1, applied: 2 }, Unavailable, "etcdserver: leader changed"),
         (Rejection::SessionReplaced, Aborted, "[this session was replaced"),
         (Rejection::TooManySessions, ResourceExhausted, "[this member has the maximum"),
-        (
-            Rejection::TooManyNames { what: "fences".into(), max: 5 },
-            ResourceExhausted,
-            "[the cluster already has 5",
-        ),
+        (Rejection::TooManyFences { max: 5 }, ResourceExhausted, "[the cluster already has 5"),
         (Rejection::ReservedPrefix, PermissionDenied, "[keys with the prefix \"_rk/\""),
         (Rejection::VersionConflict { what: "a".into(), given: 1, stored: 2 }, Aborted, "[a was changed"),
         (

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use raft_kv_types::error::Error;
 use raft_kv_types::{Event, EventKind, Revision, WatchBatch, WatchRequest};
@@ -124,10 +123,9 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         let mut listed = Vec::new();
         for family in FAMILIES {
             let page = if revision == 0 { Page::all() } else { Page::at(revision) };
-            let found = page::keys(store, family.keys(), page).await?;
+            let found = page::items(store, family.keys(), page, |key| Some([key.clone()])).await?;
             revision = found.revision;
-            let keys: Vec<Bytes> = found.kvs.into_iter().map(|kv| kv.key).collect();
-            listed.extend(page::read_all(store, &keys, revision).await?.into_iter().flatten());
+            listed.extend(found.items.into_iter().flatten().flatten());
         }
         self.unreported.extend(Arc::make_mut(&mut self.state).replace(revision, listed));
         self.needs_listing = false;

@@ -29,7 +29,7 @@ impl Fence {
     /// # Errors
     /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if this term
     /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, or a
-    /// name that is empty or too long; [`Rejection::TooManyNames`]; errors of the store.
+    /// name that is empty or too long; [`Rejection::TooManyFences`]; errors of the store.
     pub async fn acquire<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
         raise(store, key_of(name, term)?, term).await
     }

@@ -220,7 +220,3 @@ pub fn fence(name: &str) -> Bytes {
 pub fn store_fence() -> Bytes {
     key(KeyFamily::Fence, &[])
 }
-/// The progress of a queue.
-pub fn cursor(queue: &str) -> Bytes {
-    key(KeyFamily::Cursor, &[queue])
-}

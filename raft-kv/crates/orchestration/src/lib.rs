@@ -10,7 +10,7 @@
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
 //! | `typed`, `index` | objects as Rust types, and their indexes |
 //! | `orchestrator`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
-//! | `change_stream`, `queue`, `page`, `selection` | watches, work queues and listings |
+//! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_state` | a copy of the state in memory |
 //! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
 //! | [`session`] | the connection of a worker: its tasks, and its reports |
@@ -49,7 +49,6 @@ mod object_records;
 mod objects;
 mod orchestrator;
 mod page;
-mod queue;
 mod rules;
 mod selection;
 pub mod session;
@@ -77,7 +76,6 @@ pub use index::Index;
 pub use leadership::{LeaderContext, run_while_leader};
 pub use orchestrator::{Change, Changed, Orchestrator};
 pub use page::{ListPage, Page};
-pub use queue::{Queue, QueueItem};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use raft_kv_types::{Alert, AlertKind};
 pub use selection::{ObjectBy, TaskBy};

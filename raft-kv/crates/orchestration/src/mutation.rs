@@ -31,8 +31,6 @@ raft_kv_types::mutations! {
     MonitorSkipsEndedSessions,
     /// The leader never resolves an alert.
     AlertNeverEnds,
-    /// A key that changes while it is being processed is not processed again.
-    QueueDropsChange,
     /// A watch of tasks does not report their status.
     WatchOmitsStatus,
     /// Two objects get the same value of a unique index.

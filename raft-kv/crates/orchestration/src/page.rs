@@ -148,19 +148,6 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     Ok(items)
 }
 
-/// Reads any number of keys at one revision.
-pub async fn read_all<S: KeyValueStore>(
-    store: &S,
-    keys: &[Bytes],
-    revision: Revision,
-) -> Result<Vec<Option<KeyValue>>, Error> {
-    let mut all = Vec::with_capacity(keys.len());
-    for keys in keys.chunks(MAX_ORCHESTRATION_READ_KEYS) {
-        all.extend(read_keys(store, keys, revision, false).await?.1);
-    }
-    Ok(all)
-}
-
 fn behind(key: &Bytes) -> Bytes {
     let mut next = key.to_vec();
     next.push(0);

@@ -41,7 +41,7 @@ pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
 /// authentication, this also limits its deletes, transactions and undos, and the changes since the revision of
 /// its new rollback point. Every [`VALUE_READ_BYTES`] of a value count as another key.
 pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
-/// Maximum number of fences, and also of queues with a stored cursor.
+/// Maximum number of fences.
 pub const MAX_FENCES: usize = 1_000;
 /// Maximum number of clients whose last response is kept for retries.
 pub const MAX_RETRY_CLIENTS: u64 = 10_000;

@@ -530,14 +530,12 @@ pub enum Rejection {
     /// The member has the maximum number of worker sessions.
     #[error("this member has the maximum number of worker sessions; connect to another member")]
     TooManySessions,
-    /// The cluster has the maximum number of fences, or of queues with a stored cursor.
+    /// The cluster has the maximum number of fences.
     #[error(
-        "the cluster already has {max} {what}, which is the limit; use the name of an existing one, and keep a \
+        "the cluster already has {max} fences, which is the limit; use the name of an existing one, and keep a \
          name when the leader changes"
     )]
-    TooManyNames {
-        /// `fences` or `queues`.
-        what: String,
+    TooManyFences {
         /// The limit.
         max: u64,
     },
@@ -609,7 +607,7 @@ wire_enum!(Rejection {
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
     54 => FenceClosed { held }, 55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
-    58 => LimitExceeded { tenant, what, limit }, 59 => TooManyNames { what, max },
+    58 => LimitExceeded { tenant, what, limit }, 59 => TooManyFences { max },
 });
 
 /// The message for an active alarm.
@@ -655,7 +653,7 @@ impl Rejection {
             | Self::InsufficientDiskSpace { .. }
             | Self::SessionReplaced
             | Self::TooManySessions
-            | Self::TooManyNames { .. }
+            | Self::TooManyFences { .. }
             | Self::ResponseTooLarge { .. } => self,
             Self::LimitExceeded { .. } => Self::invalid("request", "it would exceed a limit of the cluster"),
             Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },

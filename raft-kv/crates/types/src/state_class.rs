@@ -52,7 +52,7 @@ listed! {
         Observed = "observed",
         /// Leases and their keys, such as locks, elections and the sessions of workers.
         Leased = "leased",
-        /// Fences, the cursors of queues, the key for session tokens, and the responses kept for retries.
+        /// Fences, the key for session tokens, and the responses kept for retries.
         Control = "control",
         /// Roots, nodes, revocations, join tokens, data keys, users, passwords and roles.
         Security = "security",
@@ -214,8 +214,6 @@ listed! {
         Fence = "f",
         /// The key that encrypts session tokens.
         SessionKey = "k",
-        /// The cursors of queues.
-        Cursor = "q",
     }
 }
 
@@ -249,7 +247,7 @@ impl KeyFamily {
             | Self::Worker
             | Self::Alert => StateClass::Observed,
             Self::Session => StateClass::Leased,
-            Self::Fence | Self::SessionKey | Self::Cursor => StateClass::Control,
+            Self::Fence | Self::SessionKey => StateClass::Control,
         }
     }
 
@@ -258,7 +256,7 @@ impl KeyFamily {
     /// and so is their number: by a limit of their own, or by that of the workers or tasks.
     pub fn is_essential(self) -> bool {
         match self {
-            Self::Fence | Self::SessionKey | Self::Cursor => true,
+            Self::Fence | Self::SessionKey => true,
             Self::Worker | Self::Session | Self::Alert => true,
             Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
             // They are written when a task is created, and only then. So new tasks need space.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings, SessionUpdate, monitor_nodes};
 use raft_kv_orchestration::{
-    Change, Clock, FollowTarget, LeaderContext, Object, ObjectKey, Orchestrator, Page, Queue, QueueItem,
-    Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState, run_while_leader,
+    Cache, Change, Clock, Controller, FollowTarget, Kind, Leader, LeaderContext, Next, Object, ObjectKey,
+    Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState, run_while_leader,
 };
 use raft_kv_sim::{Connection, MemberStore, ProgramClock, ProgramEnv};
 use raft_kv_types::NodeId;
@@ -63,7 +63,7 @@ pub async fn manager(env: ProgramEnv, record: Record) {
         }
     });
     let leadership = env.leadership();
-    let duties = run_while_leader(env.leadership(), env.store(), env.clock(), "scheduler", |duty| {
+    let duties = run_while_leader(env.leadership(), env.store(), env.clock(), "monitor", |duty| {
         let (orchestrator, leadership, record) =
             (orchestrator.fenced(duty.fence.clone()), leadership.clone(), record.clone());
         async move {
@@ -77,56 +77,15 @@ pub async fn manager(env: ProgramEnv, record: Record) {
             tokio::select! {
                 biased;
                 _ = monitor_nodes(orchestrator.clone(), settings()) => {}
-                _ = place_tasks(&orchestrator, &duty, &still_leads) => {}
                 _ = sign(&orchestrator, &duty, &still_leads) => {}
             }
         }
     });
-    duties.await;
+    let scheduler = Controller::new("scheduler", orchestrator.clone(), env.leadership());
+    tokio::join!(biased; duties, scheduler.objects::<Service>().tasks().workers().run(reconcile));
 }
 
 // ---- the leader ----
-
-/// Keeps one running task for each slot of each service.
-async fn place_tasks(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
-    let queue = |name, prefix: &'static str| {
-        Queue::new(orch.store().clone(), name, prefix).fenced(duty.fence.clone())
-    };
-    let (mut services, mut statuses, mut nodes) =
-        (queue("services", "_rk/o/service/"), queue("statuses", "_rk/s/"), queue("nodes", "_rk/w/"));
-    let mut looks = 0;
-    loop {
-        let concerned = tokio::select! {
-            biased;
-            look = nodes.next() => { look?; None }
-            look = services.next() => last_part(look?),
-            look = statuses.next() => match last_part(look?) {
-                Some(id) => match orch.task(&id).await? {
-                    Some(task) => Some(task.service),
-                    None => continue,
-                },
-                None => continue,
-            },
-        };
-        still_leads();
-        match concerned {
-            Some(service) => reconcile(orch, &service).await?,
-            None => {
-                for service in
-                    orch.objects("service", raft_kv_orchestration::ObjectBy::All, Page::all()).await?.items
-                {
-                    reconcile(orch, &service.key.id).await?;
-                }
-            }
-        }
-        looks += 1;
-        if looks % 5 == 0 {
-            for queue in [&mut services, &mut statuses, &mut nodes] {
-                queue.save().await?;
-            }
-        }
-    }
-}
 
 /// Writes its term repeatedly.
 async fn sign(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
@@ -144,52 +103,43 @@ async fn sign(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Resu
     }
 }
 
-fn last_part(look: QueueItem) -> Option<String> {
-    match look {
-        QueueItem::Restart => None,
-        QueueItem::Key(key) => String::from_utf8(key.to_vec()).ok()?.rsplit('/').next().map(str::to_owned),
-    }
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Service {
+    replicas: u64,
+    /// The number of the user's decision.
+    number: u64,
+}
+
+impl Kind for Service {
+    const NAME: &str = "service";
 }
 
 pub fn wanted(service: &Object) -> u64 {
-    spec(service).0
+    spec(service).replicas
 }
 
-/// The number of replicas, and that of the user's decision.
-fn spec(service: &Object) -> (u64, u64) {
-    let spec = std::str::from_utf8(&service.spec).ok().and_then(|spec| spec.split_once(' '));
-    spec.map_or((0, 0), |(replicas, number)| (replicas.parse().unwrap(), number.parse().unwrap()))
+fn spec(service: &Object) -> Service {
+    serde_json::from_slice(&service.spec).unwrap()
 }
 
-async fn reconcile(orch: &Orch, service: &str) -> Result<(), Error> {
-    let key = ObjectKey { kind: "service".into(), id: service.into() };
-    let Some(object) = orch.object(&key).await? else { return Ok(()) };
-    let tasks = orch.tasks(TaskBy::All, Page::all()).await?.items;
+/// Keeps one running task for each slot of a service.
+async fn reconcile(leader: Leader<MemberStore, ProgramClock>, id: String) -> Result<Next, Error> {
+    let state = leader.state();
+    let replicas = state.get::<Service>(&id)?.map_or(0, |service| service.spec.replicas);
     let lives = |task: &&Task| task.desired <= TaskState::Running && !task.status.state.is_final();
-    let nodes = orch.workers(Page::all()).await?.items;
-    let mut load: BTreeMap<NodeId, usize> =
-        nodes.iter().filter(|node| node.state == WorkerState::Ready).map(|node| (node.id, 0)).collect();
-    for node in tasks.iter().filter(lives).filter_map(|task| task.node) {
-        load.entry(node).and_modify(|load| *load += 1);
+    let tasks: Vec<&Task> = state.tasks_of(&id).into_iter().filter(lives).collect();
+    for task in tasks.iter().filter(|task| task.slot > replicas) {
+        leader.set_desired(&task.id, TaskState::Shutdown).await?;
     }
-    let mine: Vec<&Task> = tasks.iter().filter(|task| task.service == service).filter(lives).collect();
-    for slot in 1..=wanted(&object) {
-        if mine.iter().any(|task| task.slot == slot) {
-            continue;
-        }
-        let Some((node, load)) = load.iter_mut().min_by_key(|(node, load)| (**load, **node)) else {
-            return Ok(());
-        };
-        *load += 1;
-        let id = format!("{:016x}", orch.clock().random());
-        let task = Task::new(service, slot, "").id(id.clone());
-        let changes = vec![Change::CreateTask(task, Some(3)), Change::Assign { id, node: *node }];
-        orch.batch(changes).await?;
+    let slot = (1..=replicas).find(|slot| tasks.iter().all(|task| task.slot != *slot));
+    let ready = state.workers().filter(|worker| worker.state == WorkerState::Ready).map(|worker| worker.id);
+    let load = |node: &NodeId| state.tasks().filter(lives).filter(|task| task.node == Some(*node)).count();
+    if let Some((slot, node)) = slot.zip(ready.min_by_key(load)) {
+        let task = Task::new(id, slot, "").id(format!("{:016x}", leader.clock().random()));
+        let assign = Change::Assign { id: task.id.clone(), node };
+        leader.batch(vec![Change::CreateTask(task, Some(3)), assign]).await?;
     }
-    for task in mine.iter().filter(|task| task.slot > wanted(&object)) {
-        orch.set_desired(&task.id, TaskState::Shutdown).await?;
-    }
-    Ok(())
+    Ok(Next::Idle)
 }
 
 // ---- every member ----
@@ -239,11 +189,11 @@ async fn serve(env: ProgramEnv, mut call: Connection, dispatcher: Dispatcher<Mem
 
 async fn scale(orch: &Orch, service: &str, replicas: u64, number: u64) -> Result<(), Error> {
     let key = ObjectKey { kind: "service".into(), id: service.into() };
-    let new = format!("{replicas} {number}");
+    let new = serde_json::to_vec(&Service { replicas, number }).unwrap();
     match orch.object(&key).await? {
         None => orch.create(Object::new(key, service, new)).await.map(drop),
         // The user has given this request up, and has decided again since.
-        Some(stored) if spec(&stored).1 > number => Ok(()),
+        Some(stored) if spec(&stored).number > number => Ok(()),
         Some(mut stored) => {
             stored.spec = new.into();
             orch.update(stored).await.map(drop)
@@ -289,15 +239,18 @@ async fn audit(orch: Orch, record: Record) {
 
 /// Checks that the term of the last writer never decreases.
 async fn audit_terms(orch: Orch, record: Record) {
-    let leader = ObjectKey { kind: "leader".into(), id: "1".into() };
-    let mut changes = Queue::new(orch.store().clone(), "audit", "_rk/x/leader/");
+    let mut changes = None;
     let mut highest = 0;
     loop {
-        if changes.next().await.is_err() {
+        let Some(cache) = &mut changes else {
             orch.clock().sleep(Duration::from_millis(200)).await;
+            changes = orch.cache().await.ok();
             continue;
+        };
+        if Cache::changed(cache).await.is_err() {
+            orch.clock().sleep(Duration::from_millis(200)).await;
         }
-        let Ok(Some(object)) = orch.object(&leader).await else { continue };
+        let Some(object) = cache.state().objects("leader").next() else { continue };
         let term: u64 = std::str::from_utf8(&object.status).unwrap().parse().unwrap_or(0);
         if term < highest {
             record.violation(format!("term {term} wrote after term {highest}"));

@@ -47,15 +47,10 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
     }
 }
 
-/// Rejects a new key that is a fence or a cursor too many. The store's own fence does not count.
+/// Rejects a new key that is a fence too many. The store's own fence does not count.
 pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
-    let (what, named) = match KeyFamily::of(key) {
-        Some(KeyFamily::Fence) if key != STORE_FENCE => ("fences", KeyFamily::Fence.keys()),
-        Some(KeyFamily::Cursor) => ("queues", KeyFamily::Cursor.keys()),
-        _ => return Ok(()),
-    };
-    if versions::count(batch.view(), &named, None)? >= MAX_FENCES as i64 {
-        return Err(Rejection::TooManyNames { what: what.into(), max: MAX_FENCES as u64 }.into());
+    if is_fence(key) && key != STORE_FENCE && count(batch.view())? >= MAX_FENCES as u64 {
+        return Err(Rejection::TooManyFences { max: MAX_FENCES as u64 }.into());
     }
     Ok(())
 }

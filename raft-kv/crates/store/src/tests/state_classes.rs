@@ -258,23 +258,21 @@ fn no_writer_lowers_or_deletes_a_fence() {
 }
 
 #[test]
-fn the_number_of_fences_and_of_cursors_is_limited() {
+fn the_number_of_fences_is_limited() {
     let mut bench = Bench::new();
     bench.term = 3;
     let record = |term| FenceRecord { term, is_closed: false }.to_bytes();
-    for (family, what) in [("f", "fences"), ("q", "queues")] {
-        let named = |name: usize, term| TxnOp::put(format!("_rk/{family}/{name}"), record(term));
-        let names = Vec::from_iter((1..crate::limits::MAX_FENCES).map(|name| named(name, 1)));
-        for part in names.chunks(100) {
-            bench.ask(txn(part.to_vec())).unwrap();
-        }
-        let max = crate::limits::MAX_FENCES;
-        let too_many = Err(Rejection::TooManyNames { what: what.into(), max: max as u64 });
-        assert_eq!(bench.ask(txn(vec![named(0, 1), named(max, 1)])), too_many);
-        bench.ask(txn(vec![named(0, 1)])).unwrap();
-        assert_eq!(bench.ask(txn(vec![named(max, 1)])), too_many);
-        bench.ask(txn(vec![named(0, 2)])).unwrap();
+    let named = |name: usize, term| TxnOp::put(format!("_rk/f/{name}"), record(term));
+    let names = Vec::from_iter((1..crate::limits::MAX_FENCES).map(|name| named(name, 1)));
+    for part in names.chunks(100) {
+        bench.ask(txn(part.to_vec())).unwrap();
     }
+    let max = crate::limits::MAX_FENCES;
+    let too_many = Err(Rejection::TooManyFences { max: max as u64 });
+    assert_eq!(bench.ask(txn(vec![named(0, 1), named(max, 1)])), too_many);
+    bench.ask(txn(vec![named(0, 1)])).unwrap();
+    assert_eq!(bench.ask(txn(vec![named(max, 1)])), too_many);
+    bench.ask(txn(vec![named(0, 2)])).unwrap();
     bench.ask(fence("_rk/f", 3)).unwrap();
 }
 

@@ -185,7 +185,7 @@ async fn run_session(
         return Ok(());
     }
     let interval = dispatcher.settings().heartbeat;
-    let silence_timeout = interval * dispatcher.settings().missed;
+    let silence_timeout = dispatcher.settings().ttl();
     let mut until = Instant::now() + silence_timeout;
     let mut pace = MessageRate::begun();
     let mut next = Box::pin(updated(session));

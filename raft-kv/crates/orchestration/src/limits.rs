@@ -80,6 +80,31 @@ pub const MAX_TRIMMED_PER_TXN: usize = 8;
 /// Maximum number of tasks of a node that are examined before the node's record is removed.
 pub const MAX_NODE_TASK_SCAN: usize = 4096;
 
+// Sessions of workers
+
+/// Default interval between the heartbeats of a worker.
+pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
+/// Number of missed heartbeats after which a worker is down. One whose member is lost can miss twice as many.
+pub const MISSED_HEARTBEATS: u32 = 3;
+/// Random variation of the heartbeat interval, in percent.
+pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;
+/// How long a worker waits for a response of its manager, in percent of the heartbeat interval.
+pub const MANAGER_TIMEOUT_PERCENT: u32 = 50;
+/// Longest pause before a worker tries the next manager, in percent of the heartbeat interval.
+pub const MAX_RECONNECT_PAUSE_PERCENT: u32 = 40;
+
+const _: () = {
+    let session = 100 * MISSED_HEARTBEATS;
+    let heartbeat = 100 + HEARTBEAT_JITTER_PERCENT;
+    let attempt = MANAGER_TIMEOUT_PERCENT + MAX_RECONNECT_PAUSE_PERCENT;
+    // A worker can leave a hung manager, and then another one, before its session ends.
+    assert!(heartbeat + 2 * attempt < session);
+    // After an outage, a session has its whole time, in which the worker can try three managers.
+    assert!(3 * attempt < session);
+    // The leader finds a lost member, with one pause and one timeout, before a session of that member ends.
+    assert!(heartbeat + 2 * MANAGER_TIMEOUT_PERCENT < session);
+};
+
 const _: () = {
     // An escaped byte takes three bytes. Changing an object writes its labels and references and
     // removes the previous ones.

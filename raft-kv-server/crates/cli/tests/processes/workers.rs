@@ -172,7 +172,7 @@ async fn worker_session_continues_after_leader_death() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn worker_leaves_a_hung_follower_before_it_is_down() {
+async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
     let first = FirstMember::new(SessionSettings::default()).await;
     let (mut two, three) = (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
     two.wait_for_voters(3);
@@ -190,6 +190,7 @@ async fn worker_leaves_a_hung_follower_before_it_is_down() {
     let before = session().await.unwrap();
     two.running.signal(test_kit::Signal::STOP).unwrap();
     first.assign_task("after", node, Vec::new()).await;
+    tokio::time::sleep(SessionSettings::default().ttl()).await;
     process_until("the next task", &mut worker, |worker| worker.tasks().len() == 2).await;
     assert_eq!(session().await, Some(before));
     drop((worker, two, three));

@@ -10,7 +10,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
-use super::dispatcher_state::{DispatcherInner, from_name};
+use super::dispatcher_state::{DispatcherInner, SessionRecord};
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
 use super::types::SessionSettings;
@@ -34,12 +34,12 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// Creates the dispatcher. `orchestrator` needs no fence. Sessions are notified of changes only
     /// while [`run`](Self::run) is polled.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
-        let member = orchestrator.clock().random();
+        let id = orchestrator.clock().random();
         let registry = SessionRegistry::default();
         let reports = ReportQueue::default();
         let sealer = Mutex::new(None);
         let writes = WriteLimiter::default();
-        Self(Arc::new(DispatcherInner { orchestrator, settings, member, registry, reports, writes, sealer }))
+        Self(Arc::new(DispatcherInner { orchestrator, settings, id, registry, reports, writes, sealer }))
     }
 
     /// The limits and intervals.
@@ -63,7 +63,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
         let inner = &self.0;
         let clock = inner.orchestrator.clock();
-        let id: SessionId = [inner.member, clock.random()];
+        let id: SessionId = [inner.id, clock.random()];
         let sealer = inner.sealer().await?;
         let signal = inner.registry.add(node, id, inner.settings.max_sessions)?;
         // From here on, dropping the session also removes it from the registry, for example after
@@ -143,8 +143,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
 
     /// Reports the session in the record of a connected node to the registry.
     fn recorded(&self, kv: &KeyValue) {
-        if let (Some(node), Some(id)) = (layout::alive_node_of(&kv.key), from_name(&kv.value)) {
-            self.0.registry.recorded(node, id, kv.mod_revision);
+        if let (Some(node), Some(record)) = (layout::alive_node_of(&kv.key), SessionRecord::of(kv)) {
+            self.0.registry.recorded(node, [record.dispatcher, record.number], kv.mod_revision);
         }
     }
 }

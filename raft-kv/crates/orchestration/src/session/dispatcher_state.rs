@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Compare, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse};
+use raft_kv_types::{
+    Compare, KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse, wire_struct,
+};
 
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
@@ -25,7 +27,7 @@ pub(super) struct DispatcherInner<S, C> {
     pub orchestrator: Orchestrator<S, C>,
     pub settings: SessionSettings,
     /// The first number in the IDs of all sessions of this member.
-    pub member: u64,
+    pub id: u64,
     pub registry: SessionRegistry,
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
@@ -39,7 +41,7 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         let store = self.orchestrator.store();
         let (_, found) = store.range(RangeRequest::key(layout::alive(node))).await?;
         if let Some(kv) = found.kvs.first()
-            && from_name(&kv.value).is_some_and(|last| last[0] == self.member)
+            && SessionRecord::of(kv).is_some_and(|last| last.dispatcher == self.id)
             && store.lease_keep_alive(kv.lease).await.is_ok()
         {
             self.registry.recorded(node, id, kv.mod_revision);
@@ -63,12 +65,15 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         let store = self.orchestrator.store();
         let lease = store.session_lease_grant(self.settings.ttl()).await?;
         let key = layout::alive(node);
-        let put = Txn::new().then([TxnOp::Put(PutRequest::new(key.clone(), to_name(id)).with_lease(lease))]);
+        let (header, _) = store.range(RangeRequest::key(key.clone()).serializable()).await?;
+        let record = SessionRecord { member: header.member, dispatcher: id[0], number: id[1] }.to_bytes();
+        let put =
+            Txn::new().then([TxnOp::Put(PutRequest::new(key.clone(), record.clone()).with_lease(lease))]);
         let request = if takes_over {
             put
         } else {
             let if_missing = put.clone().when([Compare::create_revision(key.clone()).equals(0)]);
-            put.when([Compare::value(key).equals(to_name(id))]).otherwise([TxnOp::Txn(if_missing)])
+            put.when([Compare::value(key).equals(record)]).otherwise([TxnOp::Txn(if_missing)])
         };
         let (header, answer) = store.txn(request).await?;
         let nested = answer
@@ -106,13 +111,20 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
     }
 }
 
-fn to_name(id: SessionId) -> Bytes {
-    [id[0].to_le_bytes(), id[1].to_le_bytes()].concat().into()
+/// The value of the key that marks a node as connected.
+pub(super) struct SessionRecord {
+    /// The member that serves the session.
+    pub member: NodeId,
+    /// The two parts of the [`SessionId`].
+    pub dispatcher: u64,
+    pub number: u64,
 }
+wire_struct!(SessionRecord { member, dispatcher, number });
 
-pub(super) fn from_name(name: &[u8]) -> Option<SessionId> {
-    let (one, two) = name.split_at_checked(8)?;
-    Some([u64::from_le_bytes(one.try_into().ok()?), u64::from_le_bytes(two.try_into().ok()?)])
+impl SessionRecord {
+    pub fn of(kv: &KeyValue) -> Option<Self> {
+        Self::from_bytes(kv.value.clone()).ok()
+    }
 }
 
 /// The position before the first update.

@@ -11,6 +11,7 @@
 
 mod dispatcher;
 mod dispatcher_state;
+mod lost_members;
 mod node_monitor;
 mod registry;
 mod report_queue;
@@ -24,6 +25,7 @@ mod write_limiter;
 pub(crate) mod tests;
 
 pub use dispatcher::Dispatcher;
+pub use lost_members::LostMembers;
 pub use node_monitor::{NodeMonitor, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};

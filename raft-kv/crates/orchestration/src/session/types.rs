@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_types::setters;
 
+use crate::limits::{DEFAULT_HEARTBEAT, HEARTBEAT_JITTER_PERCENT, MISSED_HEARTBEATS};
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
 /// A task as its node sees it, without information about its creation or revisions.
@@ -101,10 +102,6 @@ impl SessionUpdate {
 pub struct SessionSettings {
     /// Average interval between a worker's heartbeats.
     pub heartbeat: Duration,
-    /// Random variation of the heartbeat interval in percent, so that workers do not synchronize.
-    pub jitter: u64,
-    /// Number of missed heartbeats after which a node is down.
-    pub missed: u32,
     /// Changes within this time are sent in one update.
     pub batch_delay: Duration,
     /// An idle session gets a new token after this time, because the history of an old token may be
@@ -126,8 +123,6 @@ pub struct SessionSettings {
 
 setters!(SessionSettings {
     heartbeat: Duration,
-    jitter: u64,
-    missed: u32,
     batch_delay: Duration,
     refresh: Duration,
     retry_delay: Duration,
@@ -141,9 +136,7 @@ setters!(SessionSettings {
 impl Default for SessionSettings {
     fn default() -> Self {
         Self {
-            heartbeat: Duration::from_secs(5),
-            jitter: 10,
-            missed: 3,
+            heartbeat: DEFAULT_HEARTBEAT,
             batch_delay: Duration::from_millis(50),
             refresh: Duration::from_secs(60),
             retry_delay: Duration::from_millis(200),
@@ -158,15 +151,14 @@ impl Default for SessionSettings {
 
 impl SessionSettings {
     /// The time after which a silent worker is down.
-    pub(super) fn ttl(&self) -> Duration {
-        self.heartbeat * self.missed
+    pub fn ttl(&self) -> Duration {
+        self.heartbeat * MISSED_HEARTBEATS
     }
 
     /// Returns a randomly varied heartbeat interval. `chance` is a random number.
     pub fn next_heartbeat(&self, chance: u64) -> Duration {
-        let span = self.jitter.min(50) * 2;
-        let percent = 100 - span / 2 + if span == 0 { 0 } else { chance % (span + 1) };
-        self.heartbeat.mul_f64(f64::from(u32::try_from(percent).unwrap_or(100)) / 100.0)
+        let variation = chance as u32 % (2 * HEARTBEAT_JITTER_PERCENT + 1);
+        self.heartbeat * (100 - HEARTBEAT_JITTER_PERCENT + variation) / 100
     }
 }
 

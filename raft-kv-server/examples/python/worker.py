@@ -1,8 +1,9 @@
 """A worker that runs the spec of each task as a command. Usage: worker.py CERT_DIR NAME HOST:2379..."""
 
-import itertools
 import logging
+import pathlib
 import queue
+import random
 import shlex
 import subprocess
 import sys
@@ -16,8 +17,6 @@ from connection import connect
 
 # The process of each task that this worker has started; None if it could not be started.
 processes = {}
-# The requests for a session that got no beat. A slow manager may still carry one out, which looks like another worker.
-unanswered = 0
 
 
 def run(tasks):
@@ -55,8 +54,7 @@ def run(tasks):
 
 def work(channel, name):
     """Runs one session. It asks for the complete state, so it needs no token of an earlier one."""
-    global unanswered
-    unanswered, interval = min(unanswered + 1, 4), 0
+    interval = 0
     outgoing, incoming = queue.SimpleQueue(), queue.SimpleQueue()
     outgoing.put(pb.WorkerSays(open=pb.WorkerOpen(description=pb.WorkerDescription(name=name))))
 
@@ -80,7 +78,6 @@ def work(channel, name):
             if message.HasField("ended"):
                 return message.ended.why
             if message.HasField("beat"):
-                unanswered -= 0 if interval else 1
                 interval = message.beat.milliseconds / 1000
                 next_beat = time.monotonic() + interval
                 deadline = next_beat + interval / 2  # leaves enough time to reach another manager
@@ -100,13 +97,24 @@ def work(channel, name):
         outgoing.put(None)
 
 
+def managers(cert_dir, given):
+    """Yields the managers in turn, also those that `raft-kv cert renew --watch` has learned."""
+    file, seed = pathlib.Path(cert_dir, "managers"), random.random()
+    while True:
+        learned = file.read_text().split()[1::2] if file.exists() else []
+        # Each worker has its own order.
+        yield from sorted({*given, *learned}, key=lambda endpoint: hash((seed, endpoint)))
+
+
 if __name__ == "__main__":
-    for endpoint in itertools.cycle(sys.argv[3:]):
+    taken = 0
+    for endpoint in managers(sys.argv[1], sys.argv[3:]):
+        began = time.monotonic()
         with connect(sys.argv[1], endpoint) as channel:
             why = work(channel, sys.argv[2])
-        if why == pb.WORKER_ENDED_TAKEN and unanswered:
-            unanswered -= 1
-        elif why in (pb.WORKER_ENDED_TAKEN, pb.WORKER_ENDED_MISTAKE):
+        # A slow manager may carry out an earlier request late, which looks like another worker for once.
+        taken = taken + (why == pb.WORKER_ENDED_TAKEN) if time.monotonic() < began + 5 else 0
+        if taken == 5 or why == pb.WORKER_ENDED_MISTAKE:
             run({})
             sys.exit(f"the session has ended: {pb.WorkerEndedWhy.Name(why)}")
-        time.sleep(0.5)
+        time.sleep(random.uniform(0.1, 0.5))

@@ -128,7 +128,9 @@ impl Client {
     /// # Errors
     /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
-        let client = Self::connect(endpoints, read_credentials_in(dir)?).await?;
+        let client =
+            Self::connect(&raft_kv_remote::managers::with_learned(endpoints, dir), read_credentials_in(dir)?)
+                .await?;
         if let ClientBackend::Remote(remote) = client.backend() {
             renewal::start(remote, dir.to_owned())?;
         }

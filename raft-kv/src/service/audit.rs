@@ -409,7 +409,7 @@ impl AuditLog {
             CaRequest::NodeRemove(id) => ("node-rm", node(id)),
             CaRequest::NodeReadmit(id) => ("node-readmit", node(id)),
             CaRequest::Renew { .. } => ("cert-renew", none()),
-            CaRequest::Watch => ("ca-watch", none()),
+            CaRequest::Watch { .. } => ("ca-watch", none()),
             CaRequest::FindMember(id) => ("member-find", node(id)),
             CaRequest::AutolockStatus => ("autolock-status", none()),
             CaRequest::Autolock(true) => ("autolock-on", none()),

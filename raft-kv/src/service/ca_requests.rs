@@ -56,7 +56,7 @@ impl Service {
             CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
             CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
             CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
-            CaRequest::Renew { .. } | CaRequest::Watch => return Err(needs_connection()),
+            CaRequest::Renew { .. } | CaRequest::Watch { .. } => return Err(needs_connection()),
         };
         self.ca.response(reply)
     }

@@ -7,17 +7,19 @@ use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::{RequestStream, pki};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{NodeId, Role};
+use raft_kv_types::{CaResponse, NodeId, Role};
 use tokio::sync::Semaphore;
 
 use super::context::Service;
-use super::worker_access::filter_response;
+use super::worker_access::{filter_response, is_direct, managers};
 use crate::ca::issue::Ca;
 use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
+/// Each renewal wakes all streams, so the period grows with their number.
+const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(1);
 
 /// Limits the concurrent requests of one connection.
 #[derive(Debug)]
@@ -89,12 +91,13 @@ impl Drop for RenewingNode<'_> {
     }
 }
 
-/// Sends the trusted roots now and after each change, until the client disconnects, or the member
+/// Sends the trusted roots and the managers now and after each change, until the client disconnects, or the member
 /// lags or ends.
 pub(crate) async fn follow(
     service: &Service,
     mut stream: RequestStream,
     connection_limits: &ConnectionLimits,
+    endpoints: Vec<String>,
 ) {
     let permit = connection_limits.follows.try_acquire();
     let _renewing = stream.identity.map(|identity| RenewingNode::new(service, identity.node));
@@ -107,6 +110,8 @@ pub(crate) async fn follow(
     };
     let mut begun = begun.await;
     let mut last = None;
+    let shows_managers = begun.is_ok() && is_direct(&service.member, endpoints).await;
+    let mut last_managers = Vec::new();
     let stopped = stream.stopped();
     let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
@@ -114,8 +119,17 @@ pub(crate) async fn follow(
         changes.mark_unchanged();
         let roots = std::mem::replace(&mut begun, Ok(()))
             .and_then(|()| Ok((service.member.now()?, service.ca.trusted_roots()?)));
-        let answered: ServiceResult = match roots {
-            Ok((_, roots)) if last.as_ref() == Some(&roots) => {
+        let managers = shows_managers.then(|| managers(&service.member)).transpose();
+        let answered: ServiceResult = match roots.and_then(|(header, roots)| Ok((header, roots, managers?))) {
+            Ok((header, roots, _)) if last.as_ref() != Some(&roots) => {
+                last = Some(roots.clone());
+                Ok((header, Response::Trust(roots)))
+            }
+            Ok((header, _, Some(managers))) if managers != last_managers => {
+                last_managers.clone_from(&managers);
+                Ok((header, Response::Trust(CaResponse::Managers(managers))))
+            }
+            Ok(_) => {
                 tokio::select! {
                     () = &mut stopped => return,
                     // The next stream begins with a barrier, which sends the client to another member.
@@ -123,12 +137,9 @@ pub(crate) async fn follow(
                     _ = ended.wait_for(Option::is_some) => return stream.finish(),
                     changed = changes.changed() => if changed.is_err() { return stream.finish() },
                 }
-                tokio::time::sleep(BATCH_PERIOD).await;
+                let streams = service.renewing.lock().len() as u32;
+                tokio::time::sleep(BATCH_PERIOD + BATCH_PERIOD_PER_STREAM * streams).await;
                 continue;
-            }
-            Ok((header, roots)) => {
-                last = Some(roots.clone());
-                Ok((header, Response::Trust(roots)))
             }
             Err(error) => Err(error),
         };

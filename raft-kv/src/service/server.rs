@@ -117,9 +117,9 @@ async fn serve_request(
             drop(served);
             return serve_watch(&service, stream, request, authors).await;
         }
-        Ok(Request::Trust(CaRequest::Watch)) => {
+        Ok(Request::Trust(CaRequest::Watch { endpoints })) => {
             drop(served);
-            return follow(&service, stream, &connection_limits).await;
+            return follow(&service, stream, &connection_limits, endpoints).await;
         }
         Ok(ref call @ Request::Trust(CaRequest::Renew { ref request })) => {
             let renewed = renew(&service.ca, &stream, &connection_limits, request);

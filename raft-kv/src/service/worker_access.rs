@@ -1,5 +1,5 @@
-//! Requests that workers may send over QUIC. A worker gets its own certificate and record, and
-//! nothing that identifies a manager.
+//! Requests that workers may send over QUIC. A worker gets its own certificate and record. Behind a
+//! relay, it gets nothing that identifies a manager.
 //!
 //! Every response to a worker passes through [`filter_response`]. A new response is denied until
 //! it is allowed here.
@@ -9,11 +9,13 @@ use std::time::SystemTime;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::RequestStream;
 use raft_kv_net::pki::Identity;
+use raft_kv_remote::managers::{MAX_NAMED_ENDPOINTS, with_resolved};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
+use raft_kv_types::{CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role};
 
 use super::ca_requests::status_without_nodes;
 use crate::ca::issue::Ca;
+use crate::member::context::MemberContext;
 
 /// Whether the request comes from a worker.
 pub(crate) fn is_worker(identity: Option<Identity>) -> bool {
@@ -51,12 +53,34 @@ pub(crate) fn filter_response(identity: Option<Identity>, answered: ServiceResul
 fn may_receive(worker: NodeId, reply: &Response) -> bool {
     match reply {
         Response::Done | Response::Trust(CaResponse::Certificate { .. } | CaResponse::Done) => true,
+        // Only sent if the worker `is_direct`.
+        Response::Trust(CaResponse::Managers(_)) => true,
         Response::Trust(CaResponse::Status(status)) => {
             status.nodes.iter().all(|node| node.id == worker)
                 && status.pending.iter().chain(&status.renewing).all(|node| *node == worker)
         }
         _ => false,
     }
+}
+
+/// Whether a node that connects to `endpoints` knows where a member is, and so may learn where the others are.
+pub(super) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>) -> bool {
+    endpoints.truncate(MAX_NAMED_ENDPOINTS);
+    if endpoints.is_empty() || member.trust.hides_addresses() {
+        return false;
+    }
+    let Ok(own) = member.record() else { return false };
+    endpoints.contains(&own.addr)
+        || with_resolved(vec![own.addr]).await.iter().any(|it| endpoints.contains(it))
+}
+
+/// The voters that serve workers.
+pub(super) fn managers(member: &MemberContext) -> Result<Vec<ManagerAddress>, Error> {
+    let address = |Member { record, role, .. }| {
+        let client_addr = record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned();
+        (role == MemberRole::Voter).then_some(ManagerAddress { member_addr: record.addr, client_addr })
+    };
+    Ok(member.read(raft_kv_store::read::members)?.into_iter().filter_map(address).collect())
 }
 
 /// The certificate authority's record of the requesting node, and of no other.

@@ -522,12 +522,16 @@ async fn workers_learn_nothing_about_managers() {
         all_bytes(&joiner, call, &mut received).await;
     }
     all_bytes(&dialer, &Request::Members, &mut received).await;
+    let watch = |endpoint: &str| Request::Trust(CaRequest::Watch { endpoints: vec![endpoint.into()] });
+    all_bytes(&dialer, &watch("192.0.2.1:2380"), &mut received).await;
+    nodes[0].service().member.trust.hide_addresses();
+    all_bytes(&dialer, &watch(nodes[0].addr()), &mut received).await;
     assert!(voters(&nodes[0].client()).await == 3, "a worker has changed the membership");
     // Also check the errors without a leader, and during a shutdown.
     while nodes.len() > 1 {
         nodes.pop().unwrap().shutdown().await.unwrap();
     }
-    for call in [CaRequest::Status, CaRequest::Watch] {
+    for call in [CaRequest::Status, CaRequest::Watch { endpoints: Vec::new() }] {
         all_bytes(&dialer, &Request::Trust(call), &mut received).await;
     }
     nodes.pop().unwrap().shutdown().await.unwrap();

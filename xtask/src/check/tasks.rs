@@ -51,6 +51,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/service/costly_writes.rs", 1),
     ("raft-kv/src/service/form_cluster.rs", 3),
     ("raft-kv-server/crates/cli/src/migration/copy.rs", 1),
+    ("raft-kv-server/crates/grpc/src/worker_client.rs", 1),
 ];
 
 /// `code` is the text without comments and strings.

@@ -2,6 +2,9 @@
 //! its node, sends heartbeats, and repeats its reports until they are acknowledged. After a
 //! reconnect it resumes with the token of its last state.
 //!
+//! Each worker has its own order of the endpoints, and returns to the first one when that serves again. So the
+//! sessions of a fleet stay spread. It keeps its session until the new one is open.
+//!
 //! An update is only applied to the state for which it was made.
 
 use std::collections::BTreeMap;
@@ -16,18 +19,21 @@ use raft_kv_net::connect_first;
 use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
 use raft_kv_orchestration::limits::{
-    MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES, MAX_STATUSES_PER_REPORT,
+    DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES,
+    MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv_orchestration::{ObjectKey, TaskStatus};
+use raft_kv_orchestration::{ObjectKey, TaskStatus, mutation};
+use rand::seq::SliceRandom;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Status, Streaming};
 
 use crate::etcd_client::connect_tcp;
 use crate::raftkv::manager_says::Says as ManagerMessage;
@@ -38,16 +44,18 @@ use crate::raftkv::{
 };
 use crate::worker_messages;
 
-/// Timeout for the connection and for the first response.
+/// Timeout for a connection. Other endpoints are tried in the meantime.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initial pause before the next endpoint is tried. It doubles up to [`LONGEST_PAUSE`].
+/// Initial pause before the next endpoint is tried. It doubles up to [`MAX_RECONNECT_PAUSE_PERCENT`].
 const PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// A manager has half of a heartbeat interval to respond, so that more than one interval is left for a move. If the
-/// next one is late, too, the cause may be the network or the load, and the time doubles up to this factor.
+/// If one manager after the other is late, the cause may be the network or the load. The time for a response then
+/// doubles up to this factor.
 const MAX_SLOWNESS: u32 = 8;
-/// How many unanswered requests for a session are remembered.
-const MAX_UNANSWERED_OPENS: u32 = 4;
+/// After this many heartbeat intervals at another endpoint, the worker tries its first one again.
+const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
+/// Another worker has the same certificate if this many sessions in a row are taken at once. A single one can be
+/// taken by an earlier request of this worker, which a slow manager has carried out late.
+const MAX_TAKEN_SESSIONS: u32 = 5;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
@@ -55,16 +63,17 @@ const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 #[derive(Debug)]
 pub struct WorkerClient {
     tls: Arc<ClientConfig>,
+    /// In the order of preference.
     endpoints: Vec<String>,
-    endpoint: usize,
+    /// The endpoint that has failed last. The next session is opened at the one after it.
+    failed: Option<String>,
     pause: Duration,
     /// The last interval between heartbeats that a manager has asked for.
     beat: Duration,
     /// The factor of the time that a manager has to respond.
     slowness: u32,
-    /// The requests for a session that got no beat. A slow manager may still carry one out, which ends the current
-    /// session as if another worker had taken it.
-    unanswered_opens: u32,
+    /// The number of sessions in a row that were taken within one heartbeat interval.
+    taken: u32,
     description: WorkerDescription,
     token: Bytes,
     tasks: BTreeMap<String, AssignedTask>,
@@ -72,6 +81,10 @@ pub struct WorkerClient {
     changes: Changes,
     reporter: Reporter,
     connection: Option<SessionConnection>,
+    /// The request for a session that is in progress, if any. It outlives a cancelled call of `next`.
+    opening: JoinSet<Result<(SessionConnection, ManagerMessage), OpenFailure>>,
+    /// When the first endpoint is tried again, if the session is at another one.
+    return_at: Instant,
     number: u64,
 }
 
@@ -138,7 +151,8 @@ impl Reporter {
 struct SessionConnection {
     outgoing: mpsc::Sender<WorkerSays>,
     incoming: Streaming<ManagerSays>,
-    has_beat: bool,
+    endpoint: String,
+    opened: Instant,
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
@@ -159,6 +173,68 @@ enum SessionEvent {
     Ended(Ended),
 }
 
+/// Everything that a request for a session needs.
+struct SessionRequest {
+    tls: Arc<ClientConfig>,
+    endpoints: Vec<String>,
+    open: WorkerOpen,
+    response_timeout: Duration,
+}
+
+#[derive(Debug)]
+struct OpenFailure {
+    /// The endpoint that has accepted the connection, if any.
+    endpoint: Option<String>,
+    why: String,
+    is_late: bool,
+}
+
+impl SessionRequest {
+    /// Opens a session at the first endpoint that accepts a connection. Returns it with its first message.
+    async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
+        let Self { tls, endpoints, open, response_timeout } = &self;
+        let connect_to = |index: usize| async move {
+            let endpoint = endpoints[index].clone();
+            match timeout(CONNECT_TIMEOUT, connect(endpoint.clone(), tls.clone())).await {
+                Ok(Ok(channel)) => Ok((endpoint, channel)),
+                Ok(Err(error)) => Err(format!("{endpoint}: {error}")),
+                Err(_) => Err(format!("{endpoint}: no response")),
+            }
+        };
+        // Only one of the connections gets a session: a second one would end the first.
+        let (endpoint, channel) = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect_to)
+            .await
+            .map_err(|errors| OpenFailure { endpoint: None, why: errors.join("; "), is_late: false })?;
+        let (outgoing, receiver) = mpsc::channel(16);
+        let open = WorkerSays { says: Some(Says::Open(open.clone())) };
+        outgoing.try_send(open).expect("space for the first message");
+        let response = async {
+            let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
+            let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
+            let first = incoming.message().await?.and_then(|message| message.says);
+            Ok::<_, Status>((incoming, first.ok_or_else(|| Status::unavailable("the stream has ended"))?))
+        };
+        let failure =
+            |why: &str, is_late| OpenFailure { endpoint: Some(endpoint.clone()), why: why.into(), is_late };
+        let (incoming, first) = timeout(*response_timeout, response)
+            .await
+            .map_err(|_| failure("no response", true))?
+            .map_err(|status| failure(status.message(), false))?;
+        let opened = Instant::now();
+        let beat_at = opened + DEFAULT_HEARTBEAT;
+        let connection = SessionConnection {
+            outgoing,
+            incoming,
+            endpoint,
+            opened,
+            beat_at,
+            asked: None,
+            unacknowledged: None,
+        };
+        Ok((connection, first))
+    }
+}
+
 impl WorkerClient {
     /// Creates the client of a worker that presents `credentials` and connects to one of
     /// `endpoints` (`HOST:PORT`). It does not connect yet.
@@ -166,7 +242,7 @@ impl WorkerClient {
     /// # Errors
     /// A message that says what is wrong with the arguments.
     pub fn new(
-        endpoints: Vec<String>,
+        mut endpoints: Vec<String>,
         credentials: &Credentials,
         name: impl Into<String>,
         description: Bytes,
@@ -177,14 +253,15 @@ impl WorkerClient {
         if description.len() > MAX_DESCRIPTION_BYTES {
             return Err(format!("the description has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it"));
         }
+        endpoints.shuffle(&mut rand::rng());
         Ok(Self {
             tls: config(credentials).map_err(|error| error.to_string())?,
-            endpoint: rand::random_range(0..endpoints.len()),
+            failed: None,
             endpoints,
             pause: PAUSE,
-            beat: CONNECT_TIMEOUT,
+            beat: DEFAULT_HEARTBEAT,
             slowness: 1,
-            unanswered_opens: 0,
+            taken: 0,
             description: WorkerDescription { name: name.into(), description },
             token: Bytes::new(),
             tasks: BTreeMap::new(),
@@ -192,6 +269,8 @@ impl WorkerClient {
             changes: Changes::default(),
             reporter: Reporter::default(),
             connection: None,
+            opening: JoinSet::new(),
+            return_at: Instant::now(),
             number: 0,
         })
     }
@@ -213,14 +292,13 @@ impl WorkerClient {
 
     /// The endpoint of the current session, if there is one.
     pub fn endpoint(&self) -> Option<&str> {
-        self.connection.is_some().then(|| self.endpoints[self.endpoint].as_str())
+        self.connection.as_ref().map(|connection| connection.endpoint.as_str())
     }
 
-    /// Replaces the endpoints for the next connection. An empty list is ignored.
+    /// Replaces the endpoints. They are preferred in this order. An empty list is ignored.
     pub fn set_endpoints(&mut self, endpoints: Vec<String>) {
         if !endpoints.is_empty() {
             self.endpoints = endpoints;
-            self.endpoint = 0;
         }
     }
 
@@ -230,6 +308,7 @@ impl WorkerClient {
     /// A message that says what is wrong with the credentials.
     pub fn renew(&mut self, credentials: &Credentials) -> Result<(), String> {
         self.tls = config(credentials).map_err(|error| error.to_string())?;
+        self.opening = JoinSet::new();
         self.disconnect();
         Ok(())
     }
@@ -241,16 +320,7 @@ impl WorkerClient {
     /// [`Ended`] if the worker must not try again.
     pub async fn next(&mut self) -> Result<Changes, Ended> {
         loop {
-            if self.connection.is_none() {
-                match self.open_session().await {
-                    Ok(connection) => self.connection = Some(connection),
-                    Err(error) => {
-                        tracing::debug!(endpoint = self.endpoints[self.endpoint], %error, "failed to open a session");
-                        self.switch_endpoint().await;
-                        continue;
-                    }
-                }
-            }
+            self.request_session();
             match self.next_event().await {
                 SessionEvent::Nothing => {}
                 SessionEvent::Changed => {
@@ -258,8 +328,10 @@ impl WorkerClient {
                     return Ok(std::mem::take(&mut self.changes));
                 }
                 SessionEvent::Disconnected => {
+                    self.failed = self.endpoint().map(str::to_owned);
+                    // The first endpoint, to which the worker was about to return, may hang.
+                    self.opening = JoinSet::new();
                     self.disconnect();
-                    self.switch_endpoint().await;
                 }
                 SessionEvent::Ended(ended) => {
                     self.disconnect();
@@ -269,13 +341,41 @@ impl WorkerClient {
         }
     }
 
-    /// Switches to the next endpoint after a growing pause. The pause is random, so that not all
-    /// workers reconnect at the same time.
-    async fn switch_endpoint(&mut self) {
-        self.endpoint = (self.endpoint + 1) % self.endpoints.len();
-        let pause = self.pause.mul_f64(rand::random_range(0.5..1.5));
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
-        sleep(pause).await;
+    /// Requests a session if there is none, or if it is time to return to the first endpoint.
+    fn request_session(&mut self) {
+        let stays = |current| current == self.endpoints[0] || Instant::now() < self.return_at;
+        if !self.opening.is_empty() || self.endpoint().is_some_and(stays) {
+            return;
+        }
+        let mut endpoints = self.endpoints.clone();
+        // It is random, so that not all workers reconnect at the same time.
+        let pause = self.pause.mul_f64(rand::random_range(0.3..1.0));
+        if self.connection.is_some() {
+            endpoints.truncate(1);
+        } else {
+            let failed = endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
+            endpoints.rotate_left(failed.map_or(0, |index| index + 1));
+            self.pause = (self.pause * 2).min(self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100);
+        }
+        let open = WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
+        let request = SessionRequest {
+            tls: self.tls.clone(),
+            endpoints,
+            open,
+            response_timeout: self.response_timeout(),
+        };
+        self.opening.spawn(async move {
+            sleep(pause).await;
+            request.send().await
+        });
+    }
+
+    fn response_timeout(&self) -> Duration {
+        self.beat * self.slowness * MANAGER_TIMEOUT_PERCENT / 100
+    }
+
+    fn allow_more_time(&mut self) {
+        self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
     }
 
     fn disconnect(&mut self) {
@@ -288,55 +388,54 @@ impl WorkerClient {
         }
     }
 
-    async fn open_session(&mut self) -> Result<SessionConnection, String> {
-        let endpoints = &self.endpoints;
-        let first = self.endpoint;
-        let tls = &self.tls;
-        let connect_to = |index: usize| async move {
-            let endpoint = (first + index) % endpoints.len();
-            let connecting = connect(endpoints[endpoint].clone(), tls.clone());
-            match timeout(CONNECT_TIMEOUT, connecting).await {
-                Ok(connected) => {
-                    connected.map(|channel| (endpoint, channel)).map_err(|error| error.to_string())
-                }
-                Err(_) => Err("no response".to_owned()),
+    /// Takes the result of a request for a session.
+    fn opened(&mut self, result: Result<(SessionConnection, ManagerMessage), OpenFailure>) -> SessionEvent {
+        let mut event = SessionEvent::Nothing;
+        match result {
+            Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.connection.is_some() => {}
+            Ok((connection, first)) => {
+                self.disconnect();
+                self.connection = Some(connection);
+                self.failed = None;
+                event = self.take(first);
             }
-        };
-        // Only one of the connections gets a session: a second one would end the first.
-        let connected = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect_to).await;
-        let (endpoint, channel) = connected.map_err(|errors| errors.join("; "))?;
-        self.endpoint = endpoint;
-        let within = |_| "no response".to_owned();
-        let (outgoing, receiver) = mpsc::channel(16);
-        let open = WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
-        outgoing.try_send(WorkerSays { says: Some(Says::Open(open)) }).expect("space for the first message");
-        self.unanswered_opens = (self.unanswered_opens + 1).min(MAX_UNANSWERED_OPENS);
-        let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
-        let opened =
-            timeout(CONNECT_TIMEOUT, stub.session(ReceiverStream::new(receiver))).await.map_err(within)?;
-        let incoming = opened.map_err(|status| status.message().to_owned())?.into_inner();
-        let now = Instant::now();
-        Ok(SessionConnection {
-            outgoing,
-            incoming,
-            has_beat: false,
-            beat_at: now + self.beat,
-            asked: Some(now),
-            unacknowledged: None,
-        })
+            Err(OpenFailure { endpoint, why, is_late }) => {
+                tracing::debug!(endpoint, why, "failed to open a session");
+                self.failed = endpoint;
+                if is_late {
+                    self.allow_more_time();
+                }
+            }
+        }
+        self.return_at = Instant::now() + self.beat.mul_f64(rand::random_range(RETURN_INTERVALS));
+        event
     }
 
     /// Waits for the next event of the session and processes it.
     async fn next_event(&mut self) -> SessionEvent {
-        let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
+        let response_timeout = self.response_timeout();
+        let opening = async {
+            match self.opening.join_next().await {
+                Some(Ok(result)) => result,
+                Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // There is no request, or the runtime shuts down.
+                _ => std::future::pending().await,
+            }
+        };
+        let Some(connection) = &mut self.connection else {
+            let result = opening.await;
+            return self.opened(result);
+        };
         if connection.unacknowledged.is_none() && !send_reports(connection, &self.reporter, &mut self.number)
         {
             return SessionEvent::Disconnected;
         }
-        let given_up = connection.asked.map(|asked| asked + self.beat / 2 * self.slowness);
+        let asked = connection.asked.filter(|_| !mutation::active(mutation::StayWithHungManager));
+        let given_up = asked.map(|asked| asked + response_timeout);
         tokio::select! {
             // After a pause of this process, the response may be waiting.
             biased;
+            result = opening => self.opened(result),
             () = sleep_until(connection.beat_at) => {
                 connection.beat_at = Instant::now() + self.beat;
                 connection.asked.get_or_insert_with(Instant::now);
@@ -353,7 +452,7 @@ impl WorkerClient {
             }
             () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
             () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
-                self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
+                self.allow_more_time();
                 SessionEvent::Disconnected
             }
         }
@@ -363,8 +462,8 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
-                if !std::mem::replace(&mut connection.has_beat, true) {
-                    self.unanswered_opens -= 1;
+                if connection.opened.elapsed() >= self.beat {
+                    self.taken = 0;
                 }
                 self.beat = Duration::from_millis(beat.milliseconds.max(1).into());
                 connection.beat_at = connection.beat_at.min(Instant::now() + self.beat);
@@ -383,11 +482,15 @@ impl WorkerClient {
                 SessionEvent::Nothing
             }
             ManagerMessage::Ended(ended) => match ended.why() {
-                WorkerEndedWhy::WorkerEndedTaken if self.unanswered_opens > 0 => {
-                    self.unanswered_opens -= 1;
-                    SessionEvent::Disconnected
+                WorkerEndedWhy::WorkerEndedTaken => {
+                    self.taken += 1;
+                    // A request in progress goes on: it is what has taken the session.
+                    self.disconnect();
+                    match self.taken < MAX_TAKEN_SESSIONS {
+                        true => SessionEvent::Nothing,
+                        false => SessionEvent::Ended(Ended::Taken),
+                    }
                 }
-                WorkerEndedWhy::WorkerEndedTaken => SessionEvent::Ended(Ended::Taken),
                 WorkerEndedWhy::WorkerEndedMistake => SessionEvent::Ended(Ended::Mistake),
                 WorkerEndedWhy::WorkerEndedAgain | WorkerEndedWhy::WorkerEndedSilent => {
                     SessionEvent::Disconnected

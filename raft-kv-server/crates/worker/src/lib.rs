@@ -22,6 +22,7 @@
 //! The managers must run a `ClientListener` of the crate `raft-kv-server`.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -35,16 +36,21 @@ pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
 use raft_kv_remote::connection::RemoteConnection;
 use raft_kv_remote::enroll::enroll;
-use raft_kv_remote::renewal;
 use raft_kv_remote::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
+use raft_kv_remote::{managers, renewal};
 pub use raft_kv_types::NodeId;
 pub use raft_kv_types::error::Error as ClusterError;
 use raft_kv_types::error::Rejection;
+use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-/// Pause before the managers are contacted again during a start.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Pause before the managers are contacted again during a start. It doubles up to [`MAX_RETRY_PAUSE`], and is
+/// shortened at random.
+const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// After this many failed attempts in a row, a rejected certificate is no longer taken for a passing fault.
+const MAX_REJECTIONS: u32 = 3;
 
 /// The settings of a worker. The same ones work for its first start and for all later ones.
 #[derive(Clone)]
@@ -72,7 +78,8 @@ impl Config {
     }
 
     /// Adds a manager. Both addresses are `HOST:PORT`: `member_addr` is its UDP port for members, usually 2380, and
-    /// `client_addr` its TCP port for clients, usually 2379. Add all managers, so that any one of them can fail.
+    /// `client_addr` its TCP port for clients, usually 2379. The worker learns of the other managers and of later
+    /// ones, unless it reaches them through a relay.
     pub fn manager(mut self, member_addr: impl Into<String>, client_addr: impl Into<String>) -> Self {
         self.member_addrs.push(member_addr.into());
         self.client_addrs.push(client_addr.into());
@@ -120,6 +127,11 @@ pub enum Error {
     /// The managers have ended the session for good.
     #[error(transparent)]
     Ended(#[from] Ended),
+    /// The managers reject the certificate, or have one that this worker does not trust. Usually it has missed the
+    /// rotation after a theft. Unlike after other errors, it goes on by itself once an operator has readmitted it:
+    /// call [`Agent::next`] again.
+    #[error("this worker is locked out: {0}")]
+    LockedOut(ClusterError),
     /// A TLS connection can't be set up.
     #[error("{0}")]
     Connection(String),
@@ -140,37 +152,46 @@ pub struct Agent {
     /// What the session uses.
     credentials: Credentials,
     renewals: watch::Receiver<RenewalStatus>,
+    /// The client addresses in the settings.
+    given: Vec<String>,
+    /// Whether the program was told that this worker is locked out.
+    is_locked_out: bool,
 }
 
 impl Agent {
-    /// Enrolls if necessary, and waits without a time limit until a manager responds.
+    /// Reads the certificate. A new worker enrolls, and waits without a time limit until a manager responds.
     ///
     /// # Errors
-    /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is rejected, or if the
+    /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is invalid, or if the
     /// directory can't be used.
-    pub async fn start(config: Config) -> Result<Self, Error> {
+    pub async fn start(mut config: Config) -> Result<Self, Error> {
         if config.member_addrs.is_empty() {
             return Err(
                 Rejection::invalid("managers", "there is none; add them with `Config::manager`").into()
             );
         }
+        config.member_addrs.shuffle(&mut rand::rng());
         let credentials = config.credentials().await?;
         let id = check_role(&credentials)?;
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-        let connect = || RemoteConnection::connect(&config.member_addrs, credentials.clone());
-        let connection = Arc::new(until_a_manager_responds(connect).await?);
+        let endpoints = managers::with_learned(&config.member_addrs, &config.dir);
+        let connection = Arc::new(RemoteConnection::new(&endpoints, credentials.clone())?);
         renewal::start(&connection, config.dir)?;
         let renewals = connection.renewals().expect("the renewal was started");
-        let session = WorkerClient::new(config.client_addrs, &credentials, config.name, config.description);
-        Ok(Self { id, session: session.map_err(Error::Connection)?, connection, credentials, renewals })
+        let given = config.client_addrs;
+        let session = WorkerClient::new(given.clone(), &credentials, config.name, config.description)
+            .map_err(Error::Connection)?;
+        let mut agent = Self { id, session, connection, credentials, renewals, given, is_locked_out: false };
+        agent.order_managers();
+        Ok(agent)
     }
 
     /// Waits until tasks or objects change. Heartbeats and reports are sent only during this call, so call it again
     /// at once, and run the tasks elsewhere. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if the cluster rejects the
-    /// certificate, for example because this worker was removed.
+    /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this worker was
+    /// removed, or its certificate has expired; [`Error::LockedOut`], once each time that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         loop {
             tokio::select! {
@@ -181,23 +202,54 @@ impl Agent {
     }
 
     fn follow_renewal(&mut self) -> Result<(), Error> {
-        if let Some((error @ ClusterError::Rejected(Rejection::CertificateRejected { why }), _)) =
-            &self.renewals.borrow().failed
-            && why.contains("was removed")
-        {
-            return Err(error.clone().into());
-        }
+        self.order_managers();
         let current = self.connection.credentials();
         if current != self.credentials {
             self.session.renew(&current).map_err(Error::Connection)?;
             self.credentials = current;
         }
+        let Some((error, times)) = self.renewals.borrow().failed.clone() else {
+            self.is_locked_out = false;
+            return Ok(());
+        };
+        let rejection = match &error {
+            ClusterError::Rejected(Rejection::CertificateRejected { why }) => Some(why),
+            _ => None,
+        };
+        if rejection.is_some_and(|why| why.contains("was removed")) {
+            return Err(error.into());
+        }
+        // While the session works, a failed renewal is no reason to disturb the tasks.
+        if self.manager().is_some() {
+            return Ok(());
+        }
+        self.credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
+        if rejection.is_some() && times >= MAX_REJECTIONS && !std::mem::replace(&mut self.is_locked_out, true)
+        {
+            return Err(Error::LockedOut(error));
+        }
         Ok(())
+    }
+
+    /// Puts the learned managers first. The order is that of rendezvous hashing: each worker has its own, and a new
+    /// manager moves only those that prefer it.
+    fn order_managers(&mut self) {
+        let learned = Vec::from_iter(self.renewals.borrow().managers.iter().map(|it| it.client_addr.clone()));
+        let mut all = [&learned[..], &self.given].concat();
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        all.sort_by_key(|addr| (!learned.contains(addr), hasher.hash_one((self.id, addr))));
+        all.dedup();
+        self.session.set_endpoints(all);
     }
 
     /// The ID by which managers assign tasks to this worker.
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// The client address of the manager with which this worker has its session, if it has one now.
+    pub fn manager(&self) -> Option<&str> {
+        self.session.endpoint()
     }
 
     /// The tasks of this worker by ID.
@@ -247,11 +299,13 @@ async fn until_a_manager_responds<T, F>(request: impl Fn() -> F) -> Result<T, Cl
 where
     F: Future<Output = Result<T, ClusterError>>,
 {
+    let mut pause = FIRST_RETRY_PAUSE;
     loop {
         match request().await {
             Err(error @ ClusterError::NotDone(_)) => tracing::warn!(%error, "no manager responds; retrying"),
             other => return other,
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        pause = (pause * 2).min(MAX_RETRY_PAUSE);
     }
 }

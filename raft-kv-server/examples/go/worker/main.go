@@ -5,8 +5,12 @@ import (
 	"context"
 	"errors"
 	"log"
+	"math/rand"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -25,8 +29,9 @@ type process struct {
 // The process of each task that this worker has started.
 var processes = map[string]*process{}
 
-// The requests for a session that got no beat. A slow manager may still carry one out, which looks like another worker.
-var unanswered int
+// The sessions in a row that were taken at once. A slow manager may carry out an earlier request late, which looks like
+// another worker for once.
+var taken int
 
 func start(command string) *process {
 	ctx, stop := context.WithCancel(context.Background())
@@ -107,7 +112,6 @@ func work(certDir, name, endpoint string) error {
 	var beat <-chan time.Time
 	var beatAt time.Time
 	var interval time.Duration
-	unanswered = min(unanswered+1, 4)
 	for {
 		select {
 		case <-ctx.Done():
@@ -123,15 +127,17 @@ func work(certDir, name, endpoint string) error {
 				session.Send(&pb.WorkerSays{Says: &pb.WorkerSays_Report{Report: report}})
 			}
 		case message := <-incoming:
-			if why := message.GetEnded().GetWhy(); why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN && unanswered > 0 {
-				unanswered--
-			} else if why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN || why == pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE {
+			why := message.GetEnded().GetWhy()
+			if why == pb.WorkerEndedWhy_WORKER_ENDED_TAKEN {
+				taken++
+			}
+			if taken == 5 || why == pb.WorkerEndedWhy_WORKER_ENDED_MISTAKE {
 				run(nil)
 				log.Fatalf("the session has ended: %v", why)
 			}
 			if message.GetBeat() != nil {
-				if interval == 0 {
-					unanswered--
+				if interval > 0 {
+					taken = 0
 				}
 				interval = time.Duration(message.GetBeat().Milliseconds) * time.Millisecond
 				beat = time.After(interval)
@@ -154,14 +160,29 @@ func work(certDir, name, endpoint string) error {
 	}
 }
 
+// order makes each worker begin with another manager.
+var order = rand.Int()
+
+// managers returns the given endpoints, and those that `raft-kv cert renew --watch` has learned.
+func managers(certDir string, given []string) []string {
+	all := slices.Clone(given)
+	learned, _ := os.ReadFile(filepath.Join(certDir, "managers")) // behind a relay, there is none
+	for i, addr := range strings.Fields(string(learned)) {
+		if i%2 == 1 && !slices.Contains(all, addr) {
+			all = append(all, addr)
+		}
+	}
+	return slices.Concat(all[order%len(all):], all[:order%len(all)])
+}
+
 func main() {
 	if len(os.Args) < 4 {
 		log.Fatal("usage: worker CERT_DIR NAME HOST:2379...")
 	}
 	for {
-		for _, endpoint := range os.Args[3:] {
+		for _, endpoint := range managers(os.Args[1], os.Args[3:]) {
 			log.Printf("%s: %v", endpoint, work(os.Args[1], os.Args[2], endpoint))
-			time.Sleep(500 * time.Millisecond)
+			time.Sleep(time.Duration(100+rand.Intn(400)) * time.Millisecond)
 		}
 	}
 }

@@ -175,7 +175,8 @@ impl LiveTrust {
         self.hides_addresses.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn hides_addresses(&self) -> bool {
+    /// Whether [`hide_addresses`](Self::hide_addresses) was called.
+    pub fn hides_addresses(&self) -> bool {
         self.hides_addresses.load(Ordering::Relaxed)
     }
 

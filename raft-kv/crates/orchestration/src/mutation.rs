@@ -21,6 +21,8 @@ raft_kv_types::mutations! {
     SessionSkipsChange,
     /// A worker receives tasks of nodes with a similar ID.
     SessionLeaksOthers,
+    /// A worker does not leave a manager that hangs.
+    StayWithHungManager,
     /// A worker's session token is valid for any node.
     ResumeTrustsAnyToken,
     /// Sessions whose reports share a transaction receive each other's responses.

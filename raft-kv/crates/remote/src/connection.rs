@@ -97,9 +97,16 @@ fn host_port(endpoint: &str) -> Result<String, Rejection> {
 impl RemoteConnection {
     /// Connects to the first of `endpoints` that responds.
     pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
+        let remote = Self::new(endpoints, credentials)?;
+        remote.dialer().await?;
+        Ok(remote)
+    }
+
+    /// Like [`connect`](Self::connect), but the first request connects.
+    pub fn new(endpoints: &[String], credentials: Credentials) -> Result<Self, Rejection> {
         let endpoints =
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
-        let remote = Self {
+        Ok(Self {
             endpoints: Mutex::new(endpoints),
             zone: Mutex::default(),
             credentials: Mutex::new(credentials),
@@ -109,9 +116,20 @@ impl RemoteConnection {
             in_progress: RwLock::new(()),
             sent: Semaphore::new(SENT_UNITS),
             renewer: Mutex::new(None),
-        };
-        remote.dialer().await?;
-        Ok(remote)
+        })
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        self.endpoints.lock().clone()
+    }
+
+    /// Adds the endpoints that are `current`, and removes those that are only `former`.
+    pub(crate) fn update_endpoints(&self, former: &[String], mut current: Vec<String>) {
+        let mut endpoints = self.endpoints.lock();
+        endpoints.retain(|endpoint| current.contains(endpoint) || !former.contains(endpoint));
+        current.retain(|endpoint| !endpoints.contains(endpoint));
+        current.shuffle(&mut rand::rng());
+        endpoints.extend(current);
     }
 
     async fn dialer(&self) -> Result<Arc<MemberConnection>, Error> {

@@ -7,6 +7,7 @@
 //! | [`find_cluster`] | connections to the cluster of a token |
 //! | [`enroll`], [`certificate_response`] | certificates for a token |
 //! | [`renewal`], [`renewal_status`] | certificates that renew themselves, in their files and in a connection |
+//! | [`managers`] | the managers that a worker has learned |
 //!
 //! # Invariants
 //! - A request that may have been applied is never sent twice.
@@ -22,6 +23,7 @@ pub mod enroll;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod fake_server;
 pub mod find_cluster;
+pub mod managers;
 pub mod mutation;
 pub mod outgoing;
 pub mod renewal;

@@ -17,13 +17,14 @@ use raft_kv_net::{
     write_private,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::{CaRequest, CaResponse};
+use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::certificate_response::next_credentials_from;
 use crate::connection::RemoteConnection;
+use crate::managers;
 use crate::outgoing::{content_of, decode_response, unexpected};
 use crate::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
@@ -50,6 +51,7 @@ const SPREAD: Duration = Duration::from_millis(200);
 pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatus, Error> {
     let credentials = read_credentials_in(dir)?;
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
+    let endpoints = &managers::with_learned(endpoints, dir);
     let remote = RemoteConnection::connect(endpoints, credentials.clone()).await?;
     let new = renewed(&remote, &credentials, dir).await?;
     // Connect with the new certificate, so that the cluster sees it in use.
@@ -60,7 +62,8 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 /// Renews the certificate of `remote` in the files in `dir` until `remote` is dropped.
 pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
-    let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
+    let status = RenewalStatus { managers: managers::read(&dir), ..RenewalStatus::of(&credentials, 0)? };
+    let (status, renewals) = watch::channel(status);
     let pause = FIRST_PAUSE;
     let due = renewal_time(&credentials)?;
     let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
@@ -216,7 +219,11 @@ impl ClientRenewer {
         if self.load_replaced_files(&remote).await? {
             self.pause = FIRST_PAUSE;
         }
-        let asked = Request::Trust(CaRequest::Watch);
+        // Other clients keep the endpoints that they were given.
+        let is_worker = remote.credentials().identity()?.role == Role::Worker;
+        let endpoints =
+            if is_worker { managers::with_resolved(remote.endpoints()).await } else { Vec::new() };
+        let asked = Request::Trust(CaRequest::Watch { endpoints });
         let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         drop(remote);
         self.status.send_if_modified(|status| status.failed.take().is_some());
@@ -231,7 +238,8 @@ impl ClientRenewer {
                 return Ok(());
             }
             drop(remote);
-            match self.next(&mut stream, message).await? {
+            match self.next(&mut stream, message.clone()).await? {
+                Some(Response::Trust(CaResponse::Managers(managers))) => self.learn(managers).await?,
                 Some(next) => message = next,
                 None => {
                     tokio::time::sleep(FIRST_PAUSE).await;
@@ -239,6 +247,21 @@ impl ClientRenewer {
                 }
             }
         }
+    }
+
+    /// Uses these managers from now on, and after a restart.
+    async fn learn(&self, managers: Vec<ManagerAddress>) -> Result<(), Error> {
+        let Some(remote) = self.remote.upgrade().filter(|_| !managers.is_empty()) else { return Ok(()) };
+        let addrs =
+            |managers: &[ManagerAddress]| Vec::from_iter(managers.iter().map(|it| it.member_addr.clone()));
+        remote.update_endpoints(&addrs(&self.status.borrow().managers), addrs(&managers));
+        self.status
+            .send_if_modified(|status| std::mem::replace(&mut status.managers, managers.clone()) != managers);
+        let dir = self.dir.clone();
+        on_disk(
+            move || if managers::read(&dir) == managers { Ok(()) } else { managers::write(&dir, &managers) },
+        )
+        .await
     }
 
     /// The next message of the cluster, or `told` again when it is time for a check. `None` if the
@@ -308,7 +331,8 @@ impl ClientRenewer {
         more: u64,
     ) -> Result<(), Error> {
         let renewed = self.status.borrow().renewed + more;
-        let status = RenewalStatus::of(&new, renewed)?;
+        let managers = self.status.borrow().managers.clone();
+        let status = RenewalStatus { managers, ..RenewalStatus::of(&new, renewed)? };
         if more > 0 {
             // Prevents a busy loop if the new certificate is due for renewal already.
             self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
@@ -353,7 +377,7 @@ mod tests {
                         leaf(&root, Role::Client, &request_public_key(&request).unwrap(), now + ahead).into(),
                     ]
                 }
-                Request::Trust(CaRequest::Watch) => Vec::new(),
+                Request::Trust(CaRequest::Watch { .. }) => Vec::new(),
                 other => panic!("{other:?}"),
             };
             let roots = vec![root.cert_der().to_vec().into()];

@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 use raft_kv_net::direct_root_of;
 use raft_kv_net::pki::{Credentials, certificate_validity};
-use raft_kv_types::RootDigest;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::serialize_seconds;
+use raft_kv_types::{ManagerAddress, RootDigest};
 use serde::Serialize;
 
 /// Advice for an expired certificate.
@@ -30,6 +30,9 @@ pub struct RenewalStatus {
     /// The last error and the number of consecutive failures; `None` after a success.
     #[serde(skip)]
     pub failed: Option<(Error, u32)>,
+    /// The managers that a worker has learned.
+    #[serde(skip)]
+    pub managers: Vec<ManagerAddress>,
 }
 
 impl RenewalStatus {
@@ -38,6 +41,13 @@ impl RenewalStatus {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
         let expires = certificate_validity(leaf)?.1;
         let root = direct_root_of(credentials)?;
-        Ok(Self { renewed, expires, root, roots: credentials.roots.len(), failed: None })
+        Ok(Self {
+            renewed,
+            expires,
+            root,
+            roots: credentials.roots.len(),
+            failed: None,
+            managers: Vec::new(),
+        })
     }
 }

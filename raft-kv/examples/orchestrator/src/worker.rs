@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raft_kv_worker::{Agent, Changes, Config};
+use raft_kv_worker::{Agent, Changes, Config, Error};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::process::TaskProcesses;
@@ -56,7 +56,10 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     raft_kv::logging::print(format!("{}\n", serde_json::json!({ "event": "working", "name": name })));
     loop {
         tokio::select! {
-            changes = agent.next() => apply_changes(&mut processes, &agent, changes?)?,
+            changes = agent.next() => match changes {
+                Err(error @ Error::LockedOut(_)) => tracing::error!(%error, "waiting for a readmission"),
+                changes => apply_changes(&mut processes, &agent, changes?)?,
+            },
             // The report is repeated on new connections until a manager has stored it.
             Some((id, status)) = pending_reports.recv() => reporter.report(id, status),
         }

@@ -2,20 +2,22 @@
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raft_kv::certificates::{NewRotation, credentials_of};
 use raft_kv::orchestration::Task;
+use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::{Role, testing};
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_server::listener::{ClientListener, caller};
-use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use raft_kv_worker::{Agent, Config, Ended, Error, TaskState, TaskStatus};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
 use crate::process::with_deadline;
+use crate::workers::{FirstMember, add_member_to};
 
 /// Responds to every call with the ID of the caller as the message of its status.
 #[derive(Clone)]
@@ -82,7 +84,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
     client.ca_rotate(NewRotation::default()).await.unwrap();
     with_deadline("the worker runs a task with a certificate of the new root", async {
         while client.ca_status().await.unwrap().rotation.is_some() {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
         let task = orchestrator.create_task(Task::new("web", 1, "")).await.unwrap();
         orchestrator.assign(&task.id, id).await.unwrap();
@@ -95,6 +97,55 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
     client.node_remove(id).await.unwrap();
     let ended = with_deadline("a removed worker ends", working).await.unwrap();
     assert!(ended.to_string().contains("was removed"), "{ended}");
+}
+
+/// Works until `holds` is true.
+async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) -> bool) {
+    let work = async {
+        while !holds(agent) {
+            if let Ok(changes) = tokio::time::timeout(Duration::from_millis(20), agent.next()).await {
+                changes.unwrap();
+            }
+        }
+    };
+    with_deadline(what, work).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_outlives_the_manager_that_it_was_given() {
+    let first = FirstMember::new(SessionSettings::default()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new(dir.path(), "one").manager(first.node.addr(), first.entry());
+    let token = first.node.client().join_token(Role::Worker).await.unwrap();
+    let mut agent = Agent::start(config.clone().token(token)).await.unwrap();
+    work_until("a session", &mut agent, |agent| agent.manager().is_some()).await;
+
+    let second = add_member_to(&first, "two").await;
+    let learned = || std::fs::read_to_string(dir.path().join("managers")).unwrap_or_default();
+    work_until("the new manager is known", &mut agent, |_| learned().contains(second.etcd_addr())).await;
+    second.cli(&["member", "rm", "first-member", "--force"]).assert_success();
+    let _folder = first.stop();
+    let has_moved =
+        |agent: &Agent| agent.manager() == Some(second.etcd_addr()) && learned().lines().count() == 1;
+    work_until("a session with the new manager", &mut agent, has_moved).await;
+
+    // A second worker with the same files finds it, too. One of the two must give up.
+    let mut twin = Agent::start(config).await.unwrap();
+    let fight = async {
+        tokio::select! {
+            error = failure(&mut agent) => error,
+            error = failure(&mut twin) => error,
+        }
+    };
+    assert!(matches!(with_deadline("one of them ends", fight).await, Error::Ended(Ended::Taken)));
+}
+
+async fn failure(agent: &mut Agent) -> Error {
+    loop {
+        if let Err(error) = agent.next().await {
+            return error;
+        }
+    }
 }
 
 #[tokio::test]

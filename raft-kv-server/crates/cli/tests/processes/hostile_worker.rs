@@ -424,7 +424,7 @@ async fn quic_requests_for_other_data_are_rejected() {
         assert_no_secrets(&format!("{request:?}"), format!("{answered:?}").as_bytes(), &secrets);
         let as_expected = match request {
             Request::Trust(CaRequest::Status) => answered.is_ok(),
-            Request::Trust(CaRequest::Renew { .. } | CaRequest::Watch) => true,
+            Request::Trust(CaRequest::Renew { .. } | CaRequest::Watch { .. }) => true,
             Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::Rejoin { .. } => {
                 matches!(answered, Err(Error::Rejected(_)))
             }

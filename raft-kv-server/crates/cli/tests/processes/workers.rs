@@ -40,6 +40,11 @@ pub struct FirstMember {
 }
 
 impl FirstMember {
+    /// Returns the folder, which also has the data of other members.
+    pub fn stop(self) -> tempfile::TempDir {
+        self.folder
+    }
+
     pub async fn new(settings: SessionSettings) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let config = Config::new(folder.path().join("one"), "first-member", free_address().parse().unwrap());
@@ -113,7 +118,7 @@ async fn poll_until(what: &str, holds: impl AsyncFn() -> bool) {
     with_deadline(what, poll).await;
 }
 
-async fn add_member_to(first: &FirstMember, name: &str) -> Member {
+pub async fn add_member_to(first: &FirstMember, name: &str) -> Member {
     let token = first.node.client().join_token(Role::Manager).await.unwrap();
     let token = token_file(first.folder.path(), &token);
     let join = new_member(name, &["--token-file", &token, "--join", first.node.addr()]);

@@ -249,7 +249,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
             renewal.role(Role::Worker).served_by(Connection).for_witness()
         }
-        CaRequest::Watch => read(Open, Current).role(Role::Worker).served_by(Connection),
+        CaRequest::Watch { .. } => read(Open, Current).role(Role::Worker).served_by(Connection),
     }
 }
 

@@ -59,7 +59,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::NodeRemove(other),
         CaRequest::NodeReadmit(other),
         CaRequest::Renew { request: request.clone() },
-        CaRequest::Watch,
+        CaRequest::Watch { endpoints: Vec::new() },
         CaRequest::FindMember(other),
         CaRequest::TokenAdd(secret.into()),
         CaRequest::AutolockStatus,

@@ -4,10 +4,12 @@
 //! The request supplies only a key and, for a new client, a name. No response identifies a member.
 
 use std::net::IpAddr;
+use std::time::SystemTime;
 
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::pki;
 use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
+use raft_kv_remote::renewal_status::EXCLUDED_WORKER;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId, ReadmitRequest,
@@ -76,14 +78,11 @@ impl Ca {
     /// root key can make one. Whether the node must be readmitted first is decided when the change
     /// is applied.
     pub(crate) async fn readmit(&self, from: IpAddr, request: ReadmitRequest) -> Result<CaResponse, Error> {
+        if request.secret.0.is_empty() {
+            return self.readmit_worker(&request).await;
+        }
         let token = self.check_token(from, &request.secret, |_, _| None).await?;
-        let record = match self.verify_proof(&request) {
-            Ok(record) => record,
-            Err(error) => {
-                self.record_failed_proof(from);
-                return Err(error);
-            }
-        };
+        let record = self.verify_proof(&request).inspect_err(|_| self.record_failed_proof(from))?;
         if record.role != token.role && (token.role, record.role) != (Role::Manager, Role::Witness) {
             let why = format!(
                 "it is for the role {}; this node needs a token for the role {}",
@@ -101,6 +100,24 @@ impl Ca {
         let issued = self.issue_request(&wanted, &request.request).await?;
         self.still_valid(&token)?;
         Ok(issued.into())
+    }
+
+    /// Lets a worker return without a token, because a fleet has too many machines to bring one to each. It needs
+    /// the key in its record, and an operator's permission. Only the state of this member is read before that.
+    async fn readmit_worker(&self, request: &ReadmitRequest) -> Result<CaResponse, Error> {
+        let record = self.verify_proof(request)?;
+        let shown = pki::key_digest_of(&request.old)?;
+        if record.role != Role::Worker || !record.uses_key(&shown) {
+            return bad("this node needs a token to return");
+        }
+        // The response to an earlier request may have been lost.
+        let is_repeated = record.key != shown
+            && record.key == KeyDigest::of(&pki::request_public_key(&request.request)?)
+            && self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
+        if !is_repeated && record.readmit <= Some(SystemTime::now()) {
+            return bad(EXCLUDED_WORKER);
+        }
+        Ok(self.issue_request(&CertificateSpec::next_of(&record, shown), &request.request).await?.into())
     }
 
     /// The record of the node that proves to own the key of an old certificate.

@@ -2,6 +2,7 @@
 //! roots and carries out CA rotations. The rules are in the store's `trust`, the certificate
 //! formats in `pki`.
 
+mod awaited_nodes;
 pub(crate) mod client_renewal;
 pub(crate) mod custom_root;
 pub(crate) mod data_keys;

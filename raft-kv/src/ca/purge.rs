@@ -14,6 +14,7 @@ use super::issue::Ca;
 impl Ca {
     /// What a purge would do.
     pub(crate) fn purge_plan(&self, purge: &Purge) -> Result<PurgeReport, Error> {
+        super::rotation::check_deadline(purge.deadline_seconds)?;
         let sender = self.origin.node.unwrap_or(self.member.me);
         let plan = self.member.read(|view| read::purge_plan(view, purge, sender))??;
         if plan.removes(self.member.me) {
@@ -81,7 +82,7 @@ impl Ca {
         let (trusted, sealing) = member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
         let is_due = trusted.rotation_requested && !trusted.awaits_custom_root;
         if is_due && sealing.is_settled() && member.keyring.active() == sealing.active {
-            self.rotate(None, 0, true).await?;
+            self.rotate(None, trusted.requested_deadline, true).await?;
         }
         Ok(())
     }

@@ -20,6 +20,7 @@ use raft_kv_types::{
 };
 use rand::seq::SliceRandom;
 
+use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
 use super::readmit::{LOST_CLUSTER, ReadmissionToken};
@@ -69,6 +70,7 @@ pub(crate) struct MemberRenewer {
     failure: Option<Error>,
     /// Whether the state has been up to date. An old one contains outdated roots.
     is_caught_up: bool,
+    awaited: Option<AwaitedNodes>,
 }
 
 impl MemberRenewer {
@@ -94,6 +96,7 @@ impl MemberRenewer {
             warned,
             failure,
             is_caught_up: false,
+            awaited: None,
         }
     }
 
@@ -163,6 +166,7 @@ impl MemberRenewer {
     /// Follows the state. Returns the pause before the next check.
     async fn check(&mut self) -> Result<Duration, Error> {
         let trusted = self.ca.member.read(raft_kv_store::read::trusted)?;
+        self.ca.member.trust.set_stolen_cross(&trusted.stolen_cross)?;
         self.update_roots(&trusted)?;
         self.renew(&trusted).await?;
         let pause = if trusted.rotation.is_some() || trusted.rotation_requested {
@@ -178,7 +182,7 @@ impl MemberRenewer {
             self.report(&trusted).await?;
         }
         if self.ca.member.leads() {
-            self.ca.advance_rotation().await?;
+            self.ca.advance_rotation(&mut self.awaited).await?;
             self.ca.complete_purge().await?;
         }
         self.confirm_new_keys().await?;

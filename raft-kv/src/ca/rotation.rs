@@ -1,14 +1,15 @@
 //! CA rotation: starts and aborts it, and advances it on the leader.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_net::pki::{CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
 use raft_kv_net::{check_chain, pki};
 use raft_kv_store::RotationAction;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaRotation, CertificateAuthority, CustomRoot, Role, TrustChange, TrustState};
+use raft_kv_types::{CertificateAuthority, CustomRoot, Role, TrustChange, TrustState};
 
+use super::awaited_nodes::AwaitedNodes;
 use super::custom_root::authority_of_custom_root;
 use super::issue::{Ca, authority_of, root_key};
 use crate::member::clock::now_seconds;
@@ -18,10 +19,18 @@ use crate::member::clock::now_seconds;
 const DEFAULT_DEADLINE: u64 = 30;
 /// Maximum deadline in seconds. No certificate is valid for longer.
 const MAX_DEADLINE: u64 = 30 * 24 * 3600;
-/// How long a rotation after a stolen key does not complete while nodes are pending. Clients that
-/// renew automatically need a few hundred milliseconds, and must not be excluded because the members
-/// were faster. The start has whole seconds, so the effective time may be one second shorter.
-const STOLEN_GRACE: Duration = Duration::from_secs(3);
+/// The default is one second longer for this many nodes.
+const NODES_PER_SECOND: u64 = 20;
+
+pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
+    if seconds > MAX_DEADLINE {
+        return Err(Rejection::invalid(
+            "deadline",
+            format!("{seconds} s exceeds the maximum of {MAX_DEADLINE} s"),
+        ));
+    }
+    Ok(())
+}
 
 impl Ca {
     /// Starts a CA rotation.
@@ -31,11 +40,14 @@ impl Ca {
         deadline: u64,
         stolen: bool,
     ) -> Result<(), Error> {
-        let deadline = if deadline == 0 { DEFAULT_DEADLINE } else { deadline };
-        if deadline > MAX_DEADLINE {
-            let why = format!("{deadline} s exceeds the maximum of {MAX_DEADLINE} s");
-            return Err(Rejection::invalid("deadline", why).into());
-        }
+        check_deadline(deadline)?;
+        let deadline = match deadline {
+            0 => {
+                DEFAULT_DEADLINE
+                    + self.member.read(raft_kv_store::read::nodes)?.len() as u64 / NODES_PER_SECOND
+            }
+            given => given,
+        };
         self.rotate_from(self.member.read(raft_kv_store::read::trusted)?, new, deadline, stolen).await
     }
 
@@ -172,16 +184,14 @@ impl Ca {
         self.propose_trust(TrustChange::Abort { deadline, now }).await
     }
 
-    /// Whether a rotation after a stolen key has just started. If this clock is behind that of the
-    /// starting member, there is no grace period.
-    fn in_stolen_grace(&self) -> Result<bool, Error> {
-        let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
-        let age = |it: &CaRotation| SystemTime::now().duration_since(it.started);
-        Ok(rotation.is_some_and(|it| it.stolen && age(&it).is_ok_and(|age| age < STOLEN_GRACE)))
-    }
-
     /// As the leader: takes the next step of a CA rotation.
-    pub(crate) async fn advance_rotation(&self) -> Result<(), Error> {
+    pub(crate) async fn advance_rotation(&self, awaited: &mut Option<AwaitedNodes>) -> Result<(), Error> {
+        let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
+        match rotation.filter(|it| it.stolen && SystemTime::now() < it.deadline) {
+            Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}
+            Some(rotation) => *awaited = Some(AwaitedNodes::find(&self.member, rotation.id).await?),
+            None => *awaited = None,
+        }
         let now = now_seconds();
         match self.member.read(|view| raft_kv_store::read::rotation_action(view, now))? {
             RotationAction::Stable | RotationAction::Wait { blocked: false, .. } => Ok(()),
@@ -193,10 +203,12 @@ impl Ca {
                 Ok(())
             }
             RotationAction::Reissue { id } => self.propose_trust(TrustChange::Reissue { id }).await,
-            RotationAction::Settle { pending, .. } if !pending.is_empty() && self.in_stolen_grace()? => {
-                Ok(())
-            }
             RotationAction::Settle { id, pending } => {
+                if let Some(awaited) = awaited.as_mut().filter(|_| !pending.is_empty())
+                    && awaited.include_any(&self.member, &pending).await?
+                {
+                    return Ok(());
+                }
                 let tokens = self.member.read(raft_kv_store::read::tokens)?;
                 let tokens = tokens.into_iter().map(|(token, _)| (token, self.fresh_secret())).collect();
                 self.propose_trust(TrustChange::Settle { id, tokens, now }).await?;

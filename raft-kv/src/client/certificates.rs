@@ -27,9 +27,9 @@ pub struct NewRotation {
     /// The new root; by default the cluster generates one.
     pub root: Option<CustomRoot>,
     /// The time after which the rotation completes without the nodes that are still pending; `None` or
-    /// zero for 30 seconds. These nodes can use their certificates until they expire.
+    /// zero for 30 seconds, and one more for every 20 nodes. These nodes can use their certificates until they expire.
     pub deadline: Option<Duration>,
-    /// Complete as soon as most members have new certificates, and exclude all other nodes, because
+    /// Complete as soon as most members and all connected nodes have new certificates, and exclude all others, because
     /// the key of the old root was stolen. This replaces no other secret; see [`Client::purge`].
     pub stolen: bool,
 }

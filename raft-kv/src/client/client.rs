@@ -128,9 +128,17 @@ impl Client {
     /// # Errors
     /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
-        let client =
-            Self::connect(&raft_kv_remote::managers::with_learned(endpoints, dir), read_credentials_in(dir)?)
-                .await?;
+        let endpoints = raft_kv_remote::managers::with_learned(endpoints, dir);
+        let credentials = read_credentials_in(dir)?;
+        let is_worker = credentials.identity()?.role == raft_kv_types::Role::Worker;
+        let client = match Self::connect(&endpoints, credentials.clone()).await {
+            // Its renewal finds out whether it is readmitted.
+            Err(Error::Rejected(_)) if is_worker => {
+                credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
+                Self::new(ClientBackend::Remote(Arc::new(RemoteConnection::new(&endpoints, credentials)?)))
+            }
+            connected => connected?,
+        };
         if let ClientBackend::Remote(remote) = client.backend() {
             renewal::start(remote, dir.to_owned())?;
         }

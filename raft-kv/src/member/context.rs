@@ -72,6 +72,8 @@ pub(crate) struct MemberContext {
     pub(crate) tasks: Arc<TaskRegistry>,
     /// If this member leads: the alerts of a cluster that stores none, or those that could not be stored.
     pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
+    /// For each connected client that renews its certificate by itself, its node.
+    pub(crate) renewing: Mutex<Vec<NodeId>>,
 }
 
 impl MemberContext {

@@ -89,7 +89,7 @@ impl Service {
             RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => pending,
             RotationAction::Stable | RotationAction::Reissue { .. } => Vec::new(),
         };
-        let mut renewing = self.renewing.lock().clone();
+        let mut renewing = self.member.renewing.lock().clone();
         renewing.sort_unstable();
         renewing.dedup();
         Ok(CaStatus { nodes, pending, renewing, ..status_without_nodes(trusted, from_seconds(now))? })

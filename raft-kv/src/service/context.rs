@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
-use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 
 use super::audit::AuditLog;
@@ -36,8 +35,6 @@ pub(crate) struct Service {
     pub(crate) state_copies: StateCopies,
     /// Progress of the scrub.
     pub(crate) scrub_status: Arc<Mutex<ScrubStatus>>,
-    /// For each connected client that renews its certificate by itself, its node.
-    pub(crate) renewing: Mutex<Vec<NodeId>>,
 }
 
 impl Service {

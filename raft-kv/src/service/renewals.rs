@@ -77,14 +77,14 @@ struct RenewingNode<'a> {
 
 impl<'a> RenewingNode<'a> {
     fn new(service: &'a Service, node: NodeId) -> Self {
-        service.renewing.lock().push(node);
+        service.member.renewing.lock().push(node);
         Self { service, node }
     }
 }
 
 impl Drop for RenewingNode<'_> {
     fn drop(&mut self) {
-        let mut renewing = self.service.renewing.lock();
+        let mut renewing = self.service.member.renewing.lock();
         if let Some(at) = renewing.iter().position(|node| *node == self.node) {
             renewing.swap_remove(at);
         }
@@ -137,7 +137,7 @@ pub(crate) async fn follow(
                     _ = ended.wait_for(Option::is_some) => return stream.finish(),
                     changed = changes.changed() => if changed.is_err() { return stream.finish() },
                 }
-                let streams = service.renewing.lock().len() as u32;
+                let streams = service.member.renewing.lock().len() as u32;
                 tokio::time::sleep(BATCH_PERIOD + BATCH_PERIOD_PER_STREAM * streams).await;
                 continue;
             }

@@ -360,6 +360,7 @@ impl Node {
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
+            renewing: Mutex::default(),
             points_near_limit: Mutex::default(),
             differing_members: Mutex::default(),
         });
@@ -486,7 +487,6 @@ fn new_service(
         costly_writes: CostlyWrites::new(member.clone()),
         state_copies: StateCopies::new(dir.join("copies"))?,
         scrub_status: Arc::default(),
-        renewing: Mutex::default(),
     })
 }
 

@@ -285,6 +285,15 @@ impl MemberConnection {
         Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
     }
 
+    /// Connects without a certificate to the first of `endpoints` that `credentials` trust as a member.
+    ///
+    /// # Errors
+    /// As for [`connect`](Self::connect).
+    pub async fn rejoin(endpoints: &[String], credentials: &Credentials) -> Result<Self, Error> {
+        let expect = || ExpectedServer::member(credentials, false);
+        Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
+    }
+
     /// Connects without a certificate to the server at `endpoint`, which can be anyone. Both ends
     /// must [prove](crate::pki::JoinSecret::prove) on this connection that they know a token before
     /// they use what the other one says. Never send a secret on it.

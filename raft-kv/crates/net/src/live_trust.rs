@@ -10,10 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding, Role};
 use rustls::pki_types::CertificateDer;
+use rustls::sign::CertifiedKey;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -63,6 +65,8 @@ pub struct LiveTrust {
     etcd_clients: Arc<ArcSwap<EtcdClientTls>>,
     /// Whether the listener for etcd clients keeps this member's IP addresses to itself.
     hides_addresses: Arc<AtomicBool>,
+    /// See [`TrustState::stolen_cross`](raft_kv_types::TrustState::stolen_cross).
+    stolen_cross: Arc<Mutex<Vec<CertificateDer<'static>>>>,
     /// Verified certificates, collected while more than one root is trusted.
     seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
     /// Nodes that were seen with the key of their newest certificate for the first time.
@@ -117,6 +121,7 @@ impl LiveTrust {
             record: Arc::new(ArcSwap::from_pointee(record)),
             etcd_clients: Arc::default(),
             hides_addresses: Arc::default(),
+            stolen_cross: Arc::default(),
             seen: Arc::default(),
             new_keys: Arc::default(),
             unknown_managers: Arc::default(),
@@ -178,6 +183,23 @@ impl LiveTrust {
     /// Whether [`hide_addresses`](Self::hide_addresses) was called.
     pub fn hides_addresses(&self) -> bool {
         self.hides_addresses.load(Ordering::Relaxed)
+    }
+
+    /// Sets the cross certificates that only nodes without a certificate get.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if one can't be read.
+    pub fn set_stolen_cross(&self, chains: &[Bytes]) -> Result<(), Rejection> {
+        let certs =
+            chains.iter().map(crate::pki::split_certificates).collect::<Result<Vec<_>, _>>()?.concat();
+        *self.stolen_cross.lock() = certs.iter().map(|cert| cert.to_vec().into()).collect();
+        Ok(())
+    }
+
+    pub(crate) fn key_for_joiners(&self) -> Arc<CertifiedKey> {
+        let mut key = CertifiedKey::clone(&self.current().key_for_joiners);
+        key.cert.extend_from_slice(&self.stolen_cross.lock());
+        Arc::new(key)
     }
 
     pub(crate) fn etcd_client_tls(&self) -> Arc<EtcdClientTls> {

@@ -162,7 +162,7 @@ impl ResolvesServerCert for QuicServerTls {
         let trust = self.0.current();
         let joins =
             hello.alpn().is_some_and(|mut names| names.any(|name| name == ConnectionPurpose::Join.alpn()));
-        Some(if joins { trust.key_for_joiners.clone() } else { trust.key.clone() })
+        Some(if joins { self.0.key_for_joiners() } else { trust.key.clone() })
     }
 }
 

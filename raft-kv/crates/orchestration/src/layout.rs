@@ -200,7 +200,8 @@ pub fn alive(node: NodeId) -> Bytes {
 pub fn all_alive() -> KeyRange {
     KeyFamily::Session.keys()
 }
-pub fn alive_node_of(key: &[u8]) -> Option<NodeId> {
+/// The node that this key marks as connected, if it is such a key.
+pub fn node_with_session(key: &[u8]) -> Option<NodeId> {
     node_in(key, KeyFamily::Session, 2)
 }
 pub fn alert(kind: AlertKind, subject: &str) -> Bytes {

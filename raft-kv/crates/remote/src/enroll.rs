@@ -6,16 +6,17 @@
 use std::path::Path;
 
 use raft_kv_formats::messages::call;
-use raft_kv_net::pki::{self, Credentials, MemberToken, NodeKey, UnlockKey};
+use raft_kv_net::pki::{Credentials, MemberToken, NodeKey, UnlockKey};
 use raft_kv_net::{read_credentials_in, replace_credentials};
+use raft_kv_types::EnrollRequest;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, StorageFailure};
-use raft_kv_types::{EnrollRequest, ReadmitRequest};
 
-use crate::certificate_response::{credentials_from, next_credentials_from};
+use crate::certificate_response::credentials_from;
 use crate::find_cluster::connect_with_token;
-use crate::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
+use crate::outgoing::{JOIN_TIMEOUT, send_with_proof};
+use crate::readmission::send_readmission;
 use crate::renewal::{forget_key, next_key};
 use crate::renewal_status::RenewalStatus;
 
@@ -98,14 +99,5 @@ pub async fn request_readmission(
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
     let token: MemberToken = token.parse()?;
-    let request = key.request();
-    let readmission = ReadmitRequest {
-        secret: token.secret().to_text().into(),
-        proof: pki::sign_possession_proof(&old.key, &request)?.into(),
-        old: old.chain.first().cloned().unwrap_or_default().into(),
-        request: request.into(),
-    };
-    let connecting = connect_with_token(&token, endpoints);
-    let requested = send_request(connecting, call::Readmit(readmission), JOIN_TIMEOUT);
-    next_credentials_from(requested.await?, key, old)
+    send_readmission(old, key, token.secret().to_text().into(), connect_with_token(&token, endpoints)).await
 }

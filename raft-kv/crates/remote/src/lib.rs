@@ -5,7 +5,7 @@
 //! | [`outgoing`] | single requests, and the decoding of responses |
 //! | [`connection`] | a connection that moves between members, and repeats what is safe to repeat |
 //! | [`find_cluster`] | connections to the cluster of a token |
-//! | [`enroll`], [`certificate_response`] | certificates for a token |
+//! | [`enroll`], `readmission`, [`certificate_response`] | certificates for a token |
 //! | [`renewal`], [`renewal_status`] | certificates that renew themselves, in their files and in a connection |
 //! | [`managers`] | the managers that a worker has learned |
 //!
@@ -26,6 +26,7 @@ pub mod find_cluster;
 pub mod managers;
 pub mod mutation;
 pub mod outgoing;
+mod readmission;
 pub mod renewal;
 pub mod renewal_status;
 

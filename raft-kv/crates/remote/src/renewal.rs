@@ -13,12 +13,13 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{BACK_DATE, Credentials, NodeKey, certificate_validity};
 use raft_kv_net::{
-    ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in, update_credentials,
-    write_private,
+    MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in,
+    update_credentials, write_private,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
 use rand::Rng;
+use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -26,6 +27,7 @@ use crate::certificate_response::next_credentials_from;
 use crate::connection::RemoteConnection;
 use crate::managers;
 use crate::outgoing::{content_of, decode_response, unexpected};
+use crate::readmission::send_readmission;
 use crate::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
@@ -121,9 +123,7 @@ fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
 
 /// Requests a new certificate from the cluster and writes it to the files.
 async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Result<Credentials, Error> {
-    let folder = dir.to_path_buf();
-    let asking = old.clone();
-    let key = on_disk(move || next_key(&folder, &asking)).await?;
+    let key = stored_next_key(dir, old).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
     let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
     let credentials = next_credentials_from(reply, &key, old)?;
@@ -132,6 +132,22 @@ async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Re
         remote.leave_endpoint();
         return Err(rejection.into());
     }
+    store(dir, old, credentials, key).await
+}
+
+async fn stored_next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Error> {
+    let dir = dir.to_path_buf();
+    let old = old.clone();
+    on_disk(move || next_key(&dir, &old)).await
+}
+
+/// Writes the new `credentials` for `key` to the files.
+async fn store(
+    dir: &Path,
+    old: &Credentials,
+    credentials: Credentials,
+    key: NodeKey,
+) -> Result<Credentials, Error> {
     if direct_root_of(&credentials)?.is_none() {
         let why = "the cluster returned a certificate without its root";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
@@ -224,7 +240,12 @@ impl ClientRenewer {
         let endpoints =
             if is_worker { managers::with_resolved(remote.endpoints()).await } else { Vec::new() };
         let asked = Request::Trust(CaRequest::Watch { endpoints });
-        let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
+        let opened = match remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await {
+            Err(Error::Rejected(Rejection::CertificateRejected { .. })) if is_worker => {
+                return self.rejoin(&remote).await;
+            }
+            opened => opened?,
+        };
         drop(remote);
         self.status.send_if_modified(|status| status.failed.take().is_some());
         let mut message = opened.first;
@@ -247,6 +268,20 @@ impl ClientRenewer {
                 }
             }
         }
+    }
+
+    /// Gets a certificate for an excluded worker, if an operator has readmitted it.
+    async fn rejoin(&mut self, remote: &Arc<RemoteConnection>) -> Result<(), Error> {
+        let old = remote.credentials();
+        let mut endpoints = remote.endpoints();
+        // A member that is cut off does not know of the readmission.
+        endpoints.shuffle(&mut rand::rng());
+        let key = stored_next_key(&self.dir, &old).await?;
+        let connecting = MemberConnection::rejoin(&endpoints, &old);
+        let new = send_readmission(&old, &key, String::new().into(), connecting).await?;
+        let new = store(&self.dir, &old, new, key).await?;
+        tracing::info!("this worker was readmitted");
+        self.exchange(remote, new, 1).await
     }
 
     /// Uses these managers from now on, and after a restart.

@@ -188,6 +188,8 @@ raft_kv_types::mutations! {
     /// After a rotation because of a stolen key, certificates that it has signed are still
     /// accepted.
     AcceptStolenRoot,
+    /// Nodes and tokens can be added while a stolen root is still trusted.
+    AddNodesAfterTheft,
     /// A rotation because of a stolen key may exclude the only member that is as far as the witness.
     CountWitnessAfterTheft,
     /// A purge keeps the nodes that have joined since the theft.

@@ -25,8 +25,10 @@ pub struct Purge {
     /// Whether the sender starts the rotation of the root itself, with a custom one. Otherwise the cluster
     /// generates a root as soon as it has a new data key.
     pub has_custom_root: bool,
+    /// How many seconds the rotation waits for connected nodes; 0 for 30, and 1 more for every 20 nodes.
+    pub deadline_seconds: u64,
 }
-wire_struct!(Purge { since as optional_millis, remove, keep, keep_users, has_custom_root });
+wire_struct!(Purge { since as optional_millis, remove, keep, keep_users, has_custom_root, deadline_seconds });
 
 setters!(Purge {
     since: impl Into<Option<SystemTime>>,
@@ -34,6 +36,7 @@ setters!(Purge {
     keep: Vec<String>,
     keep_users: Vec<String>,
     has_custom_root: bool,
+    deadline_seconds: u64,
 });
 
 /// A node in a [`PurgeReport`].

@@ -191,8 +191,8 @@ pub struct CaRotation {
     /// When the rotation settles without the pending nodes, provided that a quorum of the members
     /// has migrated.
     pub deadline: SystemTime,
-    /// Whether the key of the old root was stolen. The rotation then settles as soon as a quorum
-    /// has migrated, and excludes the pending nodes.
+    /// Whether the key of the old root was stolen. The rotation then waits only for a quorum and for connected
+    /// nodes, and excludes all others.
     pub stolen: bool,
     /// Whether the rotation returns to the previously active root.
     pub aborting: bool,
@@ -227,6 +227,11 @@ pub struct TrustState {
     pub rotation_requested: bool,
     /// Whether that rotation waits for the operator's root, so that the leader generates none.
     pub awaits_custom_root: bool,
+    /// The seconds that this rotation waits for connected nodes; 0 for the default.
+    pub requested_deadline: u64,
+    /// The cross certificates that lead to stolen roots, the newest first. Only nodes that connect without a
+    /// certificate get them, so that an excluded worker recognizes its cluster.
+    pub stolen_cross: Vec<Bytes>,
 }
 wire_struct!(TrustState {
     trust_revision,
@@ -235,10 +240,17 @@ wire_struct!(TrustState {
     revoked_keys,
     replaced,
     rotation_requested,
-    awaits_custom_root
+    awaits_custom_root,
+    requested_deadline,
+    stolen_cross
 });
 
 impl TrustState {
+    /// Whether a root that is known to be stolen is still trusted.
+    pub fn trusts_stolen_root(&self) -> bool {
+        self.rotation_requested || self.rotation.as_ref().is_some_and(|rotation| rotation.stolen)
+    }
+
     /// Whether a node whose newest certificate was issued by this root is accepted.
     pub fn accepts(&self, issuer: RootDigest) -> bool {
         self.roots.iter().chain(&self.replaced).any(|root| root.digest == issuer)

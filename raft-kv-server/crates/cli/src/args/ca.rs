@@ -50,9 +50,10 @@ pub struct RotateArgs {
     #[arg(long, value_name = "FILE", requires = "ca_cert", group = "new_key")]
     pub ca_key: Option<PathBuf>,
     /// Time to wait for nodes that have no new certificate yet. They can use their old certificates
-    /// until these expire
-    #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "30s")]
-    pub deadline: Duration,
+    /// until these expire. With --stolen, only connected nodes are awaited, and late ones are excluded [default: 30s,
+    /// and 1s more for every 20 nodes]
+    #[arg(long, value_name = "TIME", value_parser = parse_period)]
+    pub deadline: Option<Duration>,
     #[command(flatten)]
     pub theft: TheftArgs,
     /// With --stolen and autolock: write the new unlock key to this file, which only you can read, instead of

@@ -29,9 +29,13 @@ pub enum NodeCommand {
         /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
-    /// Let a node whose certificate is no longer trusted rejoin with a token within one day
+    /// Let a node whose certificate is no longer trusted rejoin within one day. Only a worker needs no token for that
     Readmit {
         /// Name or ID of the node; the first six digits of an ID are enough
-        node: String,
+        #[arg(required_unless_present = "workers")]
+        node: Option<String>,
+        /// Readmit all excluded workers
+        #[arg(long, conflicts_with = "node")]
+        workers: bool,
     },
 }

@@ -26,6 +26,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long requests are retried while the cluster does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Maximum number of nodes that a line names.
+const SHOWN_NAMES: usize = 10;
+
 /// The nodes that a rotation would leave behind.
 #[derive(Serialize)]
 pub(super) struct UnattendedNodes(Vec<UnattendedNode>);
@@ -167,7 +170,7 @@ impl RotationProgress {
         let root = short_digest(&self.target);
         let list = |what: &str, names: &[String]| match names {
             [] => String::new(),
-            names => format!("; {what}: {}", names.join(", ")),
+            names => format!("; {what}: {}", first_names(names)),
         };
         match self.phase {
             "waiting" => format!(
@@ -219,7 +222,12 @@ impl<'a> RotationFollower<'a> {
             let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
             let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
             let excluded: Vec<_> = excluded.cloned().collect();
-            if self.shown.as_ref() != Some(&progress) {
+            // A fleet gets a line for each tenth.
+            let step =
+                |it: &RotationProgress| (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1));
+            let is_minor = progress.pending.len() > SHOWN_NAMES
+                && self.shown.as_ref().map(step) == Some(step(&progress));
+            if self.shown.as_ref() != Some(&progress) && !is_minor {
                 bar.clear();
                 output.print(|| &progress, || progress.text())?;
             }
@@ -272,21 +280,29 @@ impl<'a> RotationFollower<'a> {
     }
 }
 
+/// The beginning of a list that may have a whole fleet.
+fn first_names(names: &[String]) -> String {
+    match names.split_at_checked(SHOWN_NAMES) {
+        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
+}
+
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
         "deadline exceeded, and the old root is still trusted: too few members are ready (after a theft, a \
          witness does not count); pending: {}; start these members, remove them with \
          `raft-kv member rm`, or run `raft-kv ca abort`",
-        progress.pending.join(", ")
+        first_names(&progress.pending)
     )
 }
 
 fn excluded_error(excluded: &[String]) -> String {
     format!(
-        "the root was replaced without {}; allow them to return with `raft-kv node readmit`, or remove \
+        "the root was replaced without {}; allow them to return with `raft-kv node readmit NODE` or `raft-kv node readmit --workers`, or remove \
          them with `raft-kv node rm`. `raft-kv ca status` shows if one may have received a new \
          certificate at the last moment, with which it can still connect",
-        excluded.join(", ")
+        first_names(excluded)
     )
 }
 

@@ -119,7 +119,9 @@ async fn renew(
         match &now.failed {
             None => output.print(|| &now, || renewals_text(&now))?,
             // The member that rejected the renewal may not have applied a recent change yet.
-            Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
+            Some((error @ Error::Rejected(_), times))
+                if *times >= MAX_REJECTIONS && !now.awaits_readmission() =>
+            {
                 return Err(error.clone().into());
             }
             Some((error @ Error::Stopped(_), _)) => return Err(error.clone().into()),

@@ -33,20 +33,34 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
                 || format!("node {id} ({name}) is removed and its certificate is revoked"),
             )
         }
-        NodeCommand::Readmit { node } => {
-            let node = nodes.find(node)?;
-            client.node_readmit(node.id()).await?;
-            let id = node.id();
-            let name = node.name();
-            let role = node.record.role;
-            let what =
-                format!("can rejoin within one day, with its data and a join token for the role {role}");
-            output.print(
-                || Summary::NodeReadmitted { id, name, readmitted: true },
-                || format!("node {id} ({name}) {what}"),
-            )
+        NodeCommand::Readmit { node: Some(node), .. } => readmit(&client, nodes.find(node)?, output).await,
+        NodeCommand::Readmit { node: None, .. } => {
+            let is_late =
+                |node: &&NodeView| node.role() == Role::Worker && nodes.status.is_excluded(&node.record);
+            let late = Vec::from_iter(nodes.nodes.iter().filter(is_late));
+            if late.is_empty() {
+                return Err(Failure::not_found("no worker is excluded; `raft-kv node ls` lists all nodes"));
+            }
+            for node in late {
+                readmit(&client, node, output).await?;
+            }
+            Ok(())
         }
     }
+}
+
+async fn readmit(client: &Client, node: &NodeView, output: &mut Output) -> Result<(), Failure> {
+    client.node_readmit(node.id()).await?;
+    let id = node.id();
+    let name = node.name();
+    let what = match node.role() {
+        Role::Worker => "rejoins by itself, if it runs within one day".into(),
+        role => format!("can rejoin within one day, with its data and a join token for the role {role}"),
+    };
+    output.print(
+        || Summary::NodeReadmitted { id, name, readmitted: true },
+        || format!("node {id} ({name}) {what}"),
+    )
 }
 
 /// The certificate of a node in JSON.

@@ -51,7 +51,8 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let since = purge.since;
-    let purge = purge.has_custom_root(root.is_some());
+    let seconds = args.deadline.map_or(0, |deadline| deadline.as_secs().max(1));
+    let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
     let plan = client.purge_plan(purge.clone()).await?;
     let before = client.ca_status().await?;
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {

@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::process::with_deadline;
+use crate::process::{cli_on, one_member, with_deadline};
 use crate::workers::{FirstMember, add_member_to};
 
 /// Responds to every call with the ID of the caller as the message of its status.
@@ -138,6 +138,35 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
         }
     };
     assert!(matches!(with_deadline("one of them ends", fight).await, Error::Ended(Ended::Taken)));
+}
+
+/// A worker whose runtime runs only when the test lets it.
+#[test]
+fn after_a_theft_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
+    let (dir, member) = one_member();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let config = Config::new(dir.path().join("worker"), "one").manager(&member.addr, member.etcd_addr());
+    let mut agent = runtime.block_on(Agent::start(config.token(member.token_for("worker")))).unwrap();
+    let connect =
+        |agent: &mut Agent| runtime.block_on(work_until("a session", agent, |it| it.manager().is_some()));
+    connect(&mut agent);
+
+    let theft = ["ca", "rotate", "--stolen", "--yes", "--deadline"];
+    std::thread::scope(|threads| {
+        let command = threads.spawn(|| cli_on(&member.data_dir, &[&theft[..], &["5m"]].concat()));
+        std::thread::sleep(Duration::from_secs(5));
+        runtime.block_on(work_until("the new root", &mut agent, |_| command.is_finished()));
+        command.join().unwrap().assert_success();
+    });
+
+    assert_eq!(member.cli(&[&theft[..], &["1s"]].concat()).code, Some(7));
+    let error = runtime.block_on(async { with_deadline("it notices", failure(&mut agent)).await });
+    assert!(
+        matches!(error, Error::LockedOut(_)) && error.to_string().contains("readmit --workers"),
+        "{error}"
+    );
+    member.cli(&["node", "readmit", "--workers"]).assert_success();
+    connect(&mut agent);
 }
 
 async fn failure(agent: &mut Agent) -> Error {

@@ -109,10 +109,12 @@ fn offline_nodes_are_readmitted_after_a_theft() {
 
     rotated(&[&alice, &client, &worker]);
     for offline in [&client, &worker] {
-        for words in [&["get", "k"][..], &["cert", "renew"], &["cert", "renew", "--watch"]] {
+        for words in [&["get", "k"], &["cert", "renew"]] {
             offline.cli(&members[1], words).assert_fails(1, &message);
         }
     }
+    // A worker would wait for its readmission.
+    client.cli(&members[1], &["cert", "renew", "--watch"]).assert_fails(1, &message);
     follow_instructions(&client, &members[1], "client");
     client.cli(&members[0], &["put", "client", "1"]).json();
     follow_instructions(&worker, &members[0], "worker");

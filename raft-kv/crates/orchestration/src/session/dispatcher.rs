@@ -143,7 +143,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
 
     /// Reports the session in the record of a connected node to the registry.
     fn recorded(&self, kv: &KeyValue) {
-        if let (Some(node), Some(record)) = (layout::alive_node_of(&kv.key), SessionRecord::of(kv)) {
+        if let (Some(node), Some(record)) = (layout::node_with_session(&kv.key), SessionRecord::of(kv)) {
             self.0.registry.recorded(node, [record.dispatcher, record.number], kv.mod_revision);
         }
     }

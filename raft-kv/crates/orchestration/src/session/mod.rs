@@ -30,3 +30,5 @@ pub use node_monitor::{NodeMonitor, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};
 pub use worker_session::{Session, SessionHandle};
+
+pub use crate::layout::node_with_session;

@@ -85,7 +85,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             () = tick => Vec::new(),
         };
         for event in changes.into_iter().flat_map(|change| change.events) {
-            let Some(node) = layout::alive_node_of(&event.kv.key) else { continue };
+            let Some(node) = layout::node_with_session(&event.kv.key) else { continue };
             match event.kind {
                 EventKind::Put => self.node_connected(node).await?,
                 EventKind::Delete => self.node_disconnected(node).await?,
@@ -103,7 +103,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, found) = self.orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
-            found.kvs.iter().filter_map(|kv| layout::alive_node_of(&kv.key)).collect();
+            found.kvs.iter().filter_map(|kv| layout::node_with_session(&kv.key)).collect();
         let mut page = Page::first(PAGE);
         loop {
             let listed = self.orchestrator.workers(page).await?;

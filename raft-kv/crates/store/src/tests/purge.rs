@@ -91,12 +91,22 @@ fn a_purge_leaves_the_thief_no_credential() {
     assert_eq!(stream, Err(Rejection::Auth(AuthRejection::OldRevision)));
 
     // These requests were on their way.
-    let intruder = certificate(31, IssuedFor::Administrator, false);
+    let intruder = certificate(24, IssuedFor::Anyone, true);
     assert!(bench.proposed_by(STOLEN, intruder.clone()).is_err());
     for node in [STOLEN, NodeId(20)] {
         assert!(bench.ask(from_node(node, Command::Trust(intruder.clone()))).is_err());
     }
     assert_eq!(bench.purge(&purge).unwrap().removed, [], "it can be repeated");
+}
+
+#[test]
+fn until_the_root_is_replaced_nodes_only_renew() {
+    let (mut bench, purge) = after_a_theft();
+    bench.purge(&purge).unwrap();
+    bench.trust(certificate(24, IssuedFor::Anyone, true)).unwrap();
+    let mut add = || bench.trust(certificate(31, IssuedFor::Anyone, false));
+    assert!(add().unwrap_err().to_string().contains("stolen root"));
+    mutation::with(Some(mutation::AddNodesAfterTheft), add).unwrap();
 }
 
 #[test]

@@ -154,6 +154,11 @@ impl Model {
     /// changed and must be discarded.
     fn change(&mut self, change: &TrustChange) -> bool {
         match change {
+            TrustChange::Issue { renewal: false, .. } | TrustChange::TokenCreate { .. }
+                if self.moving.as_ref().is_some_and(|moving| moving.stolen) =>
+            {
+                false
+            }
             TrustChange::Rotate { id, authority, deadline, stolen, now } => {
                 let (number, deadline) = (authority.digest.0[0], *deadline);
                 let stolen = *stolen || self.moving.as_ref().is_some_and(|moving| moving.stolen);
@@ -284,7 +289,9 @@ impl Model {
             let uses_lost_root = known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
             (!accepted(&known.issuer) || uses_lost_root) && known.readmit <= now
         };
-        if !fits || pays && known.as_ref().is_some_and(excluded) {
+        let returns =
+            pays || known.as_ref().is_some_and(|it| it.role == Role::Worker && !accepted(&it.issuer));
+        if !fits || returns && known.as_ref().is_some_and(excluded) {
             return false;
         }
         if pays && !self.take(&node.token, node.role, now) {
@@ -296,7 +303,7 @@ impl Model {
             false => Some(known.issuer),
         });
         let verified =
-            verified.filter(|root| !pays || self.roots.contains(root) || self.replaced.contains(root));
+            verified.filter(|root| !returns || self.roots.contains(root) || self.replaced.contains(root));
         let token = came_with.unwrap_or(node.token.clone());
         let (role, serial, ends) = (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
         let unconfirmed = node.previous_key.is_some();

@@ -4,7 +4,7 @@ use raft_kv_types::TrustChange;
 use raft_kv_types::error::Rejection;
 
 use super::sealing::check_key;
-use super::{nodes, purge, rotation, sealing, tokens};
+use super::{nodes, purge, rotation, sealing, tokens, trusted};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
@@ -17,6 +17,13 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             TrustChange::Reseal { .. } => sealing::check_key_in_use(batch, secret)?,
             _ => check_key(batch, secret)?,
         }
+    }
+    let gives_access =
+        matches!(change, TrustChange::Issue { renewal: false, .. } | TrustChange::TokenCreate { .. });
+    if gives_access && trusted(batch.view())?.trusts_stolen_root() && !crate::mutation!(AddNodesAfterTheft) {
+        let why = "no node or token is added while a stolen root is being replaced; wait for that with `raft-kv ca \
+                   status --watch`, and try again";
+        return Err(Rejection::invalid("request", why).into());
     }
     batch.cache.node_checks.clear();
     let mut response = CommandResponse::Done;

@@ -111,11 +111,14 @@ pub(super) fn issue(
         }
         _ => {}
     }
-    // A known node that uses a join token needs it, because its certificate is no longer trusted.
+    // A known node uses a join token because its certificate is no longer trusted. A worker needs none for that.
+    let returning = known.as_ref().filter(|known| {
+        !new.token.is_empty() || (known.role == Role::Worker && !trusted.accepts(known.issuer))
+    });
+    if let Some(known) = returning {
+        check_readmission(batch.view(), known, now)?;
+    }
     if !new.token.is_empty() {
-        if let Some(known) = known.as_ref().filter(|_| renewal) {
-            check_readmission(batch.view(), known, now)?;
-        }
         tokens::take(batch, &new.token, new.role, now)?;
     }
     // Verifications with another root do not count for the new certificate. After a crash the node
@@ -124,8 +127,8 @@ pub(super) fn issue(
         false if !crate::mutation!(KeepVerified) => Some(known.issuer),
         _ => known.verified,
     });
-    // A node that returns with a token is no longer excluded.
-    let verified = verified.filter(|root| new.token.is_empty() || trusted.accepts(*root));
+    // A node that returns is no longer excluded.
+    let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
     let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
     let time = batch.entry.authors.time().unwrap_or_default();
     let record = match known {

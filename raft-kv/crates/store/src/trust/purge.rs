@@ -74,6 +74,7 @@ pub(crate) fn purge(
     let mut trusted = trusted(batch.view())?;
     trusted.rotation_requested = true;
     trusted.awaits_custom_root = purge.has_custom_root;
+    trusted.requested_deadline = purge.deadline_seconds;
     put_trusted(batch, trusted);
     batch.revoked = true;
     Ok(report)

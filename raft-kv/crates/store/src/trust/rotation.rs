@@ -32,6 +32,9 @@ use crate::tables::{StateView, Table};
 /// certificates are never issued for longer.
 const MAX_REMAINING_VALIDITY: i64 = 366 * 24 * 3600;
 
+/// After how many rotations because of a theft an excluded worker still recognizes its cluster.
+const MAX_MISSED_THEFTS: usize = 3;
+
 /// What the leader should do next about a rotation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RotationAction {
@@ -184,7 +187,8 @@ pub(super) fn settle(
     if stolen && !crate::mutation!(AcceptStolenRoot) {
         // Nothing that the stolen key has signed may lead to a trusted root or admit a node.
         trusted.replaced.clear();
-        trusted.roots.iter_mut().for_each(|root| root.cross = None);
+        trusted.stolen_cross.splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
+        trusted.stolen_cross.truncate(MAX_MISSED_THEFTS);
     } else {
         keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
     }

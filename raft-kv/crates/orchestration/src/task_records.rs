@@ -146,7 +146,7 @@ pub async fn trim<S: KeyValueStore>(
     txn.fetch(ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
     let mut ended = Vec::new();
     for id in ids {
-        if let Some(task) = read(txn, &id).await?.filter(|task| task.status.state.is_final()) {
+        if let Some(task) = read(txn, &id).await?.filter(Task::has_ended) {
             ended.push((task.created, task.id));
         }
     }

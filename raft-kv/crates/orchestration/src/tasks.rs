@@ -188,7 +188,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Err(Error::NotDone(NotDone::Busy))
     }
 
-    /// Deletes the ended tasks of a slot except for the newest `keep`. Returns the number of
+    /// Deletes the [ended](Task::has_ended) tasks of a slot except for the newest `keep`. Returns the number of
     /// deleted tasks.
     ///
     /// # Errors

@@ -270,6 +270,11 @@ setters!(Task {
 });
 
 impl Task {
+    /// Whether it has a final state, or was stopped before it had a worker that could report one.
+    pub fn has_ended(&self) -> bool {
+        self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
+    }
+
     /// A new task that is to run, without a node, labels and references. The store generates its ID
     /// and sets version and times.
     pub fn new(service: impl Into<String>, slot: u64, spec: impl Into<Bytes>) -> Self {

@@ -145,7 +145,7 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
             Ok(json!({ "service": service, "replicas": replicas }))
         }
         ManagerCommand::Rollback { project, point } => {
-            let (point, changed) = state::roll_back(store, &project, point).await?;
+            let (point, changed) = state::roll_back(store, &project, point, None).await?;
             Ok(json!({ "point": point, "changed": changed }))
         }
         ManagerCommand::Ps => ps(store).await,

@@ -12,15 +12,11 @@ use raft_kv::{Config, Error, Node};
 use raft_kv_server::listener::ClientListener;
 use serde_json::json;
 
-use crate::compose::Service;
+use crate::compose::{FailureAction, Service};
 use crate::program::{BoxError, name_of, shutdown_signal};
 use crate::schedule::ClusterState;
+use crate::state::BATCH;
 use crate::{control, state};
-
-/// The interval at which delays of restarts and updates are checked.
-const TICK: Duration = Duration::from_millis(250);
-/// The maximum number of changes in one transaction.
-const BATCH: usize = 32;
 
 #[derive(clap::Args, Debug)]
 pub struct ManagerArgs {
@@ -82,7 +78,15 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let service = leader.state().get::<Service>(&id)?;
     let spec = service.as_ref().map(|service| service.spec.clone());
-    let decision = ClusterState::of(leader.state(), &id, spec).decide(leader.clock().now());
+    let mut known = ClusterState::of(leader.state(), &id, spec);
+    let mut decision = known.decide(leader.clock().now());
+    if let Some(failed) = decision.roll_back.as_ref().and_then(|id| known.services.get_mut(id))
+        && !state::points(&leader).await?.iter().any(|point| point.name == failed.point)
+    {
+        // The deployment is too old to be rolled back.
+        failed.deploy.update_config.failure_action = FailureAction::Pause;
+        decision = known.decide(leader.clock().now());
+    }
     for changes in decision.changes.chunks(BATCH) {
         leader.batch(changes.to_vec()).await?;
     }
@@ -92,7 +96,8 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     // A newer deployment, which the cache may not show yet, must not be rolled back.
     if decision.roll_back.is_some() && leader.named(&service.name).await?.as_ref() == Some(&service) {
         tracing::warn!(service.name, service.spec.point, "the deployment failed and is rolled back");
-        state::roll_back(&leader, &service.spec.project, Some(service.spec.point)).await?;
+        state::roll_back(&leader, &service.spec.project, Some(service.spec.point), Some(&service.name))
+            .await?;
     }
     if decision.no_room.is_empty() {
         leader.alerts().end(AlertKind::NoCapacity, &id).await?;
@@ -100,5 +105,5 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         let text = format!("a task of {} does not fit on any node", service.name);
         leader.alerts().keep_active(AlertKind::NoCapacity, &id, &text).await?;
     }
-    Ok(Next::After(TICK))
+    Ok(decision.next_delay.map_or(Next::Idle, Next::After))
 }

@@ -18,6 +18,8 @@ use crate::compose::{Condition, Constraint, FailureAction, Order, RestartPolicy,
 
 /// The number of finished tasks kept for each slot, for users and to count restarts.
 const HISTORY: usize = 8;
+/// The most that are kept. With a larger `max_attempts`, restarts never end.
+const MAX_HISTORY: usize = 128;
 
 /// The part of the stored state on which a decision is based.
 #[derive(Default)]
@@ -40,6 +42,8 @@ pub struct Decision {
     pub roll_back: Option<String>,
     /// Services with a task that does not fit on any node.
     pub no_room: BTreeSet<String>,
+    /// The time until a delay of a restart or an update ends, if one is running.
+    pub next_delay: Option<Duration>,
 }
 
 impl Decision {
@@ -158,10 +162,10 @@ impl<'a> Slot<'a> {
             let there = node.is_none_or(|node| node.is_some());
             let drained = node.flatten().is_some_and(|node| node.availability == Availability::Drain);
             let ours = task.spec == *run;
-            let ended = task.status.state.is_final();
+            let ended = task.has_ended();
             slot.changed |= !ours;
             match () {
-                () if ended && ours => slot.ended.push(task),
+                () if ended && ours && task.node.is_some() => slot.ended.push(task),
                 () if ended => {}
                 () if task.desired > TaskState::Running => slot.ending |= there,
                 () if !there || drained => {
@@ -243,14 +247,24 @@ fn update_service(
     }
     let create = |slot| {
         let kept = restart.max_attempts.map_or(HISTORY, |most| HISTORY.max(most.saturating_add(2) as usize));
-        Change::CreateTask(new_task(name, slot, run, now), Some(kept))
+        Change::CreateTask(new_task(name, slot, run, now), Some(kept.min(MAX_HISTORY)))
     };
+    let delays = slots.iter().flat_map(|slot| {
+        let running = slot.current.first().filter(|task| task.status.state == TaskState::Running);
+        let delayed = update.monitor.saturating_add(update.delay);
+        [(running, update.monitor), (running, delayed), (slot.ended.last(), restart.delay)]
+    });
+    let left = delays.filter_map(|(task, delay)| delay.checked_sub(between(task?.status.at, now)));
+    decision.next_delay = left.filter(|left| !left.is_zero()).chain(decision.next_delay).min();
     let mut changing = slots.iter().filter(|slot| slot.under_way(update, now)).count();
-    for slot in slots {
+    for mut slot in slots {
         // If two tasks have the current spec, one of them is stopped.
         let spare = slot.current.iter().skip(1);
         slot.lost.iter().chain(spare).for_each(|task| decision.end(task, TaskState::Shutdown));
         let empty = slot.current.is_empty() && slot.may_start(restart, now);
+        // A task that has never had a node serves nobody, so it is not replaced step by step.
+        let unplaced = slot.old.extract_if(.., |task| task.node.is_none());
+        unplaced.for_each(|task| decision.end(task, TaskState::Shutdown));
         let counted = usize::from(slot.under_way(update, now));
         if slot.runs_for(update.monitor, now) {
             // The update of the slot is complete, so the old tasks can be stopped.

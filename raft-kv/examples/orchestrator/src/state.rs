@@ -1,13 +1,22 @@
-//! How services are stored. A deployment is one rollback point and one transaction.
+//! How services are stored. A deployment is one rollback point, and a transaction for every few changed
+//! services. If it is interrupted, the same command completes it.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raft_kv::history::{NewPoint, RollbackPoint};
 use raft_kv::orchestration::{Clock, Index, Kind, ObjectBy, Orchestrator, SystemClock, Typed};
 use raft_kv::{Client, Error, Rejection};
 
 use crate::compose::Service;
+
+/// The maximum number of changes in one transaction.
+pub const BATCH: usize = 32;
+/// A rollback point keeps the history since its revision, so it must not stay forever.
+const POINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The number of deployments, of all projects together, that can be rolled back.
+const KEPT_POINTS: usize = 100;
+const POINT_PREFIX: &str = "deploy-";
 
 /// The tasks and state in this manager's own member.
 pub type Store = Orchestrator<Client, SystemClock>;
@@ -43,17 +52,23 @@ pub async fn deploy(
         return Ok(None);
     }
     let new = NewPoint::default().comment("before a deployment of the example orchestrator");
-    store.store().point_create(&point, new).await?;
-    replace(store, project, &wanted).await?;
+    for old in points(store).await?.iter().rev().skip(KEPT_POINTS - 1) {
+        store.store().point_remove(&old.name).await?;
+    }
+    store.store().point_create(&point, new.expires(store.clock().now() + POINT_LIFETIME)).await?;
+    replace(store, project, &wanted, None).await?;
     Ok(Some(point))
 }
 
 /// Restores the services of a project from a rollback point. The default is the point before the
 /// latest deployment. Returns the name of the point and the number of changed services.
+///
+/// The `failed` service is restored last. Until then, it makes the next leader continue.
 pub async fn roll_back(
     store: &Store,
     project: &str,
     point: Option<String>,
+    failed: Option<&str>,
 ) -> Result<(String, usize), Error> {
     let matches = |found: &RollbackPoint| match &point {
         Some(point) => found.name == *point,
@@ -63,7 +78,15 @@ pub async fn roll_back(
     // The points are sorted by name, so the latest one is the last.
     let point = store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(none)?;
     let then = by_name(store.list_at(ObjectBy::index("project", project), point.revision).await?);
-    Ok((point.name, replace(store, project, &then).await?))
+    Ok((point.name, replace(store, project, &then, failed).await?))
+}
+
+/// The rollback points of deployments, the oldest first.
+pub async fn points(store: &Store) -> Result<Vec<RollbackPoint>, Error> {
+    let mut points = store.store().points().await?.1.points;
+    points.retain(|point| point.name.starts_with(POINT_PREFIX));
+    points.sort_by_key(|point| point.revision);
+    Ok(points)
 }
 
 /// Changes the number of tasks of a service.
@@ -78,20 +101,30 @@ pub async fn scale(store: &Store, name: &str, replicas: u64) -> Result<(), Error
 }
 
 /// Gives a project exactly these services. Returns the number of changed ones.
-async fn replace(store: &Store, project: &str, wanted: &BTreeMap<String, Service>) -> Result<usize, Error> {
-    let replace = store.transact(async |tx| {
-        let mut before = by_name(tx.list(ObjectBy::index("project", project)).await?);
-        let mut changed = 0;
-        for (name, service) in wanted {
-            changed += usize::from(before.remove(name).as_ref() != Some(service));
-            tx.save(name, service).await?;
-        }
-        for name in before.keys() {
-            tx.remove::<Service>(name).await?;
-        }
-        Ok(changed + before.len())
-    });
-    replace.await
+async fn replace(
+    store: &Store,
+    project: &str,
+    wanted: &BTreeMap<String, Service>,
+    last: Option<&str>,
+) -> Result<usize, Error> {
+    let before = by_name(store.list(ObjectBy::index("project", project)).await?);
+    let mut changed: Vec<&String> = wanted.keys().chain(before.keys()).collect();
+    changed.retain(|name| before.get(*name) != wanted.get(*name));
+    changed.sort_by_key(|name| (Some(name.as_str()) == last, *name));
+    changed.dedup();
+    for names in changed.chunks(BATCH) {
+        let change = store.transact(async |tx| {
+            for name in names {
+                match wanted.get(*name) {
+                    Some(service) => tx.save(name, service).await.map(drop)?,
+                    None => tx.remove::<Service>(name).await.map(drop)?,
+                }
+            }
+            Ok::<_, Error>(())
+        });
+        change.await?;
+    }
+    Ok(changed.len())
 }
 
 fn by_name(services: Vec<Typed<Service>>) -> BTreeMap<String, Service> {
@@ -100,5 +133,34 @@ fn by_name(services: Vec<Typed<Service>>) -> BTreeMap<String, Service> {
 
 /// The beginning of the names of all rollback points of a project. Names of projects contain no dot.
 fn point_prefix(project: &str) -> String {
-    format!("deploy-{project}.")
+    format!("{POINT_PREFIX}{project}.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compose;
+    use crate::variables::Variables;
+
+    fn services(count: usize, command: usize) -> BTreeMap<String, Service> {
+        let lines: String =
+            (0..count).map(|number| format!("  s{number}: {{command: c{command}}}\n")).collect();
+        compose::parse(&format!("services:\n{lines}"), &mut Variables::default()).unwrap().services
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn neither_many_deployments_nor_many_services_reach_a_limit() {
+        let cluster = raft_kv::testing::cluster(1).await.unwrap();
+        let store = cluster.node(0).orchestrator();
+        for command in 0..KEPT_POINTS {
+            deploy(&store, "shop", services(1, command)).await.unwrap();
+        }
+        for command in 0..2 {
+            deploy(&store, "shop", services(500, command)).await.unwrap();
+        }
+        assert_eq!(points(&store).await.unwrap().len(), KEPT_POINTS);
+        assert_eq!(roll_back(&store, "shop", None, None).await.unwrap().1, 500);
+        deploy(&store, "shop", BTreeMap::new()).await.unwrap();
+        assert_eq!(store.list::<Service>(ObjectBy::All).await.unwrap().len(), 0);
+    }
 }

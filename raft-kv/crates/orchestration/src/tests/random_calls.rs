@@ -301,7 +301,7 @@ fn done(call: &Call, before: &StoredState, after: &StoredState) -> bool {
 }
 
 fn ended(seen: &StoredState, slot: u64) -> usize {
-    seen.tasks.values().filter(|task| task.slot == slot && task.status.state.is_final()).count()
+    seen.tasks.values().filter(|task| task.slot == slot && task.has_ended()).count()
 }
 
 fn fail(why: impl std::fmt::Display) -> TestCaseError {

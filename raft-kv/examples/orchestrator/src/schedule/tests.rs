@@ -329,3 +329,14 @@ fn tasks_without_a_matching_node_are_reported() {
     assert_eq!((simulation.settle().no_room.len(), simulation.running().len()), (0, 2));
     assert!(simulation.deploy("{}").no_room.is_empty());
 }
+
+#[test]
+fn deployments_without_a_fitting_node_leave_no_task_waiting() {
+    let mut simulation = Simulation::new();
+    let deploy = "{replicas: 2, placement: {constraints: [node.labels.disk==tape]}}";
+    for command in ["one", "two"] {
+        simulation.deploy(&format!("{{web: {{command: {command}, deploy: {deploy}}}}}"));
+    }
+    assert_eq!(simulation.known.tasks.values().filter(|task| !task.has_ended()).count(), 2);
+    assert_eq!(simulation.deploy("{web: {command: three, deploy: {replicas: 2}}}").running().len(), 2);
+}

@@ -682,3 +682,17 @@ async fn large_items_are_spread_over_pages_steps_and_updates() {
         worker.take(update).unwrap();
     }
 }
+
+#[tokio::test]
+async fn tasks_that_never_had_a_worker_are_trimmed() {
+    let (_, orch) = orchestrator();
+    give(&orch, "stopping", NODE, &[]).await;
+    for id in ["waiting", "stopped"] {
+        orch.create_task(task(id, &[])).await.unwrap();
+    }
+    for id in ["stopping", "stopped"] {
+        orch.set_desired(id, TaskState::Shutdown).await.unwrap();
+    }
+    assert_eq!(orch.trim("web", 1, 0).await, Ok(1));
+    assert_eq!(orch.task("stopped").await, Ok(None));
+}

@@ -79,6 +79,8 @@ impl Member {
 #[derive(Debug)]
 pub struct Cluster {
     binary: PathBuf,
+    /// The program of the members, if it is not `binary`.
+    manager: Option<PathBuf>,
     dir: PathBuf,
     members: Vec<Member>,
     /// Whether members listen for etcd clients.
@@ -129,11 +131,11 @@ impl Cluster {
     /// # Errors
     /// A member did not start. The error includes the end of its log.
     pub fn start(binary: &Path, dir: &Path, nodes: usize) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, false, &[], DedicatedResources::NONE)
+        Self::start_cluster(binary, dir, nodes, false, &[], DedicatedResources::NONE, None)
     }
 
     /// Like [`start_with_etcd`](Self::start_with_etcd), with the dedicated resources that the planned
-    /// faults need. Workers send a heartbeat every second.
+    /// faults need. Workers send a heartbeat every second. With a `manager`, the members run that program.
     ///
     /// # Errors
     /// See [`start`](Self::start). Also fails if the machine lacks a resource.
@@ -142,8 +144,10 @@ impl Cluster {
         dir: &Path,
         nodes: usize,
         resources: DedicatedResources,
+        manager: Option<PathBuf>,
     ) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, true, SHORT_HEARTBEAT, resources)
+        let options = if manager.is_some() { &[] } else { SHORT_HEARTBEAT };
+        Self::start_cluster(binary, dir, nodes, true, options, resources, manager)
     }
 
     /// Like [`start`](Self::start), with an etcd client listener on every member, each on its own
@@ -152,7 +156,7 @@ impl Cluster {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_with_etcd(binary: &Path, dir: &Path, nodes: usize) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, true, &[], DedicatedResources::NONE)
+        Self::start_cluster(binary, dir, nodes, true, &[], DedicatedResources::NONE, None)
     }
 
     fn start_cluster(
@@ -162,6 +166,7 @@ impl Cluster {
         etcd: bool,
         options: &'static [&'static str],
         resources: DedicatedResources,
+        manager: Option<PathBuf>,
     ) -> Result<Self, String> {
         if !binary.is_file() {
             return Err(format!("no binary at {}; build raft-kv-cli first", binary.display()));
@@ -170,6 +175,7 @@ impl Cluster {
         let network = resources.network.then(Network::new).transpose()?;
         let mut cluster = Self {
             binary: binary.to_owned(),
+            manager,
             dir: dir.to_owned(),
             members: Vec::new(),
             etcd,
@@ -375,7 +381,7 @@ impl Cluster {
     }
 
     fn build_of(&self, index: usize) -> &Path {
-        self.members[index].build.as_ref().unwrap_or(&self.binary)
+        self.members[index].build.as_ref().or(self.manager.as_ref()).unwrap_or(&self.binary)
     }
 
     fn command(&self, index: usize, binary: &Path, words: &[&str]) -> Command {

@@ -13,6 +13,7 @@ pub mod coverage;
 pub mod disk;
 pub mod export;
 pub mod fault_proxy;
+pub mod fleet_programs;
 pub mod html;
 pub mod kubernetes;
 pub mod limits;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use raft_kv_jepsen::checker::{self, Verdict};
+use raft_kv_jepsen::fleet_programs::FleetProgram;
 use raft_kv_jepsen::run::{Options, run, until_signal};
 use raft_kv_jepsen::suite::{self, SUITES};
 use raft_kv_jepsen::workload::{self, Workload, lock};
@@ -18,8 +19,10 @@ const SHOWN: usize = 10;
 
 /// Tests raft-kv processes under real faults and checks what their clients saw
 #[derive(Parser, Debug)]
-#[command(name = "jepsen", version)]
+#[command(name = "jepsen", version, subcommand_negates_reqs = true, disable_help_subcommand = true)]
 struct Args {
+    #[command(subcommand)]
+    program: Option<FleetProgram>,
     /// The raft-kv binary to test
     #[arg(long, value_name = "PATH", required_unless_present_any = ["check", "list_suites"])]
     bin: Option<PathBuf>,
@@ -95,6 +98,10 @@ fn main() -> ExitCode {
 fn run_command_line() -> Result<bool, String> {
     let words = suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
     let args = Args::parse_from(words);
+    let runtime = || tokio::runtime::Runtime::new().expect("the runtime starts");
+    if let Some(program) = args.program {
+        return Err(runtime().block_on(program.run()));
+    }
     if args.list_suites {
         SUITES.iter().for_each(|suite| println!("{suite}"));
         return Ok(true);
@@ -135,7 +142,7 @@ fn run_command_line() -> Result<bool, String> {
         seed,
     };
     let began = Instant::now();
-    let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
+    let runtime = runtime();
     let ended = runtime.block_on(async { until_signal(run(&options)).await });
     println!("jepsen: {} members, seed {seed}, {:.0} s", options.nodes, began.elapsed().as_secs_f64());
     let good = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}")).is_ok_and(show);

@@ -12,7 +12,7 @@ use crate::checker::{self, Verdict};
 use crate::cluster::{Cluster, DedicatedResources, MemberDirectory};
 use crate::history::Recorder;
 use crate::nemesis::{Fault, FaultContext, Impact, Schedule, ScheduledFault};
-use crate::workload::{RunSize, RunState, RunningClients, Workload, probe};
+use crate::workload::{RunSize, RunState, RunningClients, Workload, fleet, probe};
 use crate::{coverage, progress};
 
 /// Time without faults before the first one and after each.
@@ -54,6 +54,12 @@ pub struct Options {
     pub seed: u64,
 }
 
+impl Options {
+    fn has_fleet(&self) -> bool {
+        self.workloads.iter().any(|workload| workload.name == fleet::WORKLOAD.name)
+    }
+}
+
 /// Runs the test and returns the verdicts.
 ///
 /// # Errors
@@ -66,7 +72,9 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
         other_build: options.other_binary.is_some(),
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
     };
-    let mut cluster = Cluster::start_in(&options.binary, &nodes, options.nodes, resources)?;
+    let manager =
+        options.has_fleet().then(std::env::current_exe).transpose().map_err(|error| error.to_string())?;
+    let mut cluster = Cluster::start_in(&options.binary, &nodes, options.nodes, resources, manager)?;
     if options.witness {
         cluster.join_with(&["--witness"])?;
         cluster.await_voters()?;
@@ -78,7 +86,7 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     let recorder = Recorder::new(&options.dir.join("history.jsonl"))?;
     let _flush_guard = recorder.flush_on_drop();
     let state = RunState::new(directory, recorder, options.seed, options.think);
-    let mut running = RunningClients::start(&state, &options.workloads, options.clients);
+    let mut running = RunningClients::start(&state, &options.workloads, options.clients).await?;
     let progress = progress::report(&state.recorder);
     let broken = inject_faults(options, &mut cluster, &state).await;
     running.stop().await?;
@@ -126,7 +134,8 @@ async fn inject_faults(options: &Options, cluster: &mut Cluster, state: &RunStat
             None => None,
         };
         let victims = injector.begin(fault).await?;
-        sleep(duration).await;
+        let is_long = options.has_fleet() && fault.impact != Impact::Latency;
+        sleep(if is_long { fleet::FAULT_DURATION } else { duration }).await;
         injector.end(fault, &victims).await?;
         if let Some((concurrent, victims)) = met {
             injector.end(concurrent, &victims).await?;

@@ -22,7 +22,7 @@ pub struct Suite {
 /// Minimum duration of the faults of a suite, in seconds.
 const SECONDS: &str = "50";
 
-/// The suites that run before a release. Each takes about 60 to 90 seconds.
+/// The suites that run before a release. Each takes one or two minutes.
 pub const SUITES: &[Suite] = &[
     Suite {
         name: "crashes",
@@ -81,6 +81,14 @@ pub const SUITES: &[Suite] = &[
         witness: false,
         nemesis: "kill,kill-leader,kill-all,pause-leader,isolate-leader,rotate-ca,rotate-tokens,evict,compact",
         workload: "lease,lock,tasks,workers,managers,rollback,rollback-all,feed,archive",
+    },
+    Suite {
+        name: "fleet",
+        about: "the tasks of fifty workers keep running, whatever happens to their managers",
+        nodes: "3",
+        witness: false,
+        nemesis: "kill-leader,kill-all,pause,pause-all,isolate-leader,cut-outbound,disk-slow,replace,rotate-ca",
+        workload: "fleet",
     },
     Suite {
         name: "witness",

@@ -40,7 +40,7 @@ const TEST: &[Step] = &[
 const CI: &[Step] = &[
     // Only these tests have a file in their name. `--doc` would also compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
-        let mut command = builds::cargo_test(run.workspace, Tier::Ci);
+        let mut command = builds::cargo_test(run.workspace, run.tier);
         counted(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The tests of the simulator have run the seeds below 12.
@@ -49,6 +49,9 @@ const CI: &[Step] = &[
     Step("the shipped program has no hooks", &[], |run| run.hooks()),
     Step("real processes that are killed and paused", &[], |run| {
         run.against_shipped("jepsen", &["--seconds=10", "--nemesis=kill,pause,kill-leader,kill-all"])
+    }),
+    Step("a fleet whose managers are killed and paused", &[], |run| {
+        run.against_shipped("jepsen", &["--workload=fleet", "--seconds=1", "--nemesis=pause,kill-all"])
     }),
     Step(
         "tests that need tools or root",
@@ -96,7 +99,15 @@ const ALL: &[Step] = &[
     Step("packages are built, installed and run", &[&ROOT, &PACKAGERS], |run| {
         passed(package::check(run.workspace))
     }),
-    Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace)?.run_all())),
+    Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace, run.tier)?.run_all())),
+    Step("a fleet detects its mutation", &[], |run| {
+        let mut command = run.program("jepsen")?;
+        command.arg("--bin").arg(run.shipped()?).args(["--workload=fleet", "--nemesis=pause"]);
+        let output = command.env("RAFT_KV_MUTATION", stringify!(StayWithHungManager)).output();
+        let verdicts =
+            String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout).into_owned();
+        if verdicts.contains("the healthy task") { Ok(TestSummary::PASSED) } else { Err(verdicts) }
+    }),
     Step("upgrade from the commit of the newest fixture", &[], |run| {
         let earlier = builds::of_newest_fixture(run.workspace)?;
         let shipped = run.shipped()?;

@@ -33,10 +33,10 @@ pub struct SuiteActivity {
 
 impl Suites {
     /// Builds the server and the test program.
-    pub fn build(workspace: &Workspace) -> Result<Self, String> {
+    pub fn build(workspace: &Workspace, tier: Tier) -> Result<Self, String> {
         setup::install(setup::SUITES)?;
         let server = builds::shipped(workspace, Integrations::With)?;
-        let program = TestBuild::new(workspace, Tier::Ci)?.program("jepsen")?.to_owned();
+        let program = TestBuild::new(workspace, tier)?.program("jepsen")?.to_owned();
         let text = run(Command::new(&program).arg("--list-suites"))?;
         let names: Vec<String> =
             text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();

@@ -93,6 +93,8 @@ pub enum Function {
     Silence,
     /// Reads whether that worker is reported as down.
     Presence,
+    /// Something has happened in a fleet: `workload/fleet`.
+    Fleet,
     /// A manager waits until it has won its election: `workload/managers`.
     Campaign,
     /// A manager changes an object under its fence.
@@ -316,7 +318,7 @@ impl Event {
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
-        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Consume);
+        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Consume | F::Fleet);
         let operator =
             matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
         self.kind == Kind::Ok && !look && !operator

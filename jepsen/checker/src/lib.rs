@@ -11,6 +11,7 @@ pub mod cycles;
 pub mod durability;
 pub mod feeds;
 pub mod fences;
+pub mod fleet;
 pub mod history;
 pub mod interning;
 pub mod leases;
@@ -41,7 +42,7 @@ use crate::history::{Event, Function, History, Kind};
 type Check = (&'static [Function], fn(&History) -> Verdict);
 
 /// Every checker except coverage, which needs the plan of the run.
-static ALL: [Check; 20] = [
+static ALL: [Check; 21] = [
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], revision_order::check),
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], linear::check),
     (&[Function::Txn], cycles::check),
@@ -53,6 +54,7 @@ static ALL: [Check; 20] = [
     (&[Function::Guarded], locks::check),
     (&[Function::Make], tasks::check),
     (&[Function::Silence], workers::check),
+    (&[Function::Fleet], fleet::check),
     (&[Function::Campaign], fences::check),
     (&[Function::Consume], feeds::check),
     (&[Function::Hash], replicas::check),

@@ -120,6 +120,11 @@ impl MemberDirectory {
         channel(&self.members[member].2, &credentials).await
     }
 
+    /// The address of a member for gRPC.
+    pub(crate) fn grpc_addr(&self, member: usize) -> &str {
+        &self.members[member].2
+    }
+
     /// The addresses of these members.
     pub(crate) fn endpoints(&self, members: &[usize]) -> Vec<String> {
         members.iter().map(|&index| self.members[index].1.clone()).collect()

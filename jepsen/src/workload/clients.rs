@@ -16,16 +16,25 @@ pub struct RunningClients {
     state: RunState,
     workloads: Vec<&'static Workload>,
     clients: JoinSet<()>,
+    prepared: JoinSet<Result<(), String>>,
     watchers: JoinSet<()>,
 }
 
 impl RunningClients {
     /// Starts `clients` clients for each workload.
-    pub fn start(state: &RunState, workloads: &[&'static Workload], clients: usize) -> Self {
+    ///
+    /// # Errors
+    /// A workload can't be prepared.
+    pub async fn start(
+        state: &RunState,
+        workloads: &[&'static Workload],
+        clients: usize,
+    ) -> Result<Self, String> {
         let mut running = Self {
             state: state.clone(),
             workloads: workloads.to_vec(),
             clients: JoinSet::new(),
+            prepared: JoinSet::new(),
             watchers: JoinSet::new(),
         };
         let nodes = state.directory.len();
@@ -46,20 +55,24 @@ impl RunningClients {
                     }
                 }
                 Runner::Single(run) => drop(running.clients.spawn(run(state.clone()))),
+                Runner::Prepared(prepare) => drop(running.prepared.spawn(prepare(state.clone()).await?)),
                 Runner::Watchers(_) => {}
             }
         }
-        running
+        Ok(running)
     }
 
     /// Stops the clients and waits for them.
     ///
     /// # Errors
-    /// A client panicked.
+    /// A client panicked, or a workload failed.
     pub async fn stop(&mut self) -> Result<(), String> {
         self.state.over.store(true, Ordering::Relaxed);
         while let Some(ended) = self.clients.join_next().await {
             ended.map_err(|error| format!("a client: {error}"))?;
+        }
+        while let Some(ended) = self.prepared.join_next().await {
+            ended.map_err(|error| format!("a workload: {error}"))??;
         }
         Ok(())
     }

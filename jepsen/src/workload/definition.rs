@@ -9,8 +9,11 @@ use crate::history::Function;
 /// A boxed future.
 pub type BoxFuture<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
 
+/// Work that can fail the run.
+pub type Fallible<T = ()> = BoxFuture<Result<T, String>>;
+
 /// A final check that runs after all faults have ended, with its time limit.
-pub type FinalCheck = fn(RunState, Duration) -> BoxFuture<Result<(), String>>;
+pub type FinalCheck = fn(RunState, Duration) -> Fallible;
 
 /// A workload.
 #[derive(Debug)]
@@ -38,6 +41,8 @@ pub enum Runner {
     Clients(fn(RecordingClient) -> BoxFuture),
     /// By one task that creates its own clients.
     Single(fn(RunState) -> BoxFuture),
+    /// By one task, which this function returns when the faults can begin. An error of either fails the run.
+    Prepared(fn(RunState) -> Fallible<Fallible>),
     /// By watchers of all keys, which stop once they have received the run's last revision. The
     /// number is the member that a watcher uses first.
     Watchers(fn(&RunState, usize) -> BoxFuture),

@@ -8,6 +8,7 @@ mod client;
 mod clients;
 mod definition;
 pub mod feed;
+pub mod fleet;
 pub mod lease;
 pub mod lock;
 pub mod managers;
@@ -26,10 +27,10 @@ pub mod workers;
 
 pub use client::{RecordingClient, RunState};
 pub use clients::RunningClients;
-pub use definition::{BoxFuture, FinalCheck, RunSize, Runner, Workload};
+pub use definition::{BoxFuture, Fallible, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 19] = [
+pub static ALL: [&Workload; 20] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -42,6 +43,7 @@ pub static ALL: [&Workload; 19] = [
     &tasks::WORKLOAD,
     &workers::WORKLOAD,
     &managers::WORKLOAD,
+    &fleet::WORKLOAD,
     &feed::WORKLOAD,
     &archive::WORKLOAD,
     &probe::WORKLOAD,

@@ -7,13 +7,19 @@ use super::source::{Token, is_test_file, production, strip, tokens};
 
 /// The mutations that `sim --mutation` must detect.
 const SIMULATED: &str = "raft-kv/crates/sim/src/mutations.rs";
+/// Its steps enable mutations in real processes.
+const STEPS: &str = "xtask/src/steps.rs";
 
 /// Checks the mutations that `sources`, each a path and its text, declare with `mutations!`.
 pub fn undetected(sources: &[(String, String)]) -> Vec<Finding> {
     let (mut declared, mut named) = (vec![], BTreeSet::new());
     for (path, text) in sources {
         let code = strip(text);
-        let shipped = if is_test_file(path) || path == SIMULATED { vec![] } else { production(&code) };
+        let shipped = if is_test_file(path) || [SIMULATED, STEPS].contains(&path.as_str()) {
+            vec![]
+        } else {
+            production(&code)
+        };
         declared.extend(declared_in(&shipped).map(|name| (path, name.line, name.text.to_owned())));
         let lines: BTreeSet<usize> = shipped.iter().map(|token| token.line).collect();
         let in_tests = tokens(&code).into_iter().filter(|token| !lines.contains(&token.line));

@@ -33,10 +33,12 @@ pub fn with<R>(mutation: Option<Mutation>, run: impl FnOnce() -> R) -> R {
     run()
 }
 
-/// Whether `mutation` is enabled on this thread.
+/// Whether `mutation` is enabled on this thread, or for the whole process by the variable `RAFT_KV_MUTATION`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn active(mutation: Mutation) -> bool {
-    ACTIVE.get() == Some(mutation)
+    static OF_PROCESS: std::sync::LazyLock<Option<String>> =
+        std::sync::LazyLock::new(|| std::env::var("RAFT_KV_MUTATION").ok());
+    ACTIVE.get() == Some(mutation) || OF_PROCESS.as_deref() == Some(mutation.0)
 }
 
 /// Always `false` without the feature `test-hooks`.

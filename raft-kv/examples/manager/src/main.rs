@@ -81,8 +81,14 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     Ok(Next::After(RESTART_DELAY))
 }
 
+/// Schedules tasks whenever this member leads.
+pub fn schedule(node: &Node) {
+    node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
+}
+
+/// Runs until the member stops.
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let _log = raft_kv::logging::init(); // also shows the errors of `reconcile`
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [name, member_addr, client_addr, join @ ..] = &args[..] else {
@@ -94,6 +100,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let node = Node::start(config.client_addr(Some(client_addr.parse()?))).await?; // creates, joins or restarts
     let _listener = ClientListener::open(&node)?; // for workers and etcd clients
-    node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
+    schedule(&node);
     Err(node.stopped().await.into())
 }

@@ -1,0 +1,133 @@
+//! The managers and workers of the workload `fleet`. They are this program, started again with a subcommand.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+
+use clap::{Args, Subcommand};
+use raft_kv::Node;
+use raft_kv::orchestration::session::SessionSettings;
+use raft_kv_server::listener::ClientListener;
+use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use crate::checker::fleet::{FleetChange, FleetEvent, RunningTask};
+
+/// The shortest interval that members allow.
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
+pub(crate) const WORKERS_PER_HOST: usize = 10;
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// See the module documentation.
+#[derive(Subcommand, Debug)]
+pub enum FleetProgram {
+    /// A manager, with the options that a run gives to `raft-kv start`
+    #[command(hide = true)]
+    Start(ManagerArgs),
+    /// Several workers, which print what they do
+    #[command(hide = true)]
+    Host(HostArgs),
+}
+
+/// Only a new manager gets its name and addresses.
+#[derive(Args, Debug)]
+pub struct ManagerArgs {
+    #[arg(long)]
+    data_dir: PathBuf,
+    #[arg(long)]
+    name: Option<String>,
+    #[arg(long)]
+    listen_addr: Option<SocketAddr>,
+    #[arg(long)]
+    etcd_addr: Option<SocketAddr>,
+    #[arg(long)]
+    join: Option<String>,
+    #[arg(long = "json")]
+    _json: bool,
+    #[arg(long = "auto-compaction-retention")]
+    _retention: Option<String>,
+}
+
+/// The workers know a single manager, and must learn of the others.
+#[derive(Args, Debug)]
+pub struct HostArgs {
+    host: usize,
+    member_addr: String,
+    client_addr: String,
+    token: String,
+}
+
+impl FleetProgram {
+    /// Runs until it fails, and returns the reason.
+    pub async fn run(self) -> String {
+        let _log = raft_kv::logging::init();
+        let Err(error) = match self {
+            Self::Start(args) => manager(args).await,
+            Self::Host(args) => host(args).await,
+        };
+        error.to_string()
+    }
+}
+
+async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
+    let node = match args.name.zip(args.listen_addr) {
+        Some((name, addr)) => {
+            let mut config = raft_kv::Config::new(&args.data_dir, name, addr).client_addr(args.etcd_addr);
+            if let Some(member) = args.join {
+                config = config.join(std::env::var("RAFT_KV_TOKEN")?, [member]);
+            }
+            Node::start(config).await?
+        }
+        None => Node::open(&args.data_dir, Default::default(), Default::default()).await?,
+    };
+    let _listener =
+        ClientListener::builder(&node).workers(SessionSettings::default().heartbeat(HEARTBEAT)).open()?;
+    raft_kv_manager_example::schedule(&node);
+    println!("{}", json!({ "event": "serving", "id": node.id().to_string() }));
+    Err(node.stopped().await.into())
+}
+
+async fn host(HostArgs { host, member_addr, client_addr, token }: HostArgs) -> Result<Infallible, BoxError> {
+    let mut workers = JoinSet::new();
+    for number in 0..WORKERS_PER_HOST {
+        let name = format!("w{host}-{number}");
+        let config = Config::new(&name, &name).manager(&member_addr, &client_addr).token(&token);
+        workers.spawn(work(Agent::start(config).await?, host, name));
+    }
+    workers.join_next().await.expect("a host has workers")?
+}
+
+/// Runs tasks that do nothing.
+async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible, BoxError> {
+    let print = |change| println!("{}", json!(FleetEvent { at: SystemTime::now(), change }));
+    let (mut running, mut manager) = (BTreeSet::<String>::new(), None);
+    loop {
+        let changes = tokio::time::timeout(HEARTBEAT / 2, agent.next()).await;
+        if manager.as_deref() != agent.manager() {
+            manager = agent.manager().map(str::to_owned);
+            print(FleetChange::Session { worker: name.clone(), manager: manager.clone() });
+        }
+        let Some(changes) = changes.ok().transpose()? else { continue };
+        let wanted = |id: &str| agent.tasks().get(id).filter(|task| task.desired == TaskState::Running);
+        for id in running.clone().into_iter().filter(|id| wanted(id).is_none()) {
+            running.remove(&id);
+            print(FleetChange::Stop { id });
+        }
+        for id in changes.tasks {
+            // A task that was reported before has ended with the previous process.
+            if let Some(task) = wanted(&id).filter(|task| task.reported < TaskState::Running)
+                && running.insert(id.clone())
+            {
+                let image = String::from_utf8_lossy(&task.spec).into();
+                let task = RunningTask { host, service: task.service.clone(), slot: task.slot, image };
+                print(FleetChange::Start { id: id.clone(), task });
+            }
+            let state = if running.contains(&id) { TaskState::Running } else { TaskState::Shutdown };
+            agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
+        }
+    }
+}

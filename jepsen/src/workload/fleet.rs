@@ -1,0 +1,239 @@
+//! Fifty real workers under the manager of the README. One service has a task on each of them, and never changes.
+//! Another one is deployed and rolled back again and again. The first host of workers is paused and killed.
+//!
+//! The detail of each event is a [`FleetEvent`]. After the faults, the sessions must be spread over all managers, and
+//! the cluster must write nothing more.
+
+use std::process::Command;
+use std::time::{Duration, Instant, SystemTime};
+
+use raft_kv::history::NewPoint;
+use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState};
+use raft_kv::{Client, Error, RangeRequest, Rejection, Role};
+use raft_kv_grpc::orchestration_messages as messages;
+use raft_kv_grpc::raftkv::change::Change;
+use raft_kv_types::DESIRED_PREFIX;
+use test_kit::{Process, Signal};
+use tokio::time::sleep;
+
+use super::{Fallible, RunState, Runner, Workload, managers};
+use crate::checker::fleet::{FleetChange, FleetEvent, FleetState};
+use crate::fleet_programs::{HEARTBEAT, WORKERS_PER_HOST};
+use crate::history::{Event, Function};
+
+/// See the module documentation.
+pub static WORKLOAD: Workload = Workload {
+    name: "fleet",
+    about: "Real workers whose tasks must keep running; the members are managers that link the crate",
+    prefix: "_rk/o/service/",
+    runner: Runner::Prepared(|state| Box::pin(prepare(state))),
+    minimum: |_| Vec::new(),
+    final_check: None,
+};
+
+/// Minimum duration of a fault. It outlasts even the extended sessions of a lost member.
+pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(8);
+const HOSTS: usize = 5;
+const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
+const REPLICAS: u64 = 6;
+/// Time limit of a deployment, and of every other wait.
+const LIMIT: Duration = Duration::from_secs(120);
+/// How long the cluster must write nothing. Its slowest loop checks the alerts every 5 s.
+const QUIET: Duration = Duration::from_secs(6);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+struct Fleet {
+    run: RunState,
+    client: Client,
+    token: String,
+    hosts: Vec<Process>,
+    seen: FleetState,
+}
+
+async fn prepare(run: RunState) -> Result<Fallible, String> {
+    let client = run.directory.connect(&run.directory.all_from(0)).await?;
+    let token = client.join_token(Role::Worker).await.map_err(|error| error.to_string())?;
+    let mut fleet = Fleet { run, client, token, hosts: Vec::new(), seen: FleetState::default() };
+    for host in 0..HOSTS {
+        fleet.hosts.push(fleet.start_host(host)?);
+        let began = Instant::now();
+        while fleet.seen.sessions.len() < (host + 1) * WORKERS_PER_HOST {
+            fleet.wait(began, "a worker has no session").await?;
+        }
+    }
+    fleet.deploy("stable", "v0", WORKERS as u64, None).await?;
+    fleet.deploy("web", "v0", REPLICAS, None).await?;
+    fleet.complete().await?;
+    Ok(Box::pin(fleet.work()))
+}
+
+impl Fleet {
+    async fn work(mut self) -> Result<(), String> {
+        let mut image = "v0".to_owned();
+        for round in 1.. {
+            let point = format!("fleet-{round}");
+            let has_point =
+                round % 2 == 1 && self.client.point_create(&point, NewPoint::default()).await.is_ok();
+            let previous = std::mem::replace(&mut image, format!("v{round}"));
+            self.deploy("web", &image, REPLICAS, None).await?;
+            if round % 3 == 1 {
+                self.disturb_host(round % 2 == 0).await?;
+            }
+            self.complete().await?;
+            if has_point {
+                image = previous;
+                self.deploy("web", &image, REPLICAS, Some(&point)).await?;
+                self.remove_point(&point).await?;
+                self.complete().await?;
+            }
+            if self.run.is_over() {
+                break;
+            }
+        }
+        self.settle().await
+    }
+
+    fn start_host(&self, host: usize) -> Result<Process, String> {
+        let directory = &self.run.directory;
+        let mut command = Command::new(std::env::current_exe().map_err(|error| error.to_string())?);
+        command.args([
+            "host",
+            &host.to_string(),
+            &directory.endpoints(&[0])[0],
+            directory.grpc_addr(0),
+            &self.token,
+        ]);
+        Process::start_in(directory.dir(), &format!("host{host}"), command.current_dir(directory.dir()))
+    }
+
+    /// Kills or pauses the first host for longer than its sessions last.
+    async fn disturb_host(&mut self, kill: bool) -> Result<(), String> {
+        let host = 0;
+        if kill {
+            self.hosts[host].kill();
+            self.read_hosts()?;
+        } else {
+            self.hosts[host].signal(Signal::STOP)?;
+        }
+        self.record_now(if kill { FleetChange::Kill { host } } else { FleetChange::Pause { host } });
+        sleep(5 * HEARTBEAT).await;
+        if kill {
+            self.hosts[host] = self.start_host(host)?;
+        } else {
+            self.hosts[host].signal(Signal::CONT)?;
+        }
+        self.record_now(FleetChange::Resume { host });
+        Ok(())
+    }
+
+    /// Gives a service this spec: by a rollback if there is a `point`, and otherwise by a write.
+    async fn deploy(
+        &mut self,
+        name: &str,
+        image: &str,
+        replicas: u64,
+        point: Option<&str>,
+    ) -> Result<(), String> {
+        self.record_now(FleetChange::Deploy { service: name.into(), image: image.into(), replicas });
+        let spec = serde_json::json!({ "image": image, "replicas": replicas }).to_string();
+        let wanted = Object::new(ObjectKey::new("service", name), name, spec);
+        let began = Instant::now();
+        while let Err(why) = self.write(wanted.clone(), point).await {
+            self.wait(began, &format!("{name} can't be changed: {why}")).await?;
+        }
+        Ok(())
+    }
+
+    async fn write(&self, wanted: Object, point: Option<&str>) -> Result<(), String> {
+        let text = |error: Error| error.to_string();
+        if let Some(point) = point {
+            return self.client.rollback(point, Some(DESIRED_PREFIX.into())).await.map(drop).map_err(text);
+        }
+        let stored =
+            Orchestrator::new(self.client.clone(), SystemClock).object(&wanted.key).await.map_err(text)?;
+        let change = match stored {
+            None => Change::Create(messages::object(wanted)),
+            Some(stored) => Change::Update(messages::object(Object { spec: wanted.spec, ..stored })),
+        };
+        let channel = self.run.client(0, false).channel().await.ok_or("a member does not respond")?;
+        managers::apply(channel, 0, change).await.map(drop).map_err(text)
+    }
+
+    /// After this, a rollback that still waits in a paused member changes nothing.
+    async fn remove_point(&mut self, point: &str) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            match self.client.point_remove(point).await {
+                Ok(_) | Err(Error::Rejected(Rejection::Invalid { .. })) => return Ok(()),
+                Err(error) => self.wait(began, &format!("{point} can't be removed: {error}")).await?,
+            }
+        }
+    }
+
+    /// Waits until the workers run what was asked for, and the managers know it.
+    async fn complete(&mut self) -> Result<(), String> {
+        let began = Instant::now();
+        let store = Orchestrator::new(self.client.clone(), SystemClock);
+        loop {
+            self.wait(began, &format!("a deployment is not complete: {:?}", self.seen.incomplete())).await?;
+            if self.seen.incomplete().is_empty()
+                && let Ok(tasks) = store.tasks(TaskBy::Service("web".into()), Page::all()).await
+                && tasks.items.iter().filter(|task| task.status.state == TaskState::Running).count() as u64
+                    == REPLICAS
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the sessions are spread, and the cluster writes nothing more.
+    async fn settle(&mut self) -> Result<(), String> {
+        let began = Instant::now();
+        let (mut revision, mut changed) = (None, began);
+        loop {
+            let now =
+                self.client.range(RangeRequest::key("fleet")).await.ok().map(|(header, _)| header.revision);
+            if now.is_none() || now != revision {
+                (revision, changed) = (now, Instant::now());
+            }
+            let directory = &self.run.directory;
+            let managers = self.seen.sessions.values().flatten();
+            let count = |member| managers.clone().filter(|addr| *addr == directory.grpc_addr(member)).count();
+            let sessions: Vec<usize> = (0..directory.len()).map(count).collect();
+            let is_spread = sessions.iter().all(|count| *count >= WORKERS / sessions.len() / 5);
+            if is_spread && sessions.iter().sum::<usize>() == WORKERS && changed.elapsed() > QUIET {
+                return Ok(());
+            }
+            let why = format!(
+                "the last write was {:.1?} ago, and the managers have {sessions:?} sessions",
+                changed.elapsed()
+            );
+            self.wait(began, &why).await?;
+        }
+    }
+
+    /// Pauses, and takes in what the workers did. Fails with `why` if the time since `began` is up.
+    async fn wait(&mut self, began: Instant, why: &str) -> Result<(), String> {
+        sleep(POLL_INTERVAL).await;
+        self.read_hosts()?;
+        self.hosts.iter_mut().try_for_each(Process::check_running)?;
+        if began.elapsed() < LIMIT { Ok(()) } else { Err(format!("after {LIMIT:?}, {why}")) }
+    }
+
+    fn read_hosts(&mut self) -> Result<(), String> {
+        while let Some(line) = self.hosts.iter_mut().find_map(|host| host.stdout.next_line()) {
+            self.record(serde_json::from_str(&line).map_err(|error| format!("{error}: {line}"))?);
+        }
+        Ok(())
+    }
+
+    fn record_now(&mut self, change: FleetChange) {
+        self.record(FleetEvent { at: SystemTime::now(), change });
+    }
+
+    fn record(&mut self, event: FleetEvent) {
+        self.run.record_done(Event::new(Function::Fleet).with_detail(&event));
+        // Only the checker has the events of all hosts in order, and so reports the violations.
+        self.seen.apply(event);
+    }
+}

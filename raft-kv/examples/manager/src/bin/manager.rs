@@ -1,0 +1,3 @@
+//! The manager in `../main.rs` as a program.
+
+use raft_kv_manager_example::main;

@@ -105,7 +105,8 @@ fn read(dir: &Path) -> Result<KeyringFile, StartError> {
 const DAMAGED: &str = "remove this member from the cluster, empty the directory and let it join again";
 
 fn key_text(key: &[u8]) -> String {
-    pem::encode(&pem::Pem::new("PRIVATE KEY", key.to_vec()))
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new("PRIVATE KEY", key), config)
 }
 
 impl Keystore {

@@ -47,7 +47,7 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
         }
         CaCommand::Show => {
             let status = client.ca_status().await?;
-            output.print(|| roots_json(&status), || pem(&status.roots))
+            output.print_data(|| roots_json(&status), || pem(&status.roots))
         }
     }
 }

@@ -66,7 +66,7 @@ async fn issue(
     credentials.check()?;
     let Some(folder) = folder else { return output.write_bytes(&archive(&credentials)) };
     write_credentials(&folder, &credentials)?;
-    output.print(|| files_json(&folder), || environment(&folder, &endpoints))
+    output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
 }
 
 /// The three files as a tar archive.

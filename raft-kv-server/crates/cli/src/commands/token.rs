@@ -98,7 +98,7 @@ pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failur
     } else {
         write_credentials(&folder, &credentials)?;
     }
-    output.print(|| files_json(&folder), || environment(&folder, &endpoints))
+    output.print_data(|| files_json(&folder), || environment(&folder, &endpoints))
 }
 
 fn role_of(role: TokenRole) -> Role {

@@ -71,6 +71,18 @@ impl Output {
         self.write_bytes(line.as_bytes())
     }
 
+    /// Like [`print`](Self::print), for a text that another program reads. Only a terminal gets it escaped.
+    pub fn print_data<J: Serialize>(
+        &mut self,
+        value: impl FnOnce() -> J,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
+        if self.json || io::stdout().is_terminal() {
+            return self.print(value, text);
+        }
+        self.write_bytes(format!("{}\n", text().trim_end_matches('\n')).as_bytes())
+    }
+
     /// Prints what to do next, for a person. It goes to standard error, so that standard output
     /// contains only the result. Programs get the same information in JSON.
     pub fn advise(&self, text: &str) {

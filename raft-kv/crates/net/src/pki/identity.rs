@@ -191,7 +191,8 @@ impl Credentials {
     /// Encodes the three PEM files.
     pub fn to_pem(&self) -> PemFiles {
         let blocks = |tag: &str, all: &[Vec<u8>]| -> String {
-            all.iter().map(|der| pem::encode(&pem::Pem::new(tag, der.clone()))).collect()
+            let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+            all.iter().map(|der| pem::encode_config(&pem::Pem::new(tag, der.clone()), config)).collect()
         };
         PemFiles {
             cacert: blocks("CERTIFICATE", &self.roots),

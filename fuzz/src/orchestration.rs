@@ -155,8 +155,12 @@ impl KeyValueStore for TestStore {
         Ok(plain.iter().map(|byte| !byte).collect())
     }
 
-    async fn open_secret(&self, id: &str, sealed: bytes::Bytes) -> Result<Option<bytes::Bytes>, Error> {
-        self.seal_secret(id, sealed).await.map(Some)
+    async fn open_secret(
+        &self,
+        id: &str,
+        sealed: bytes::Bytes,
+    ) -> Result<Result<bytes::Bytes, raft_kv_types::Unreadable>, Error> {
+        self.seal_secret(id, sealed).await.map(Ok)
     }
 }
 

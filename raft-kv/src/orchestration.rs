@@ -76,8 +76,8 @@ pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
     ChangedItem, Clock, Controller, Fence, FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext,
     ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy,
-    TaskState, TaskStatus, Transaction, Typed, WatchStream, Worker, WorkerState, describe, is_index_key,
-    run_while_leader, session,
+    TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker, WorkerState, describe,
+    is_index_key, run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
@@ -152,10 +152,10 @@ impl KeyValueStore for Client {
     async fn seal_secret(&self, id: &str, plain: Bytes) -> Result<Bytes, Error> {
         let (_, sealed) =
             self.send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } }).await?;
-        sealed.map(|sealed| sealed.bytes).ok_or_else(|| unexpected(&"no ciphertext"))
+        sealed.map(|sealed| sealed.bytes).map_err(|why| unexpected(&why))
     }
 
-    async fn open_secret(&self, id: &str, sealed: Bytes) -> Result<Option<Bytes>, Error> {
+    async fn open_secret(&self, id: &str, sealed: Bytes) -> Result<Result<Bytes, Unreadable>, Error> {
         let (_, plain) =
             self.send(call::OpenSecret { id: id.into(), sealed: SecretBytes { bytes: sealed } }).await?;
         Ok(plain.map(|plain| plain.bytes))

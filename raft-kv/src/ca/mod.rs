@@ -12,6 +12,7 @@ pub(crate) mod initial;
 pub(crate) mod issue;
 pub(crate) mod join_rate_limit;
 pub(crate) mod nodes;
+pub(crate) mod object_key;
 pub(crate) mod purge;
 pub(crate) mod readmit;
 pub(crate) mod renewer;

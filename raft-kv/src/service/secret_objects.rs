@@ -10,20 +10,14 @@ use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::pki::DataKeyCipher;
 use raft_kv_store::read::sealing;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
-use raft_kv_types::{DataKey, DataKeyId, SealedSecret, SealingState, SecretBytes, TrustChange};
+use raft_kv_types::{DataKey, SealedSecret, SealingState, SecretBytes, TrustChange, Unreadable};
 use zeroize::Zeroizing;
 
 use super::auth::AccessControl;
 use super::origin::RequestOrigin;
 use crate::ca::data_keys::OBJECT_KEY;
 use crate::ca::issue::Ca;
-
-/// The number of the first key in the header of a ciphertext. Those of data keys are lower.
-const FIRST_KEY: DataKeyId = 1 << 48;
-
-fn context(id: &str) -> String {
-    format!("secret object {id}")
-}
+use crate::ca::object_key::ObjectCipher;
 
 pub(super) async fn seal_secret(
     ca: &Ca,
@@ -45,8 +39,8 @@ pub(super) async fn seal_secret(
         state = ca.member.read(sealing)?;
     }
     let key = state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
-    let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(&context(id), plain);
-    Ok((ca.member.now()?, Response::Secret(Some(SecretBytes { bytes: sealed.0 }))))
+    let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
+    Ok((ca.member.now()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
 }
 
 pub(super) async fn open_secret(
@@ -58,10 +52,10 @@ pub(super) async fn open_secret(
     timeout: Duration,
 ) -> ServiceResult {
     let plain = match access.may_orchestrate(origin, timeout).await {
-        Ok(()) => decrypted(ca, id, &SealedSecret(sealed), timeout).await?,
+        Ok(()) => decrypted(ca, id, &SealedSecret(sealed), timeout).await?.ok_or(Unreadable::Lost),
         Err(Error::Rejected(Rejection::Auth(
             AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
-        ))) => None,
+        ))) => Err(Unreadable::Forbidden),
         Err(error) => return Err(error),
     };
     Ok((ca.member.now()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
@@ -73,21 +67,20 @@ async fn decrypted(
     sealed: &SealedSecret,
     timeout: Duration,
 ) -> Result<Option<Bytes>, Error> {
-    let Some(number) = sealed.key().and_then(|key| key.checked_sub(FIRST_KEY)) else { return Ok(None) };
+    let Some(number) = ObjectCipher::number_of(sealed) else { return Ok(None) };
     if number >= ca.member.read(sealing)?.object_keys.len() as u64 {
         ca.member.barrier(timeout).await?;
     }
     let key = object_key(ca, &ca.member.read(sealing)?, number)?;
-    Ok(key.and_then(|key| key.open(&context(id), sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
+    Ok(key.and_then(|key| key.open(id, sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
 }
 
 /// The key with this number; `None` if there is none, or if a restore has lost it.
-fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<DataKey>, Error> {
+fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<ObjectCipher>, Error> {
     let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty()) else {
         return Ok(None);
     };
     // This member may still have to fetch the data key.
     let key = ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
-    let key = <[u8; 32]>::try_from(Zeroizing::new(key).as_slice()).ok();
-    Ok(key.map(|key| DataKey { id: FIRST_KEY + number, key: Zeroizing::new(key) }))
+    Ok(ObjectCipher::new(number, &Zeroizing::new(key)))
 }

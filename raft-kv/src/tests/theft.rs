@@ -115,7 +115,10 @@ async fn a_secret_is_readable() -> bool {
     }
     client.seal_secret("db", "forged".into()).await.unwrap_err();
     let sealed = nodes[0].client().seal_secret("db", "text".into()).await.unwrap();
-    assert_eq!(nodes[0].client().open_secret("other", sealed).await.unwrap(), None);
+    assert_eq!(
+        nodes[0].client().open_secret("other", sealed).await.unwrap(),
+        Err(raft_kv_types::Unreadable::Lost)
+    );
     false
 }
 

@@ -7,15 +7,15 @@ use raft_kv_orchestration::{
     Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, Object, ObjectKey, Task, TaskState,
     TaskStatus, Worker, WorkerState,
 };
-use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::{from_millis, to_millis};
+use raft_kv_types::{NodeId, Unreadable};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::raftkv::{
-    AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged, ObjectsChanged,
+    self, AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged, ObjectsChanged,
     StateLabel, StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage, TasksChanged, change,
     changed,
 };
@@ -79,6 +79,13 @@ fn to_labels(labels: HashMap<String, String>) -> Labels {
 /// An object as a message.
 pub fn object(object: Object) -> StateObject {
     StateObject {
+        unreadable: match object.unreadable {
+            None => raftkv::Unreadable::No,
+            Some(Unreadable::Forbidden) => raftkv::Unreadable::Forbidden,
+            Some(Unreadable::Lost) => raftkv::Unreadable::Lost,
+            Some(Unreadable::Omitted) => raftkv::Unreadable::Omitted,
+        }
+        .into(),
         key: Some(reference(object.key)),
         name: object.name,
         labels: object.labels.into_iter().collect(),
@@ -98,6 +105,12 @@ pub fn object(object: Object) -> StateObject {
 pub fn to_object(object: Option<StateObject>) -> Read<Object> {
     let object = needed(object, "object")?;
     Ok(Object {
+        unreadable: match object.unreadable() {
+            raftkv::Unreadable::No => None,
+            raftkv::Unreadable::Forbidden => Some(Unreadable::Forbidden),
+            raftkv::Unreadable::Lost => Some(Unreadable::Lost),
+            raftkv::Unreadable::Omitted => Some(Unreadable::Omitted),
+        },
         key: to_reference(needed(object.key, "object's key")?),
         name: object.name,
         labels: to_labels(object.labels),
@@ -244,7 +257,7 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
 ///
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
-pub fn to_change(change: crate::raftkv::Change) -> Read<Change> {
+pub fn to_change(change: raftkv::Change) -> Read<Change> {
     let change = needed(change.change, "change")?;
     let fence = match &change {
         change::Change::Delete(delete) => delete.fence,
@@ -273,13 +286,13 @@ pub fn to_change(change: crate::raftkv::Change) -> Read<Change> {
 }
 
 /// The result of a change as a message.
-pub fn changed(changed: Changed) -> crate::raftkv::Changed {
+pub fn changed(changed: Changed) -> raftkv::Changed {
     let changed = match changed {
         Changed::Object(made) => Some(changed::Changed::Object(object(made))),
         Changed::Task(made) => Some(changed::Changed::Task(task(made))),
         Changed::Gone => None,
     };
-    crate::raftkv::Changed { changed }
+    raftkv::Changed { changed }
 }
 
 /// A change of objects as a message.

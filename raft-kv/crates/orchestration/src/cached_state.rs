@@ -173,7 +173,8 @@ impl CachedState {
                     return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
                 };
                 let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
-                if key.is_secret() {
+                if key.is_secret() && !object.spec.is_empty() {
+                    object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
                     object.spec = Bytes::new();
                 }
                 self.objects.insert(key.clone(), object);

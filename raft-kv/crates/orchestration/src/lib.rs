@@ -77,11 +77,12 @@ pub use leadership::{LeaderContext, run_while_leader};
 pub use orchestrator::{Change, Changed, Orchestrator};
 pub use page::{ListPage, Page};
 pub(crate) use raft_kv_types::is_mutated as mutation;
-pub use raft_kv_types::{Alert, AlertKind};
+pub use raft_kv_types::{Alert, AlertKind, Unreadable};
 pub use selection::{ObjectBy, TaskBy};
 pub use store::{Clock, KeyValueStore, WatchStream};
 #[cfg(feature = "test-hooks")]
 pub use stored::node_of;
+pub use stored::{object_of, secret_keys};
 pub use tasks::Reported;
 pub use transaction::Transaction;
 pub use typed::{Kind, Typed};

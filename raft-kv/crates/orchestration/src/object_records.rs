@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
+use raft_kv_types::Unreadable;
 use raft_kv_types::error::{Error, Rejection};
 
 use crate::store::KeyValueStore;
@@ -94,18 +95,23 @@ async fn write<S: KeyValueStore>(
     Ok(())
 }
 
-/// The spec of a stored object, decrypted; `None` if it is a secret that this caller does not get.
-pub async fn plain_spec<S: KeyValueStore>(store: &S, object: &Object) -> Result<Option<Bytes>, Error> {
+/// The spec of a stored object, decrypted.
+pub async fn plain_spec<S: KeyValueStore>(
+    store: &S,
+    object: &Object,
+) -> Result<Result<Bytes, Unreadable>, Error> {
     match object.key.is_secret() && !object.spec.is_empty() {
         true => store.open_secret(&object.key.id, object.spec.clone()).await,
-        false => Ok(Some(object.spec.clone())),
+        false => Ok(Ok(object.spec.clone())),
     }
 }
 
 /// A stored object as callers get it.
 pub async fn opened<S: KeyValueStore>(store: &S, object: Object) -> Result<Object, Error> {
-    let spec = plain_spec(store, &object).await?.unwrap_or_default();
-    Ok(Object { spec, ..object })
+    Ok(match plain_spec(store, &object).await? {
+        Ok(spec) => Object { spec, ..object },
+        Err(why) => Object { spec: Bytes::new(), unreadable: Some(why), ..object },
+    })
 }
 
 pub async fn create<S: KeyValueStore>(
@@ -113,6 +119,11 @@ pub async fn create<S: KeyValueStore>(
     mut object: Object,
     now: SystemTime,
 ) -> Result<Object, Error> {
+    if object.unreadable.take().is_some() && object.spec.is_empty() {
+        return Err(
+            Rejection::invalid("spec", "it is that of a secret that was not readable; give one").into()
+        );
+    }
     let key = layout::object(&object.key);
     if txn.get(&key).await?.is_some() {
         return Err(Rejection::Exists { what: what(&object.key) }.into());
@@ -153,6 +164,8 @@ pub async fn update<S: KeyValueStore>(
             txn.remove(key);
         }
     }
+    let keeps_spec = object.key.is_secret() && object.spec.is_empty() && !before.spec.is_empty();
+    object.unreadable = keeps_spec.then_some(Unreadable::Omitted);
     write(txn, &object, before.spec).await?;
     Ok(object)
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, Unreadable, WatchBatch,
+    WatchRequest,
 };
 
 /// The key-value store that holds the objects and tasks: a `Client`, or the store of
@@ -53,12 +54,12 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// Encrypts the spec of the [secret](crate::ObjectKey::is_secret) with this ID.
     fn seal_secret(&self, id: &str, plain: Bytes) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
-    /// Decrypts it. Returns `None` if the caller is no manager, or if a restore has lost the key.
+    /// Decrypts it, or says why that is not possible.
     fn open_secret(
         &self,
         id: &str,
         sealed: Bytes,
-    ) -> impl Future<Output = Result<Option<Bytes>, Error>> + Send;
+    ) -> impl Future<Output = Result<Result<Bytes, Unreadable>, Error>> + Send;
 }
 
 /// The changes that a watch receives.

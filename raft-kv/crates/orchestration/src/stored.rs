@@ -67,15 +67,31 @@ fn at(kv: &KeyValue, key: &Bytes) -> Result<(), Error> {
     Err(Rejection::Malformed { what }.into())
 }
 
-/// Decodes an object from its key and its status key.
+/// The keys of all objects of the kind `secret`.
+pub fn secret_keys() -> raft_kv_types::KeyRange {
+    layout::objects(crate::types::SECRET_KIND)
+}
+
+/// Decodes a stored object. The spec of a secret stays encrypted.
 ///
 /// # Errors
-/// [`Rejection::Malformed`] if the value was not written by this software.
+/// [`Rejection::Malformed`].
 pub fn object_of(kv: &KeyValue, status: Option<&KeyValue>) -> Result<Object, Error> {
     let StoredObject { key, name, labels, refs, spec, created, updated } = read(kv)?;
     at(kv, &layout::object(&key))?;
     let status = status.map(|kv| kv.value.clone()).unwrap_or_default();
-    Ok(Object { key, name, labels, refs, spec, status, version: kv.mod_revision, created, updated })
+    Ok(Object {
+        key,
+        name,
+        labels,
+        refs,
+        spec,
+        unreadable: None,
+        status,
+        version: kv.mod_revision,
+        created,
+        updated,
+    })
 }
 
 pub fn object_bytes(object: &Object) -> Bytes {

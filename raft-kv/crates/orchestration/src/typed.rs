@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
+use raft_kv_types::Unreadable;
 use raft_kv_types::error::{Error, Rejection};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -67,7 +68,15 @@ impl<K: Kind> Typed<K> {
     }
 
     pub(crate) fn decode(object: Object) -> Result<Self, Error> {
-        let Object { key, name, spec, status, version, updated, .. } = object;
+        let Object { key, name, spec, status, version, updated, unreadable, .. } = object;
+        if let Some(unreadable) = unreadable {
+            let why = match unreadable {
+                Unreadable::Forbidden => "only managers can read it",
+                Unreadable::Lost => "a restore without the keys has lost its content; write it again",
+                Unreadable::Omitted => "a cache holds no secrets; read it with the orchestrator",
+            };
+            return Err(Rejection::invalid(format!("{} {name}", K::NAME), why).into());
+        }
         let spec = serde_json::from_slice(&spec).map_err(|error| {
             // The message of the parser can quote the input.
             let why = if key.is_secret() { "it is a secret".into() } else { error.to_string() };

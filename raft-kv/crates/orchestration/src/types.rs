@@ -4,7 +4,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_types::{NodeId, Revision, setters, wire_enum, wire_struct};
+use raft_kv_types::{NodeId, Revision, Unreadable, setters, wire_enum, wire_struct};
 use serde::Serialize;
 
 use crate::limits::MAX_STATUS_TEXT_BYTES;
@@ -22,11 +22,13 @@ pub struct ObjectKey {
 }
 wire_struct!(ObjectKey { kind, id });
 
+pub(crate) const SECRET_KIND: &str = "secret";
+
 impl ObjectKey {
     /// Whether its kind is `secret`. The spec of such an object is stored encrypted. Only managers, and workers
     /// whose tasks refer to it, get it; for others it is empty. An update with an empty spec keeps it.
     pub fn is_secret(&self) -> bool {
-        self.kind == "secret"
+        self.kind == SECRET_KIND
     }
 
     /// Identifies an object.
@@ -50,6 +52,8 @@ pub struct Object {
     pub refs: Vec<ObjectKey>,
     /// The desired state, in the orchestrator's own format.
     pub spec: Bytes,
+    /// Set if this is a secret whose `spec` is empty here, although it has one.
+    pub unreadable: Option<Unreadable>,
     /// The observed state, in the orchestrator's own format. It is changed separately and without a
     /// version check.
     pub status: Bytes,
@@ -73,6 +77,7 @@ impl Object {
             labels: Labels::new(),
             refs: Vec::new(),
             spec: spec.into(),
+            unreadable: None,
             status: Bytes::new(),
             version: 0,
             created: SystemTime::UNIX_EPOCH,

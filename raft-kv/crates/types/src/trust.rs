@@ -98,6 +98,19 @@ impl fmt::Debug for SecretBytes {
     }
 }
 
+/// Why the spec of a secret object is not there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Unreadable {
+    /// The caller is no manager.
+    Forbidden,
+    /// The cluster can't decrypt it, because it was restored without its keys. Write it again.
+    Lost,
+    /// It was not read: a cache holds no secrets, and an update without a spec returns none.
+    Omitted,
+}
+wire_enum!(Unreadable { 1 => Forbidden, 2 => Lost, 3 => Omitted });
+
 /// A token, key or password as text. [`Debug`](fmt::Debug) does not show it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct SecretString(pub String);

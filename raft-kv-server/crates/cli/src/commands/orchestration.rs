@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
-    SystemClock, Task, TaskBy, Worker,
+    SystemClock, Task, TaskBy, Unreadable, Worker,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
@@ -187,6 +187,8 @@ struct ObjectJson<'a> {
     status: BytesField,
     created: i64,
     updated: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unreadable: Option<Unreadable>,
 }
 
 /// Commands never show the content of a secret.
@@ -200,7 +202,18 @@ fn object_json(object: &Object) -> ObjectJson<'_> {
     let status = json::bytes("status", &object.status);
     let created = to_millis(object.created);
     let updated = to_millis(object.updated);
-    ObjectJson { key, name, version, labels: labels_json(labels), refs, spec, status, created, updated }
+    ObjectJson {
+        key,
+        name,
+        version,
+        labels: labels_json(labels),
+        refs,
+        spec,
+        status,
+        created,
+        updated,
+        unreadable: object.unreadable,
+    }
 }
 
 fn objects_text(objects: &[Object]) -> Text {
@@ -215,7 +228,11 @@ fn object_text(object: &Object) -> String {
     let labels = labels_text(object.labels.clone());
     let status = escape(&object.status);
     let spec = escape(shown_spec(object));
-    let spec = if object.key.is_secret() { "(hidden)".into() } else { spec };
+    let spec = match object.unreadable {
+        Some(Unreadable::Lost) => "(lost in a restore; set it with `raft-kv state update`)".into(),
+        _ if object.key.is_secret() => "(hidden)".into(),
+        _ => spec,
+    };
     format!("{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n")
 }
 

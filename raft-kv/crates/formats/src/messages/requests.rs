@@ -13,7 +13,7 @@ use raft_kv_types::{
     IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList,
     QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes,
     SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
+    UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -205,9 +205,9 @@ requests! {
     /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.
     47 => RollbackCheck { point: String, prefix: Option<Bytes> } -> () = read(Open, Served);
     /// Encrypts the content of the secret object `id`. The handler checks that the caller is a manager.
-    48 => SealSecret { id: String, plain: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
+    48 => SealSecret { id: String, plain: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.
-    49 => OpenSecret { id: String, sealed: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
+    49 => OpenSecret { id: String, sealed: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Announces a member that will join from `addr`.
     50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
 }

@@ -94,7 +94,7 @@ responses! {
     31 => Tenants(tenants: Vec<TenantStatus>),
     32 => UndoPreview(preview: Box<UndoPreview>),
     33 => ArchivedRecords(records: ArchivedRecords),
-    34 => Secret(content: Option<raft_kv_types::SecretBytes>),
+    34 => Secret(content: Result<raft_kv_types::SecretBytes, raft_kv_types::Unreadable>),
 }
 
 // The results of commands and of requests to the certificate authority are one level deeper.

@@ -257,7 +257,7 @@ async fn read_objects<S: KeyValueStore>(
             continue;
         };
         // A secret whose key is lost counts as missing.
-        let spec = plain_spec(store, &object).await?;
+        let spec = plain_spec(store, &object).await?.ok();
         objects.push(spec.map(|spec| RequiredObject::of(Object { spec, ..object })));
     }
     Ok(objects)

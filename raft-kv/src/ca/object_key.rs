@@ -1,0 +1,34 @@
+//! A key that encrypts the specs of secret objects. It never changes; only the data key that seals it does.
+
+use raft_kv_net::pki::DataKeyCipher;
+use raft_kv_types::{DataKey, DataKeyId, SealedSecret};
+use zeroize::Zeroizing;
+
+/// The ID of the first key in the header of a ciphertext. Those of data keys are lower.
+const FIRST_ID: DataKeyId = 1 << 48;
+
+pub(crate) struct ObjectCipher(DataKey);
+
+impl ObjectCipher {
+    /// The key with this number; `None` if `bytes` has the wrong length.
+    pub(crate) fn new(number: u64, bytes: &[u8]) -> Option<Self> {
+        Some(Self(DataKey { id: FIRST_ID + number, key: Zeroizing::new(bytes.try_into().ok()?) }))
+    }
+
+    /// The number of the key that has encrypted this spec.
+    pub(crate) fn number_of(sealed: &SealedSecret) -> Option<u64> {
+        sealed.key()?.checked_sub(FIRST_ID)
+    }
+
+    pub(crate) fn seal(&self, id: &str, plain: &[u8]) -> SealedSecret {
+        self.0.seal(&context(id), plain)
+    }
+
+    pub(crate) fn open(&self, id: &str, sealed: &SealedSecret) -> Option<Zeroizing<Vec<u8>>> {
+        self.0.open(&context(id), sealed)
+    }
+}
+
+fn context(id: &str) -> String {
+    format!("secret object {id}")
+}

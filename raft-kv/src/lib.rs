@@ -114,13 +114,14 @@ pub mod backups {
     #[cfg(feature = "cloud-storage")]
     pub use crate::backup::object::ObjectLocation;
     pub use crate::backup::restore::{RestorePlan, RestoredCluster, restore_backup};
+    pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
     pub use crate::service::from_etcd::{ClusterFromEtcd, continue_from_etcd, restore_etcd_snapshot};
     pub use crate::service::snapshot::Snapshot;
     #[cfg(feature = "cloud-storage")]
     pub use object_store;
-    pub use raft_kv_formats::messages::BackupInfo;
+    pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
     pub use raft_kv_net::pki::BackupKey;
     pub use raft_kv_types::{KeptCounts, KeptKey};
 }

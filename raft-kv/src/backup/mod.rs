@@ -17,6 +17,7 @@ pub(crate) mod object;
 pub(crate) mod partial_file;
 mod replay;
 pub(crate) mod restore;
+pub(crate) mod secrets;
 pub(crate) mod state_copy;
 pub(crate) mod summary;
 pub(crate) mod verify;

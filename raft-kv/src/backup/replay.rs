@@ -201,6 +201,8 @@ pub(crate) struct LaterState {
     pub(crate) records: Option<Records>,
     /// Its revision and term, as far as they were read.
     pub(crate) end: (Revision, Term),
+    /// The data keys in its files.
+    pub(crate) keys: Vec<DataKey>,
     /// Why there may be an even newer one.
     pub(crate) unreadable: Option<String>,
 }
@@ -214,6 +216,7 @@ impl LaterState {
     ) -> Result<Self, StartError> {
         let mut records = None;
         let mut end = (0, 0);
+        let mut keys = Vec::new();
         let read = || {
             let (base, of_base) = full?;
             let records = records.insert(of_base);
@@ -224,8 +227,10 @@ impl LaterState {
                 check_follows(file, reader.info(), &base, reached)?;
                 end = end.max((reader.info().revision, reader.info().term));
                 while let Some(change) = reader.next()? {
-                    if let StoredChange::Records(changes) = change {
-                        records.apply(changes);
+                    match change {
+                        StoredChange::Records(changes) => records.apply(changes),
+                        StoredChange::Keys(more) => keys.extend(more.keys),
+                        StoredChange::Revision { .. } => {}
                     }
                 }
                 reached = reached.max(reader.finish()?.info.position());
@@ -237,6 +242,6 @@ impl LaterState {
             Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),
             Err(error) => return Err(error),
         };
-        Ok(Self { records, end, unreadable })
+        Ok(Self { records, end, keys, unreadable })
     }
 }

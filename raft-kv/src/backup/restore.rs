@@ -27,8 +27,8 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealedSecret,
-    SealingKeys, SealingState, Term, TrustState, setters,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
+    SealingState, Term, TrustState, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -39,6 +39,7 @@ use super::contents::read_all;
 use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
 use super::replay::{LaterState, Replayed};
+use super::secrets::{ObjectKeys, users_with_passwords};
 use super::summary::{BackupSummary, backup_error};
 use crate::ca::data_keys::{OBJECT_KEY, TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::external_signer::Signer;
@@ -77,6 +78,8 @@ pub struct RestorePlan {
     /// root and new data keys. It has no nodes, tokens or passwords, and autolock is off. It excludes
     /// `cluster_token`.
     pub new_secrets: bool,
+    /// Whether the restore succeeds although secret objects can't be decrypted.
+    pub allow_loss: bool,
     /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the beginning of that.
     pub without: Vec<String>,
     /// The cluster token with which other members can join.
@@ -90,6 +93,7 @@ setters!(RestorePlan {
     to: RestoreTo,
     undo_revocations: bool,
     new_secrets: bool,
+    allow_loss: bool,
     without: Vec<String>,
     cluster_token: impl Into<Option<ClusterToken>>,
 });
@@ -114,6 +118,7 @@ impl Default for RestorePlan {
             to: RestoreTo::End,
             undo_revocations: false,
             new_secrets: false,
+            allow_loss: false,
             without: Vec::new(),
             cluster_token: None,
         }
@@ -157,8 +162,10 @@ pub struct RestoredCluster {
     pub revision: Revision,
     /// Whether the root CA was kept. If so, clients and workers keep their certificates.
     pub kept_root: bool,
-    /// Whether objects of the kind `secret` have lost their content, because the backup has no keys.
-    pub has_lost_secrets: bool,
+    /// The names of the secret objects that have lost their content; see [`RestorePlan::allow_loss`].
+    pub lost_secrets: Vec<String>,
+    /// The users that have lost their passwords, because the secrets of the old cluster were not restored.
+    pub lost_passwords: Vec<String>,
     /// Whether the member's disk is locked with the cluster's unlock key.
     pub locked: bool,
 }
@@ -175,7 +182,7 @@ pub struct RestoredCluster {
 ///
 /// # Errors
 /// [`StartError`]: the backup is damaged, not a backup, or made with another key; it does not reach
-/// the requested point, or a later revocation would be undone; the directory is not empty; an address is in use; or the object storage fails. No member is left behind.
+/// the requested point, or a later revocation would be undone; a secret object would be lost; the directory is not empty; an address is in use; or the object storage fails. No member is left behind.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,
@@ -232,7 +239,7 @@ async fn make(
         backup,
         state,
         keys,
-        old_keys,
+        mut object_keys,
         time,
         records_time,
         revocations,
@@ -253,15 +260,17 @@ async fn make(
     check_raise(*revision, raise)?;
     let cluster = ClusterId(random());
     let node = NodeId(random());
-    let old_object_keys = old_cluster.sealing.object_keys.clone();
-    let has_lost_secrets = keys.is_none() && old_keys.is_none() && !old_object_keys.is_empty();
+    let lost_secrets = state.view(|view| object_keys.try_on(view))?;
+    if !lost_secrets.is_empty() && !plan.allow_loss {
+        let why = format!(
+            "the backup has no key for these secret objects: {}. Use a backup that was made with --key-file, or add \
+             --allow-loss and write them again",
+            lost_secrets.join(", ")
+        );
+        return Err(Rejection::invalid("restore", why).into());
+    }
+    let lost_passwords = if keys.is_none() { state.view(users_with_passwords)? } else { Vec::new() };
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
-    // Secret objects are data, and need their keys.
-    let carry_over = |sealed: &SealedSecret| {
-        let key = Zeroizing::new(old_keys.as_ref()?.open(OBJECT_KEY, sealed).ok()?);
-        Some(new_cluster.keyring.seal(OBJECT_KEY, &key))
-    };
-    let object_keys = old_object_keys.iter().map(|key| carry_over(key).unwrap_or_default()).collect();
     let member = MemberRecord {
         id: node,
         name: config.name.clone(),
@@ -281,7 +290,7 @@ async fn make(
         token_key: new_cluster.keyring.seal(TOKEN_KEY, new_token_key().as_ref()),
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
-        object_keys,
+        object_keys: object_keys.sealed_with(&new_cluster.keyring),
         without: removed.keys().copied().collect(),
         raise,
         raise_term,
@@ -324,7 +333,8 @@ async fn make(
         closed_fences,
         revision,
         kept_root,
-        has_lost_secrets,
+        lost_secrets,
+        lost_passwords,
         locked,
     })
 }
@@ -360,8 +370,7 @@ pub(super) struct Rebuilt {
     pub(super) state: StateDb,
     /// The data keys of all files, if the full backup has them.
     pub(super) keys: Option<SealingKeys>,
-    /// The same, if the new cluster must not get them.
-    old_keys: Option<Keyring>,
+    object_keys: ObjectKeys,
     time: SystemTime,
     records_time: Option<SystemTime>,
     /// The later revocations, which are kept or undone as the plan says.
@@ -378,15 +387,19 @@ pub(super) fn rebuild(
 ) -> Result<Rebuilt, StartError> {
     let key = plan.key.as_ref();
     let mut later = LaterState::default();
+    let mut data_keys = Vec::new();
     // This comes first, so that the disk needs room for only one state.
     if let Some((full, changes)) = files.newest.as_ref().filter(|(full, _)| *full != files.full) {
         make_folder(root)?;
-        let records = extract_state(&root.join("newest"), tuning, full, key)
-            .and_then(|(backup, _, state)| Ok((backup.info, state.view(Records::of)?)));
+        let records =
+            extract_state(&root.join("newest"), tuning, full, key).and_then(|(backup, keys, state)| {
+                data_keys.extend(keys.into_iter().flat_map(|keys| keys.keys));
+                Ok((backup.info, state.view(Records::of)?))
+            });
         remove_folder(root)?;
         later = LaterState::read(records, changes, key)?;
     }
-    let (backup, mut keys, state) = extract_state(root, tuning, &files.full, key).map_err(|error| match error {
+    let (backup, keys, state) = extract_state(root, tuning, &files.full, key).map_err(|error| match error {
         StartError::Storage(failed) if files.named != files.full && failed.file == files.full.to_string() => {
             let next = "use another copy of the file; or, if the archive has an earlier full backup, move this \
                         one out of the archive and restore again";
@@ -398,10 +411,14 @@ pub(super) fn rebuild(
         later = LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
     }
     later.unreadable = later.unreadable.or(files.shortened.clone());
+    data_keys.extend(keys.iter().flat_map(|keys| &keys.keys).chain(&later.keys).cloned());
+    let mut object_keys = ObjectKeys::default();
+    state.view(|view| object_keys.collect(view, &data_keys))?;
+    later.records.iter().try_for_each(|records| object_keys.collect(records, &data_keys))?;
     let mut replayed = Replayed::new(state.clone(), (files, &backup.info), plan.to, key)?;
-    if let Some(keys) = &mut keys {
-        keys.keys.append(&mut replayed.keys);
-    }
+    data_keys.append(&mut replayed.keys);
+    state.view(|view| object_keys.collect(view, &data_keys))?;
+    let keys = keys.filter(|_| !plan.new_secrets).map(|keys| SealingKeys { keys: data_keys, ..keys });
     let time = from_millis(replayed.time);
     let records_time = replayed.records_time.map(from_millis);
     // With a clock that is behind, revisions would be used again. One that was ahead has dated changes too late.
@@ -415,10 +432,8 @@ pub(super) fn rebuild(
     }
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
-    let old_keys =
-        keys.take_if(|_| plan.new_secrets).map(|old| Keyring::from_keys(old.keys, old.active)).transpose()?;
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
-    Ok(Rebuilt { backup, state, keys, old_keys, time, records_time, revocations, end })
+    Ok(Rebuilt { backup, state, keys, object_keys, time, records_time, revocations, end })
 }
 
 /// Extracts the state from the backup into the folder `root` and checks all of it.
@@ -503,8 +518,8 @@ fn new_cluster(
     keys.keys.retain(|key| needed().chain(next).any(|id| id == key.id));
     keys.keys.sort_by_key(|key| key.id);
     keys.keys.dedup_by_key(|key| key.id);
-    if keys.keys.iter().all(|key| key.id != sealing.active) {
-        let why = "the data key of that point was replaced before it was archived; choose an earlier or a later one";
+    if needed().any(|id| keys.keys.iter().all(|key| key.id != id)) {
+        let why = "the data key of that point was replaced before it was archived; choose an earlier or a later one, or add --new-secrets";
         return Err(Rejection::invalid("restore", why).into());
     }
     let keyring = Keyring::from_keys(keys.keys.clone(), sealing.active)?;

@@ -22,6 +22,7 @@ use raft_kv_types::{ClusterId, NodeId, SealingKeys};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
+use super::secrets::keyed_content;
 use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
@@ -132,9 +133,15 @@ fn make(
     let look = |view: &dyn raft_kv_store::StateView| {
         let applied = raft_kv_store::read::applied(view)?;
         let in_rollback = raft_kv_store::read::is_partially_applied(view)?;
-        Ok((applied.index, applied.term, raft_kv_store::read::current_revision(view)?, in_rollback))
+        Ok((
+            applied.index,
+            applied.term,
+            raft_kv_store::read::current_revision(view)?,
+            keyed_content(view)?,
+            in_rollback,
+        ))
     };
-    let (index, term, revision, in_rollback) =
+    let (index, term, revision, needs_key, in_rollback) =
         inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;
     if in_rollback {
         return Ok(None);
@@ -155,6 +162,7 @@ fn make(
         version,
         bytes,
         files: count,
+        needs_key,
         ..BackupInfo::default()
     };
     Ok(Some(StateCopy { info, folder, keys: None, files }))

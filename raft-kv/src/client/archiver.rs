@@ -30,6 +30,7 @@ use crate::backup::clocks::{agreed_time, misdated};
 use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, current_revision_request};
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
+use crate::backup::secrets::Encryption;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
 
@@ -135,6 +136,9 @@ impl Client {
                 &folder,
                 "it is a single backup; choose another prefix for the archive",
             ));
+        }
+        if plan.key.is_none() {
+            Encryption::new(None, plan.allow_loss).check(self.keyed_content().await?)?;
         }
         let mut archive = ArchiveFolder::open(folder)?;
         let mut pause = PAUSE;
@@ -428,6 +432,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         let key = self.plan.key.as_ref();
         let revisions = std::mem::take(&mut self.waiting).revisions;
         let has_changes = !revisions.is_empty() || target.has_records();
+        if has_changes && let Err(loss) = Encryption::new(key, self.plan.allow_loss).check(target.needs_key) {
+            (self.on_event)(&ArchiveEvent::Failed { why: loss.to_string() });
+        }
         let mut blocks = Vec::from_iter(target.keys());
         for PendingRevision { revision, at, block } in revisions {
             blocks.extend(target.records_before(revision, at));

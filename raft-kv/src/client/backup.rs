@@ -14,6 +14,7 @@ use crate::backup::archive::catalog::Catalog;
 use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, open_backup};
 use crate::backup::location::{Location, blocking, invalid_backup};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
+use crate::backup::secrets::Encryption;
 use crate::backup::summary::BackupSummary;
 use crate::member::start_error::StartError;
 
@@ -47,17 +48,22 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`] without permission, if the file exists, or for an object without a key;
+    /// [`StartError::Rejected`] without permission, if the file exists, or if the object storage or the
+    /// [content](Encryption::None) needs a key;
     /// [`StartError::Cluster`] if no member could send the complete backup or the object storage fails;
     /// [`StartError::Storage`] if the file can't be written. No file is left behind.
     pub async fn backup(
         &self,
         file: impl Into<Location>,
-        key: Option<&BackupKey>,
+        encryption: impl Into<Encryption<'_>>,
         force: bool,
     ) -> Result<BackupSummary, StartError> {
+        let encryption = encryption.into();
+        let key = encryption.key();
         let part = create(file.into(), key, force).await?;
-        let (part, summary) = write_full(part, self.backup_stream(key.is_some()).await?, key).await?;
+        let content = self.backup_stream(key.is_some()).await?;
+        encryption.check(content.info.needs_key)?;
+        let (part, summary) = write_full(part, content, key).await?;
         blocking(|| part.finish()).await?;
         Ok(summary)
     }
@@ -72,9 +78,11 @@ impl Client {
         &self,
         base: impl Into<Location>,
         file: impl Into<Location>,
-        key: Option<&BackupKey>,
+        encryption: impl Into<Encryption<'_>>,
         force: bool,
     ) -> Result<BackupSummary, StartError> {
+        let encryption = encryption.into();
+        let key = encryption.key();
         let base = &base.into();
         let part = create(file.into(), key, force).await?;
         let opened = base.clone();
@@ -82,6 +90,7 @@ impl Client {
         let since =
             blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
         let target = self.target(since.cluster, since.position(), key.is_some()).await?;
+        encryption.check(target.needs_key)?;
         let info = target.info(since.position(), target.position, target.time);
         let send = |blocks| self.changes(target, (since.revision, base), blocks);
         let (part, summary) = write(part, info, key, send).await?;

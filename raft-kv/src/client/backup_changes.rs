@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, call};
+use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, KeyedContent, call};
 use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
@@ -35,6 +35,7 @@ pub(super) struct Target {
     /// Whether the member knew only all records, and not when they changed.
     is_approximate: bool,
     keys: Option<SealingKeys>,
+    pub(super) needs_key: KeyedContent,
 }
 
 impl Client {
@@ -59,6 +60,12 @@ impl Client {
         Ok(target)
     }
 
+    /// What only an encrypted backup can restore of the current state.
+    pub(super) async fn keyed_content(&self) -> Result<KeyedContent, Error> {
+        let page = PageReader::new(Index::MAX).request;
+        Ok(self.send(call::ArchivedRecords { page, keys: false }).await?.1.needs_key)
+    }
+
     /// The time on which this machine and a member agree, in milliseconds since 1970.
     pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
         let page = PageReader::new(Index::MAX).request;
@@ -73,7 +80,7 @@ impl Client {
         while reader.attempts <= MAX_ATTEMPTS {
             let keys = with_keys && reader.request.from.is_none();
             let before = now_millis();
-            let (header, ArchivedRecords { page, keys, time }) =
+            let (header, ArchivedRecords { page, keys, time, needs_key }) =
                 self.send(call::ArchivedRecords { page: reader.request.clone(), keys }).await?;
             let position = page.position;
             if let Some(changes) = reader.add(page) {
@@ -89,6 +96,7 @@ impl Client {
                     taken: since,
                     is_approximate,
                     keys,
+                    needs_key,
                 });
             }
         }
@@ -115,6 +123,7 @@ impl Target {
             made: from_millis(time),
             version: env!("CARGO_PKG_VERSION").into(),
             keys: self.keys.is_some(),
+            needs_key: self.needs_key,
             is_approximate: self.is_approximate,
             ..BackupInfo::default()
         }

@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 use super::connection::{origin, send_response};
 use super::context::Service;
 use super::origin::RequestOrigin;
+use crate::backup::secrets::keyed_content;
 use crate::backup::state_copy::{StateCopy, all_keys};
 use crate::member::read_limiter::read_large;
 
@@ -65,9 +66,10 @@ impl Service {
         let journal = self.member.runtime.journal().clone();
         let before = self.member.keyring.handed();
         let read = move |view: &dyn StateView| {
-            Ok(Ok((Page::read(&journal, view, &request, RECORDS_PAGE)?, raft_kv_store::read::sealing(view)?)))
+            let page = Page::read(&journal, view, &request, RECORDS_PAGE)?;
+            Ok(Ok((page, raft_kv_store::read::sealing(view)?, keyed_content(view)?)))
         };
-        let (page, sealing) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let (page, sealing, needs_key) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
         let keys = with_keys.then(|| all_keys(before, self.member.keyring.handed()));
         // A member that was away gets a new key only after it has applied the rotation.
         if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
@@ -78,6 +80,7 @@ impl Service {
             Response::ArchivedRecords(ArchivedRecords {
                 page,
                 keys,
+                needs_key,
                 time: crate::member::clock::now_millis(),
             }),
         ))

@@ -26,19 +26,19 @@ const DEADLINE: Duration = Duration::from_secs(60);
 /// The resolution of the times in an archive.
 const MILLISECOND: Duration = Duration::from_millis(1);
 
-fn plan(key: Option<&BackupKey>) -> ArchivePlan {
+pub(super) fn plan(key: Option<&BackupKey>) -> ArchivePlan {
     ArchivePlan::default().key(key.cloned()).every(Duration::from_millis(100))
 }
 
 /// An archiver that runs in its own task.
-struct Archiver {
+pub(super) struct Archiver {
     stop: oneshot::Sender<()>,
     events: mpsc::UnboundedReceiver<ArchiveEvent>,
     task: JoinHandle<Result<(), StartError>>,
 }
 
 impl Archiver {
-    fn start(client: &Client, folder: &Path, plan: ArchivePlan) -> Self {
+    pub(super) fn start(client: &Client, folder: &Path, plan: ArchivePlan) -> Self {
         let (client, folder) = (client.clone(), folder.to_owned());
         let (stop, stopped) = oneshot::channel::<()>();
         let (say, events) = mpsc::unbounded_channel();
@@ -82,7 +82,7 @@ impl Archiver {
         }
     }
 
-    async fn archived(&mut self, revision: Revision) {
+    pub(super) async fn archived(&mut self, revision: Revision) {
         self.until("the revision is archived", |event| match event {
             ArchiveEvent::Changes { backup, .. } | ArchiveEvent::Full { backup, .. } => {
                 (backup.info.revision >= revision).then_some(())
@@ -93,7 +93,7 @@ impl Archiver {
         .await;
     }
 
-    async fn stop(self) {
+    pub(super) async fn stop(self) {
         let _ = self.stop.send(());
         timeout(DEADLINE, self.task).await.expect("the member stops").unwrap().unwrap();
     }

@@ -293,7 +293,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     let key = BackupKey::generate();
     let files = [dir.path().join("encrypted"), dir.path().join("plain")];
     client.backup(&files[0], Some(&key), false).await.unwrap();
-    client.backup(&files[1], None, false).await.unwrap();
+    client.backup(&files[1], crate::backups::Encryption::AllowLoss, false).await.unwrap();
     for (file, key) in [(&files[0], Some(&key)), (&files[1], None)] {
         let place = config(dir.path(), if key.is_some() { "locked" } else { "open" });
         let restored = restore_backup(place.clone(), file, &plan(key)).await.unwrap();

@@ -26,6 +26,7 @@ mod repair;
 mod retention;
 mod rollback;
 mod rotation;
+mod round_trip;
 mod serving;
 mod snapshots;
 mod standbys;

@@ -9,8 +9,8 @@ pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
 pub use responses::{
-    ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult,
-    WatchAuthors,
+    ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, KeyedContent, Response,
+    ServiceResult, WatchAuthors,
 };
 
 #[cfg(test)]

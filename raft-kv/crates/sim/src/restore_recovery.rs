@@ -172,7 +172,7 @@ impl RestoreRecovery {
             without: Vec::new(),
             raise: RECOVERY_REVISIONS,
             raise_term: 1 << 20,
-            object_keys: Vec::new(),
+            object_keys: Default::default(),
         };
         let restored = match StateMachine::restore(store, &plan).map_err(storage_failure)? {
             Ok(restored) => restored,

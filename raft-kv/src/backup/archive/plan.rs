@@ -14,6 +14,9 @@ use crate::backup::summary::BackupSummary;
 pub struct ArchivePlan {
     /// The encryption key, if the files are to be encrypted.
     pub key: Option<BackupKey>,
+    /// Whether it is accepted that files without a key can't restore secret objects and passwords. Otherwise the
+    /// archiver does not start if there are any. If they appear later, it goes on, and reports failures.
+    pub allow_loss: bool,
     /// Maximum time until a change is written to a file. Also the interval at which the archiver records
     /// that it is alive, and of [`ArchiveEvent::Status`].
     pub every: Duration,
@@ -29,6 +32,7 @@ pub struct ArchivePlan {
 
 setters!(ArchivePlan {
     key: impl Into<Option<BackupKey>>,
+    allow_loss: bool,
     every: Duration,
     every_bytes: u64,
     full_every: Duration,
@@ -39,6 +43,7 @@ impl Default for ArchivePlan {
     fn default() -> Self {
         Self {
             key: None,
+            allow_loss: false,
             every: Duration::from_secs(10),
             every_bytes: 16 * 1024 * 1024,
             full_every: Duration::from_secs(24 * 60 * 60),

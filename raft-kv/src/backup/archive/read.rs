@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::BackupInfo;
+use raft_kv_formats::messages::{BackupInfo, KeyedContent};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -47,6 +47,10 @@ pub struct ArchiveSummary {
     pub ends: SystemTime,
     /// Ranges in which no revision can be restored.
     pub gaps: Vec<ArchiveGap>,
+    /// Whether it is encrypted.
+    pub encrypted: bool,
+    /// What it can restore of its newest state only if it is encrypted.
+    pub needs_key: KeyedContent,
 }
 
 /// Revisions that are missing in an archive, because they were compacted before they were archived.
@@ -165,6 +169,7 @@ fn verified(
     };
     let mut cluster = None;
     let mut file_bytes = 0;
+    let mut newest_content = (Position::default(), KeyedContent::default());
     // The digests of the files by their ends.
     let mut ends: BTreeMap<Position, Vec<Bytes>> = BTreeMap::new();
     let mut look = |entry: ArchiveFile| {
@@ -177,6 +182,9 @@ fn verified(
             return Err(damaged(folder, entry, format!("it belongs to another cluster, {}", info.cluster)));
         }
         file_bytes += found.file_bytes;
+        if entry.to >= newest_content.0 {
+            newest_content = (entry.to, info.needs_key);
+        }
         Ok::<_, StartError>(found)
     };
     for entry in &catalog.fulls {
@@ -226,6 +234,8 @@ fn verified(
         // The time of a full backup is rounded up, so changes right after it can have an earlier one.
         ends: from_seconds(last.made.max(first.made)).max(alive.made),
         gaps: catalog.gaps().into_iter().map(gap).collect(),
+        encrypted: key.is_some(),
+        needs_key: newest_content.1,
     })
 }
 

@@ -45,6 +45,9 @@ pub struct BackupCreateArgs {
     /// secrets, so that a restored cluster keeps its root
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
+    /// Without a key: accept that secret objects and passwords can't be restored
+    #[arg(long)]
+    pub allow_loss: bool,
     /// Earlier backup made with the same key; write only the changes since then
     #[arg(long, value_name = "BACKUP")]
     pub since: Option<PathBuf>,
@@ -66,6 +69,9 @@ pub struct BackupArchiveArgs {
     /// [env: RAFT_KV_BACKUP_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
+    /// Without a key: accept that secret objects and passwords can't be restored
+    #[arg(long)]
+    pub allow_loss: bool,
     /// File to write metrics about the archive to, for the Prometheus node exporter
     #[arg(long, value_name = "FILE")]
     pub metrics_file: Option<PathBuf>,
@@ -132,6 +138,9 @@ pub struct BackupRestoreArgs {
     /// no old certificate, token or password is valid
     #[arg(long)]
     pub new_secrets: bool,
+    /// Restore although secret objects can't be decrypted, because the backup was made without a key
+    #[arg(long)]
+    pub allow_loss: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
     /// [default: take a higher one from the clock]
     #[arg(long, value_name = "N")]

@@ -174,8 +174,39 @@ pub struct ArchivedRecords {
     pub keys: Option<SealingKeys>,
     /// The member's clock, in milliseconds since 1970.
     pub time: i64,
+    /// What of their state needs these keys.
+    pub needs_key: KeyedContent,
 }
-wire_struct!(ArchivedRecords { page, keys, time });
+wire_struct!(ArchivedRecords { page, keys, time, needs_key });
+
+/// What only an encrypted backup can restore, besides the root.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct KeyedContent {
+    /// The number of objects of the kind `secret`.
+    pub secrets: u64,
+    /// The number of users with a password.
+    pub passwords: u64,
+}
+wire_struct!(KeyedContent { secrets, passwords });
+
+impl KeyedContent {
+    /// Whether there is nothing of either kind.
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
+impl std::fmt::Display for KeyedContent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let counted = |(count, what): (u64, &str)| match count {
+            0 => None,
+            1 => Some(format!("1 {what}")),
+            _ => Some(format!("{count} {what}s")),
+        };
+        let parts = [(self.secrets, "secret object"), (self.passwords, "password")];
+        f.write_str(&Vec::from_iter(parts.into_iter().filter_map(counted)).join(" and "))
+    }
+}
 
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -210,6 +241,8 @@ pub struct BackupInfo {
     pub is_approximate: bool,
     /// Whether it includes the data encryption keys of the cluster's secrets.
     pub keys: bool,
+    /// What it can restore only if it is encrypted.
+    pub needs_key: KeyedContent,
     /// In an archive: the SHA-256 of the previous file; empty elsewhere.
     #[serde(skip)]
     pub follows: Bytes,
@@ -228,6 +261,7 @@ wire_struct!(BackupInfo + Default {
     since_index,
     is_approximate,
     keys,
+    needs_key,
     follows
 });
 

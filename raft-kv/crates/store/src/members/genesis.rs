@@ -1,6 +1,8 @@
 //! The parameters of the initial state of a cluster, which is written before Raft starts. They
 //! contain only what cannot come from the log.
 
+use std::collections::BTreeMap;
+
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, DataKeyId, MemberRecord, NodeId, Revision, SealedSecret,
     TokenRecord,
@@ -40,8 +42,8 @@ pub struct RestoreOptions {
     pub tokens: Vec<(String, TokenRecord)>,
     /// A new root and data key if the secrets in the copy cannot be decrypted; otherwise `None`.
     pub fresh: Option<(CertificateAuthority, DataKeyId)>,
-    /// With `fresh`: the keys of secret objects, sealed with the new data key; empty if they are lost.
-    pub object_keys: Vec<SealedSecret>,
+    /// The keys of secret objects by their numbers, sealed with the active data key. All others are lost.
+    pub object_keys: BTreeMap<u64, SealedSecret>,
     /// Nodes that were removed after the copy was made.
     pub without: Vec<NodeId>,
     /// By how much the revision is raised.

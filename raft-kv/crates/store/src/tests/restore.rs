@@ -20,7 +20,7 @@ pub fn plan(fresh: bool) -> RestoreOptions {
         tokens: vec![("new".into(), token(Role::Manager))],
         raise: 1000,
         raise_term: 1 << 20,
-        object_keys: Vec::new(),
+        object_keys: Default::default(),
     }
 }
 

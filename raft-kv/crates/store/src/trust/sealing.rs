@@ -4,7 +4,7 @@
 //! secret is sealed with it. So a quorum can decrypt every secret at any time. Nothing is decrypted
 //! here; the header of a secret names its key.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -338,22 +338,23 @@ pub(super) fn unlock(
 pub(super) fn restore(
     batch: &mut ApplyBatch,
     fresh: Option<DataKeyId>,
-    object_keys: &[SealedSecret],
+    object_keys: &BTreeMap<u64, SealedSecret>,
 ) -> Result<(), StorageFailure> {
     let mut sealing = sealing(batch.view())?;
+    // Those that are lost keep their numbers. The next secret gets a new key.
+    let count = object_keys.keys().map(|number| number + 1).fold(sealing.object_keys.len() as u64, u64::max);
+    sealing.object_keys =
+        (0..count).map(|number| object_keys.get(&number).cloned().unwrap_or_default()).collect();
+    sealing.retired_object_keys = count;
     match fresh {
         Some(active) => {
             assert!(active > sealing.newest, "the number of a data key is never reused");
-            // Those that are lost keep their numbers.
-            let mut object_keys = object_keys.to_vec();
-            object_keys.resize(sealing.object_keys.len(), SealedSecret::default());
-            let retired_object_keys = object_keys.len() as u64;
             sealing = SealingState {
                 active,
                 newest: active,
                 version: sealing.version + 1,
-                object_keys,
-                retired_object_keys,
+                object_keys: sealing.object_keys,
+                retired_object_keys: count,
                 ..SealingState::default()
             };
         }

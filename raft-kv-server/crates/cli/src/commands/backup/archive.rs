@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::location::location;
-use super::summary::changes_text;
+use super::summary::{changes_text, verdict};
 use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
@@ -29,7 +29,7 @@ use crate::signals::Signals;
 const LAG_WARNING_FACTOR: u32 = 6;
 
 pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
-    let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?);
+    let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?).allow_loss(args.allow_loss);
     let folder = location(&args.dir)?;
     let mut signals = Signals::new()?;
     let mut metrics = ArchiveMetrics::default();
@@ -239,5 +239,5 @@ fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
         ("times", format!("{begins} to {ends}")),
         ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
     ];
-    Text::from(format!("{folder}: valid\n")) + fields(rows.into_iter().chain(gaps))
+    verdict(folder, found.encrypted, found.needs_key) + fields(rows.into_iter().chain(gaps))
 }

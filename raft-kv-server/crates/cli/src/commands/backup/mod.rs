@@ -11,7 +11,8 @@ mod summary;
 use std::path::Path;
 
 use raft_kv::backups::{
-    BackupKey, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot, restore_backup, verify_backup,
+    BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot, restore_backup,
+    verify_backup,
 };
 use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::history::Moment;
@@ -72,10 +73,11 @@ async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Fail
     let file = location(&args.file)?;
     let since = args.since.as_deref().map(location).transpose()?;
     let client = connect(&args.connect).await?;
+    let encryption = Encryption::new(key.as_ref(), args.allow_loss);
     let create = async {
         match since {
-            Some(base) => client.backup_since(base, &file, key.as_ref(), args.force).await,
-            None => client.backup(&file, key.as_ref(), args.force).await,
+            Some(base) => client.backup_since(base, &file, encryption, args.force).await,
+            None => client.backup(&file, encryption, args.force).await,
         }
     };
     let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
@@ -123,6 +125,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
         .to(to)
         .undo_revocations(args.undo_revocations)
         .new_secrets(args.new_secrets)
+        .allow_loss(args.allow_loss)
         .cluster_token(token);
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
@@ -158,11 +161,17 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         "the cluster keeps the root of that time: the certificates and join tokens that clients and workers had \
          then stay valid, but not those of members"
     } else {
-        "no secret of the old cluster was restored: the root is new, every node needs a new certificate, users \
-         have no password until one is set, and autolock is off"
+        "no secret of the old cluster was restored: the root is new, every node needs a new certificate, and autolock is off"
     }));
-    if made.has_lost_secrets {
-        lines.push("warning: objects of the kind `secret` have lost their content; write them again".into());
+    if !made.lost_secrets.is_empty() {
+        let names = made.lost_secrets.join(", ");
+        lines.push(format!(
+            "warning: these secret objects have lost their content; write them again: {names}"
+        ));
+    }
+    if !made.lost_passwords.is_empty() {
+        let names = made.lost_passwords.join(", ");
+        lines.push(format!("warning: these users can't log in until you run `raft-kv passwd USER`: {names}"));
     }
     lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));

@@ -1,6 +1,6 @@
 //! The description of a backup, as JSON and as text.
 
-use raft_kv::backups::{BackupInfo, BackupSummary, Location};
+use raft_kv::backups::{BackupInfo, BackupSummary, KeyedContent, Location};
 use serde::Serialize;
 
 use crate::output::text::{Text, fields, size, timestamp};
@@ -34,6 +34,15 @@ pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
         let revision = info.revision.to_string();
         vec![cluster, ("member", member), ("revision", revision), created, ("size", size)]
     };
-    let secret = if summary.encrypted { ", encrypted" } else { "" };
-    Text::from(format!("{file}: valid{secret}\n")) + fields(rows)
+    verdict(file, summary.encrypted, info.needs_key) + fields(rows)
+}
+
+/// The first lines about an undamaged backup or archive.
+pub(super) fn verdict(file: &Location, is_encrypted: bool, needs_key: KeyedContent) -> Text {
+    if is_encrypted {
+        return format!("{file}: valid, encrypted\n").into();
+    }
+    let content = if needs_key.is_empty() { String::new() } else { format!("{needs_key}, nor ") };
+    let warning = format!("it can't restore {content}the certificates of clients and workers");
+    format!("{file}: valid, but made without a key\nwarning: {warning}\n").into()
 }

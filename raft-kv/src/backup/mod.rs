@@ -15,6 +15,7 @@ pub(crate) mod location;
 #[cfg(feature = "cloud-storage")]
 pub(crate) mod object;
 pub(crate) mod partial_file;
+pub(crate) mod provisional;
 mod replay;
 pub(crate) mod restore;
 pub(crate) mod secrets;

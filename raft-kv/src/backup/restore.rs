@@ -13,12 +13,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
-use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKey};
+use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
@@ -27,8 +25,8 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
-    SealingState, Term, TrustState, setters,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys, SealingState,
+    Term, TrustState, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -38,17 +36,16 @@ use super::clocks::check_past;
 use super::contents::read_all;
 use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
+use super::provisional;
 use super::replay::{LaterState, Replayed};
 use super::secrets::{ObjectKeys, users_with_passwords};
 use super::summary::{BackupSummary, backup_error};
-use crate::ca::data_keys::{OBJECT_KEY, TOKEN_KEY, UNLOCK_KEY, new_token_key};
-use crate::ca::external_signer::Signer;
+use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::initial::initial_authority;
-use crate::ca::issue::{LeafSigner, root_key, roots_of};
+use crate::ca::issue::{LeafSigner, authority_of, root_key};
 use crate::ca::tokens::cluster_token_record;
-use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::clock::now_millis;
-use crate::member::config::{Config, Tuning, state_options, validate_config};
+use crate::member::config::{Config, Tuning, state_options};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
 use crate::member::files::{make_folder, remove_folder};
@@ -136,8 +133,6 @@ pub struct RestoredCluster {
     /// Its first member's ID.
     #[serde(rename = "member")]
     pub node: NodeId,
-    /// The address of that member.
-    pub addr: String,
     /// The revision of the old cluster that was restored.
     #[serde(rename = "from_revision")]
     pub from: Revision,
@@ -171,7 +166,8 @@ pub struct RestoredCluster {
 }
 
 /// Creates the first member of a new cluster in `config.data_dir`, which must be empty or missing.
-/// [`Node::open`](crate::Node::open) then starts it. No member is contacted. `file` is a backup, or an
+/// Its first [start](crate::Node::start) supplies its name, its addresses and the cluster token. Those in `config` and
+/// `plan` are only defaults, and the name can be empty. No member is contacted. `file` is a backup, or an
 /// archive from which the needed files are selected.
 ///
 /// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise, and with
@@ -182,7 +178,7 @@ pub struct RestoredCluster {
 ///
 /// # Errors
 /// [`StartError`]: the backup is damaged, not a backup, or made with another key; it does not reach
-/// the requested point, or a later revocation would be undone; a secret object would be lost; the directory is not empty; an address is in use; or the object storage fails. No member is left behind.
+/// the requested point, or a later revocation would be undone; a secret object would be lost; the directory is not empty; or the object storage fails. No member is left behind.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,
@@ -190,15 +186,13 @@ pub async fn restore_backup(
 ) -> Result<RestoredCluster, StartError> {
     plan.check()?;
     let files = select_files(file.into(), &plan.changes, plan.to, plan.key.as_ref()).await?;
-    let addr = validate_config(&config)?;
-    let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
-    let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
+    provisional::check(&config)?;
+    config.tuning.check()?;
     let dir = DataDir::open(&config.data_dir, true)?;
     dir.ensure_vacant()?;
     let begun = format!("restoring {}\n", files.full);
     write_private(&dir.join(RESTORING_FILE), begun.as_bytes())?;
-    let location = (addr, &client_endpoint);
-    let made = make(&dir, &config, location, (files, plan), signer.as_ref()).await;
+    let made = make(&dir, &config, files, plan).await;
     if made.is_err() {
         dir.clear()?;
     }
@@ -207,30 +201,24 @@ pub async fn restore_backup(
 
 /// Identity and certificate authority of the old cluster, from the backup.
 struct OldCluster {
-    cluster: ClusterId,
     revision: Revision,
     term: Term,
     trusted: TrustState,
     sealing: SealingState,
-    predecessors: Vec<ClusterId>,
 }
 
 /// Keys and certificate authority of the new cluster.
 struct NewCluster {
     keys: SealingKeys,
     keyring: Keyring,
-    authority: CertificateAuthority,
-    roots: Vec<Bytes>,
     fresh: Option<(CertificateAuthority, DataKeyId)>,
-    predecessors: Vec<ClusterId>,
 }
 
 async fn make(
     dir: &DataDir,
     config: &Config,
-    (addr, client_endpoint): (String, &ClientEndpoint),
-    (files, plan): (SelectedFiles, &RestorePlan),
-    signer: Option<&Signer>,
+    files: SelectedFiles,
+    plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
     let root = dir.join("state");
     let tuning = config.tuning.clone();
@@ -271,17 +259,14 @@ async fn make(
     }
     let lost_passwords = if keys.is_none() { state.view(users_with_passwords)? } else { Vec::new() };
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
-    let member = MemberRecord {
-        id: node,
-        name: config.name.clone(),
-        addr: addr.clone(),
-        client_url: client_endpoint.url(),
-    };
-    let leaf_signer =
-        LeafSigner { keyring: &new_cluster.keyring, external: signer, validity: config.tuning.leaf_validity };
-    let clusters = (cluster, &new_cluster.predecessors[..]);
+    let member = provisional::record(node);
+    // The real root may need an external signer, which only the start has.
+    let keyring = &new_cluster.keyring;
+    let stand_in = authority_of(&RootKey::generate(cluster, now), keyring)?;
+    let signer = LeafSigner { keyring, external: None, validity: config.tuning.leaf_validity };
+    let roots = [stand_in.root.clone()];
     let (credentials, record) =
-        leaf_signer.first_member(&new_cluster.authority, &new_cluster.roots, clusters, &member).await?;
+        signer.first_member(&stand_in, &roots, (cluster, &[]), &member, NodeKey::generate()).await?;
     let token = plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
     let restore = RestoreOptions {
         cluster,
@@ -303,16 +288,7 @@ async fn make(
     let locked = new_cluster.keys.unlock.is_some();
     let keystore = Keystore::create(dir.path(), new_cluster.keys, &credentials.key)?;
     save_credentials(dir, &keystore, &credentials)?;
-    dir.write_config(&NodeConfig {
-        cluster,
-        node,
-        name: config.name.clone(),
-        listen_addr: config.listen_addr,
-        advertise_addr: addr.clone(),
-        is_addr_set: false,
-        client: client_endpoint.addresses.clone(),
-        members: vec![(node, addr.clone())],
-    })?;
+    dir.write_config(&provisional::node_config(config, cluster, node, plan.new_secrets))?;
     let kept_root = new_cluster.fresh.is_none();
     let (kept_revocations, undone_revocations) = match plan.undo_revocations {
         true => (Vec::new(), revocations.map(|revocation| revocation.what).collect()),
@@ -322,7 +298,6 @@ async fn make(
         backup,
         cluster,
         node,
-        addr,
         from,
         time,
         records_time,
@@ -480,12 +455,10 @@ fn read_old_cluster(state: &StateDb) -> Result<OldCluster, StorageFailure> {
     StateMachine::open(state.clone())?;
     state.view(|view| {
         Ok(OldCluster {
-            cluster: raft_kv_store::read::cluster(view)?,
             revision: raft_kv_store::read::current_revision(view)?,
             term: raft_kv_store::read::applied(view)?.term,
             trusted: raft_kv_store::read::trusted(view)?,
             sealing: raft_kv_store::read::sealing(view)?,
-            predecessors: raft_kv_store::read::predecessors(view)?,
         })
     })
 }
@@ -497,15 +470,14 @@ fn new_cluster(
     old_cluster: OldCluster,
     keys: Option<SealingKeys>,
 ) -> Result<NewCluster, StartError> {
-    let OldCluster { sealing, trusted, mut predecessors, .. } = old_cluster;
+    let OldCluster { sealing, trusted, .. } = old_cluster;
     let Some(mut keys) = keys else {
         let id = sealing.newest + 1;
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
         let authority = initial_authority(config, cluster, &keyring)?;
-        let roots = vec![authority.root.clone()];
-        let fresh = Some((authority.clone(), id));
+        let fresh = Some((authority, id));
         let keys = keyring.handed();
-        return Ok(NewCluster { keys, keyring, authority, roots, fresh, predecessors: Vec::new() });
+        return Ok(NewCluster { keys, keyring, fresh });
     };
     if config.custom_root.is_some() {
         let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the root with \
@@ -523,8 +495,7 @@ fn new_cluster(
         return Err(Rejection::invalid("restore", why).into());
     }
     let keyring = Keyring::from_keys(keys.keys.clone(), sealing.active)?;
-    let authority = trusted.issuing_root().clone();
-    root_key(&authority, &keyring)?;
+    root_key(trusted.issuing_root(), &keyring)?;
     let unlock = match &sealing.unlock {
         None => None,
         Some(sealed) => {
@@ -536,10 +507,8 @@ fn new_cluster(
             Some((sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(key) }))
         }
     };
-    let roots = roots_of(&trusted);
-    predecessors.push(old_cluster.cluster);
     let keys = SealingKeys { active: sealing.active, unlock, ..keys };
-    Ok(NewCluster { keys, keyring, authority, roots, fresh: None, predecessors })
+    Ok(NewCluster { keys, keyring, fresh: None })
 }
 
 #[cfg(test)]

@@ -212,7 +212,7 @@ impl LeafSigner<'_> {
         Ok([leaves, pki::certificates_above_leaf(authority, now)?, hosts].concat())
     }
 
-    /// Makes a key and a certificate for a member that starts alone: the first of a cluster or of an epoch.
+    /// Makes a certificate for a member that starts alone: the first of a cluster or of an epoch.
     /// Returns its credentials, which trust `roots`, and the record for the state.
     pub(crate) async fn first_member(
         &self,
@@ -220,11 +220,11 @@ impl LeafSigner<'_> {
         roots: &[Bytes],
         (cluster, predecessors): (ClusterId, &[ClusterId]),
         member: &MemberRecord,
+        key: NodeKey,
     ) -> Result<(Credentials, CertifiedNode), Error> {
         let mut hosts = hosts_of(&member.addr, &member.client_url);
         hosts.extend(predecessors.iter().copied().map(pki::predecessor_dns_name));
         let subject = Subject { cluster, node: member.id, role: Role::Manager, name: String::new(), hosts };
-        let key = NodeKey::generate();
         let chain = self.sign(authority, &subject, &key.public(), &key.request()).await?;
         let wanted = CertificateSpec::new(member.id, Role::Manager, member.name.clone());
         let record = record_of(&chain[0], &key.public(), &wanted, authority.digest)?;

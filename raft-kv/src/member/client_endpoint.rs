@@ -67,7 +67,8 @@ impl ClientEndpoint {
         let given = overrides.advertise_client_addr.as_deref();
         let followed =
             |address: &str| host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr;
-        let is_kept = |address: &&str| overrides.client_addr.is_none() && !followed(address);
+        let is_kept =
+            |address: &&str| overrides.client_addr.is_none() && !address.is_empty() && !followed(address);
         let kept = old.map(|(_, address)| address.as_str()).filter(is_kept);
         Self::bind(listen, given.or(kept), &node.advertise_addr)?.with_url(overrides.client_url.clone())
     }

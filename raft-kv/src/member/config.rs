@@ -325,6 +325,8 @@ impl fmt::Debug for FreeSpace {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Overrides {
+    /// The name of a restored member, at its first start. Other members ignore it.
+    pub name: Option<String>,
     /// A new listen address. If the last start had an advertised address, and this one has none, the
     /// member has the default one again.
     pub listen_addr: Option<SocketAddr>,
@@ -353,6 +355,7 @@ pub struct Overrides {
 }
 
 setters!(Overrides {
+    name: impl Into<Option<String>>,
     listen_addr: impl Into<Option<SocketAddr>>,
     advertise_addr: impl Into<Option<String>>,
     client_addr: Option<SocketAddr>,

@@ -382,7 +382,9 @@ async fn certify(
     let roots = roots_of(&trusted);
     let cluster = found.node_config.cluster;
     let predecessors = state.view(read::predecessors)?;
-    let signed = leaf_signer.first_member(authority, &roots, (cluster, &predecessors), me).await;
+    let signed = leaf_signer
+        .first_member(authority, &roots, (cluster, &predecessors), me, raft_kv_net::pki::NodeKey::generate())
+        .await;
     let (credentials, node) = signed.map_err(|error| match error {
         Error::Rejected(rejection) => rejection,
         other => Rejection::CertificateRejected { why: other.to_string() },

@@ -48,8 +48,55 @@ pub(crate) struct NewMember {
 pub(super) struct NewCluster {
     pub(super) state: StateDb,
     pub(super) keyring: Keyring,
-    identity: log::LogIdentity,
+    pub(super) identity: log::LogIdentity,
     credentials: Credentials,
+}
+
+impl NewCluster {
+    /// Creates the state, which can then be filled.
+    pub(super) async fn begin(
+        config: &Config,
+        dir: &DataDir,
+        member: MemberRecord,
+        token: Option<&ClusterToken>,
+        voters: usize,
+    ) -> Result<Self, StartError> {
+        let cluster = ClusterId(random());
+        let identity = log::LogIdentity { cluster, node: member.id };
+        let keyring = Keyring::generate();
+        let authority = initial_authority(config, cluster, &keyring)?;
+        let external = config.external_signer.as_ref().map(Signer::new).transpose()?;
+        let roots = [authority.root.clone()];
+        let signer = LeafSigner {
+            keyring: &keyring,
+            external: external.as_ref(),
+            validity: config.tuning.leaf_validity,
+        };
+        let (credentials, node) =
+            signer.first_member(&authority, &roots, (cluster, &[]), &member, NodeKey::generate()).await?;
+        let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
+        let voters = voters as u64;
+        dir.begin_data()?;
+        let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
+        StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
+        Ok(Self { state, keyring, identity, credentials })
+    }
+
+    /// Writes the other files of the first member.
+    pub(super) fn complete(
+        self,
+        tuning: &Tuning,
+        dir: &DataDir,
+        node: &NodeConfig,
+    ) -> Result<Keystore, StartError> {
+        let Self { state, keyring, identity, credentials } = self;
+        create_log(dir.path(), tuning, identity, state.view(raft_kv_store::read::applied)?)?;
+        drop(state);
+        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
+        save_credentials(dir, &keystore, &credentials)?;
+        dir.write_config(node)?;
+        Ok(keystore)
+    }
 }
 
 impl NewMember {
@@ -103,6 +150,8 @@ impl NewMember {
             is_addr_set: self.is_addr_set,
             client: self.client_endpoint.addresses.clone(),
             members: vec![(node, self.addr.clone())],
+            is_provisional: false,
+            distrusts_token: false,
         }
     }
 
@@ -113,15 +162,6 @@ impl NewMember {
         token: Option<&ClusterToken>,
         voters: usize,
     ) -> Result<(NodeConfig, Keystore), StartError> {
-        self.complete_cluster(self.begin_cluster(token, voters).await?)
-    }
-
-    /// The first half of [`create_cluster`](Self::create_cluster). The state can be filled after it.
-    pub(super) async fn begin_cluster(
-        &self,
-        token: Option<&ClusterToken>,
-        voters: usize,
-    ) -> Result<NewCluster, StartError> {
         let Self { config, dir, .. } = self;
         if config.no_create {
             let why = "it is empty, and --no-create forbids a new cluster; check the path and its volume, or add \
@@ -133,36 +173,16 @@ impl NewMember {
                 "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
-        let cluster = ClusterId(random());
-        let id = NodeId(random());
-        let keyring = Keyring::generate();
-        let authority = initial_authority(config, cluster, &keyring)?;
         let client_url = self.client_endpoint.url();
-        let member = MemberRecord { id, name: config.name.clone(), addr: self.addr.clone(), client_url };
-        let external = self.signer.as_ref();
-        let roots = [authority.root.clone()];
-        let leaf_signer = LeafSigner { keyring: &keyring, external, validity: config.tuning.leaf_validity };
-        let (credentials, node) =
-            leaf_signer.first_member(&authority, &roots, (cluster, &[]), &member).await?;
-        let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
-        let voters = voters as u64;
-        dir.begin_data()?;
-        let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
-        StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
-        let identity = log::LogIdentity { cluster, node: id };
-        Ok(NewCluster { state, keyring, identity, credentials })
-    }
-
-    /// The second half of [`create_cluster`](Self::create_cluster).
-    pub(super) fn complete_cluster(&self, begun: NewCluster) -> Result<(NodeConfig, Keystore), StartError> {
-        let Self { config, dir, .. } = self;
-        let NewCluster { state, keyring, identity, credentials } = begun;
-        create_log(dir.path(), &config.tuning, identity, state.view(raft_kv_store::read::applied)?)?;
-        drop(state);
-        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
-        save_credentials(dir, &keystore, &credentials)?;
-        let node_config = self.node_config(identity.cluster, identity.node);
-        dir.write_config(&node_config)?;
+        let member = MemberRecord {
+            id: NodeId(random()),
+            name: config.name.clone(),
+            addr: self.addr.clone(),
+            client_url,
+        };
+        let begun = NewCluster::begin(config, dir, member, token, voters).await?;
+        let node_config = self.node_config(begun.identity.cluster, begun.identity.node);
+        let keystore = begun.complete(&config.tuning, dir, &node_config)?;
         Ok((node_config, keystore))
     }
 

@@ -19,10 +19,12 @@ use super::create_member::{NewCluster, NewMember};
 use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary};
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::blocking;
+use crate::backup::provisional;
 use crate::backup::restore::RestorePlan;
 use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
 use crate::member::config::Config;
-use crate::member::data_dir::RESTORING_FILE;
+use crate::member::context::random;
+use crate::member::data_dir::{DataDir, RESTORING_FILE};
 use crate::member::numbering::{unused_revision, unused_term};
 use crate::member::start_error::StartError;
 
@@ -37,8 +39,6 @@ pub struct ClusterFromEtcd {
     /// Its first member's ID.
     #[serde(rename = "member")]
     pub node: NodeId,
-    /// The address of that member.
-    pub addr: String,
     /// Its current revision. Older ones can't be read.
     pub revision: Revision,
     /// The number of its keys.
@@ -49,8 +49,8 @@ pub struct ClusterFromEtcd {
 /// and users their passwords. The current revision is raised, because etcd may have had later ones.
 ///
 /// # Errors
-/// [`StartError`]: the plan has options that only backups support; a key, user or role exceeds a limit; the
-/// directory is not empty; or an address is in use. No member is left behind.
+/// [`StartError`]: the plan has options that only backups support; a key, user or role exceeds a limit; or the
+/// directory is not empty. No member is left behind.
 pub async fn restore_etcd_snapshot(
     config: Config,
     snapshot: EtcdSnapshot,
@@ -65,11 +65,8 @@ pub async fn restore_etcd_snapshot(
     let known = snapshot.summary().revision;
     let raise = plan.raise.unwrap_or_else(|| unused_revision(known, SystemTime::now()) - known);
     let revision = check_raise(known, raise)?;
-    let mut new = NewMember::prepare(config)?;
-    // A restored member keeps its address when it is started without one.
-    new.is_addr_set = false;
     let source = Source { snapshot, revision, is_restore: true, keeps_passwords: !plan.new_secrets };
-    create(&new, source, plan.cluster_token.as_ref()).await
+    create(&config, source, plan.cluster_token.as_ref()).await
 }
 
 /// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. The database must be
@@ -83,10 +80,11 @@ pub async fn continue_from_etcd(
     database: EtcdSnapshot,
 ) -> Result<ClusterFromEtcd, StartError> {
     let token = config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
-    let new = NewMember::prepare(config.no_create(false))?;
+    // Its start must not fail after the conversion.
+    let NewMember { config, .. } = NewMember::prepare(config)?;
     let revision = database.summary().revision;
     let source = Source { snapshot: database, revision, is_restore: false, keeps_passwords: true };
-    create(&new, source, token.as_ref()).await
+    create(&config, source, token.as_ref()).await
 }
 
 /// The data of etcd, and what becomes of it.
@@ -98,29 +96,27 @@ struct Source {
 }
 
 async fn create(
-    new: &NewMember,
+    config: &Config,
     source: Source,
     token: Option<&ClusterToken>,
 ) -> Result<ClusterFromEtcd, StartError> {
-    write_private(&new.dir.join(RESTORING_FILE), b"restoring the data of etcd\n")?;
+    provisional::check(config)?;
+    let dir = DataDir::open(&config.data_dir, true)?;
+    dir.ensure_vacant()?;
+    let new_secrets = !source.keeps_passwords;
+    write_private(&dir.join(RESTORING_FILE), b"restoring the data of etcd\n")?;
     let backup = source.snapshot.summary().clone();
     let revision = source.revision;
     let write = async {
-        let begun = new.begin_cluster(token, 1).await?;
+        let begun = NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, 1).await?;
         let (keys, begun) = blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
-        let (made, _) = new.complete_cluster(begun)?;
-        Ok(ClusterFromEtcd {
-            backup,
-            cluster: made.cluster,
-            node: made.node,
-            addr: made.advertise_addr,
-            revision,
-            keys,
-        })
+        let made = provisional::node_config(config, begun.identity.cluster, begun.identity.node, new_secrets);
+        begun.complete(&config.tuning, &dir, &made)?;
+        Ok(ClusterFromEtcd { backup, cluster: made.cluster, node: made.node, revision, keys })
     };
     let made = write.await;
     if made.is_err() {
-        new.dir.clear()?;
+        dir.clear()?;
     }
     made
 }

@@ -1,4 +1,4 @@
-//! The start of a restored member that was given a list of members.
+//! The first start of a restored member: it gets its name, addresses and token, and waits for its list of members.
 //!
 //! etcd's guide restores a snapshot on every member. Here each restore makes a cluster of its own, and all of them
 //! would serve the same clients.
@@ -9,12 +9,21 @@
 
 use std::time::Duration;
 
-use raft_kv_net::pki::{ClusterToken, JoinSecret, MemberToken};
+use raft_kv_formats::node_config::{NodeConfig, check_name};
+use raft_kv_net::check_listen_addr;
+use raft_kv_net::pki::{ClusterToken, JoinSecret, Keyring, MemberToken, NodeKey};
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{StateStore, StateView, read};
+use raft_kv_store::{StateMachine, StateStore, StateView, read};
+use raft_kv_types::MemberRecord;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 use super::node::Node;
+use crate::ca::external_signer::Signer;
+use crate::ca::issue::{LeafSigner, roots_of};
+use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
+use crate::member::config::{Tuning, state_options};
+use crate::member::data_dir::DataDir;
+use crate::member::keystore::Keystore;
 use crate::member::start_error::StartError;
 use crate::mutation;
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
@@ -27,11 +36,66 @@ fn is_waiting(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(read::holds_state(view)? && read::forming(view)?.is_some() && read::epoch(view)? > 1)
 }
 
-/// Before the threads start: lets a restored member that is still alone wait for its list, which has this many
-/// `others`. Without a list, it serves at once.
-pub(super) fn await_list(state: &StateDb, others: usize) -> Result<(), StorageFailure> {
+/// Gives a [provisional](NodeConfig::is_provisional) member the name and addresses in `node`, and a certificate for
+/// them. It can be repeated until `node` is stored.
+pub(super) async fn complete(
+    dir: &DataDir,
+    node: &mut NodeConfig,
+    client_url: String,
+    (keystore, external): (&Keystore, Option<&Signer>),
+    tuning: &Tuning,
+) -> Result<(), StartError> {
+    check_name(&node.name)?;
+    check_listen_addr(node.listen_addr)?;
+    let state = StateDb::open(&dir.join("state"), state_options(tuning))?;
+    let empty =
+        || StartError::data_dir(dir.path(), "its state is empty; restore into an empty directory again");
+    let machine = StateMachine::open(state.clone())?.ok_or_else(empty)?;
+    let trusted = state.view(read::trusted)?;
+    let clusters = (node.cluster, &state.view(read::predecessors)?[..]);
+    let member = MemberRecord {
+        id: node.node,
+        name: node.name.clone(),
+        addr: node.advertise_addr.clone(),
+        client_url,
+    };
+    let signer = LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
+    let key = NodeKey::from_der(&keystore.load()?.key)?;
+    let (credentials, record) =
+        signer.first_member(trusted.issuing_root(), &roots_of(&trusted), clusters, &member, key).await?;
+    machine.set_first_member(&member, &record)?;
+    keystore.save(&credentials)?;
+    node.members = vec![(member.id, member.addr)];
+    node.is_provisional = false;
+    Ok(())
+}
+
+/// Before the threads start: lets a restored member that is still alone take its cluster token, and wait for its
+/// list, which has this many `others`. Without a list, it serves at once.
+pub(super) fn await_list(
+    state: &StateDb,
+    node: &NodeConfig,
+    keyring: &Keyring,
+    token: Option<&str>,
+    others: usize,
+) -> Result<(), StartError> {
     if !state.view(|view| Ok::<_, StorageFailure>(is_waiting(view)? && read::joined_members(view)? == 1))? {
         return Ok(());
+    }
+    match token.map(str::parse).transpose()? {
+        Some(MemberToken::Cluster(token)) if !node.distrusts_token => {
+            raft_kv_store::add_token(state, cluster_token_record(&token, keyring))?;
+        }
+        Some(token) if others > 0 && !state.view(|view| belongs_to_cluster(&token, view, keyring))? => {
+            let what =
+                if node.distrusts_token { "a thief may know it" } else { "it belongs to the old cluster" };
+            let why = format!(
+                "this member was restored, and does not take it, because {what}. Start the member without `join`, run \
+                 `raft-kv token rotate cluster --out FILE`, and give that file to all members"
+            );
+            return Err(Rejection::invalid("token", why).into());
+        }
+        _ => {}
     }
     let members = if mutation!(ServeRestoredAlone) { 1 } else { others.div_ceil(2) + 1 };
     if members > 1 {
@@ -40,7 +104,7 @@ pub(super) fn await_list(state: &StateDb, others: usize) -> Result<(), StorageFa
              or start this member without --join, before any has joined, to let it serve alone"
         );
     }
-    raft_kv_store::await_members(state, members as u64)
+    Ok(raft_kv_store::await_members(state, members as u64)?)
 }
 
 /// While a restored member waits, asks the `others` of its list whether they belong to another cluster. Completes only

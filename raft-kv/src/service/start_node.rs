@@ -28,7 +28,7 @@ use super::node::Node;
 use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
 use super::request_queue::RequestQueue;
-use super::restored_member::{await_list, find_rival};
+use super::restored_member::{self, await_list, find_rival};
 use super::retention::RetentionTask;
 use super::{quota, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
@@ -119,12 +119,14 @@ impl Node {
         if holds_member(&config.data_dir) {
             if let Ok(stored) = read_config_from(&config.data_dir)
                 && stored.name != config.name
+                && !stored.is_provisional
             {
                 let why = format!("it holds the member {}, not {}", stored.name, config.name);
                 return Err(StartError::data_dir(&config.data_dir, why));
             }
             let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
             let overrides = Overrides {
+                name: Some(config.name),
                 listen_addr: Some(config.listen_addr),
                 advertise_addr: config.advertise_addr,
                 client_addr: Some(config.client_addr),
@@ -293,6 +295,11 @@ impl Node {
         }
         let client_endpoint = ClientEndpoint::for_restart(&node_config, &before, &overrides)?;
         node_config.client = client_endpoint.addresses.clone();
+        if node_config.is_provisional {
+            node_config.name = overrides.name.take().unwrap_or(node_config.name);
+            let keys = (&keystore, signer.as_ref());
+            restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning).await?;
+        }
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
         let others = endpoints.clone();
@@ -317,8 +324,9 @@ impl Node {
             .map(|Readmission { token: text }| ReadmissionToken { text, endpoints: node.others(&endpoints) });
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
+        let text = token.as_ref().map(|token| &*token.text.0);
+        await_list(&parts.state, &node, &keystore.keyring(), text, endpoints.len())?;
         check_own_cluster(dir.path(), &parts.state, &keystore.keyring(), &endpoints, token.as_ref())?;
-        await_list(&parts.state, endpoints.len())?;
         // Load them again: a rejoin under a new id has replaced them.
         let credentials =
             renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;

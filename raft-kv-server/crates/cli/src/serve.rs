@@ -196,7 +196,10 @@ fn tuning(settings: &Settings) -> Tuning {
 /// The settings that replace what an existing member remembers.
 fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
     let listen = &settings.listen;
+    let is_nameless =
+        raft_kv::config::stored_config(&settings.data_dir).is_ok_and(|stored| stored.name.is_empty());
     let mut overrides = Overrides::default()
+        .name(listen.name.clone().or_else(|| is_nameless.then(default_member_name)))
         .listen_addr(listen.listen_addr)
         .advertise_addr(listen.advertise_addr.clone())
         .advertise_client_addr(listen.advertise_etcd_addr.clone())

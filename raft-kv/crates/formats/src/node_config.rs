@@ -38,6 +38,11 @@ pub struct NodeConfig {
     /// provides them. If this member's own address differs from `advertise_addr`, the member has
     /// not announced that one yet.
     pub members: Vec<(NodeId, String)>,
+    /// Whether a restore has made it, and it has not started yet. Its first start decides on its name and its
+    /// advertised addresses, which can be empty until then.
+    pub is_provisional: bool,
+    /// Whether it was restored without the old secrets, so that it takes no cluster token from its settings.
+    pub distrusts_token: bool,
 }
 
 impl NodeConfig {
@@ -61,7 +66,8 @@ impl NodeConfig {
     /// Whether a member that starts without an advertised address gets the default: it listens at another
     /// address, or the address was set before. Without a listen address, it keeps both.
     pub fn has_default_addr(&self, listen: Option<SocketAddr>) -> bool {
-        listen.is_some_and(|listen| self.is_addr_set || listen != self.listen_addr)
+        self.advertise_addr.is_empty()
+            || listen.is_some_and(|listen| self.is_addr_set || listen != self.listen_addr)
     }
 
     /// The given addresses of other members, and those that this one knows.
@@ -95,6 +101,12 @@ pub fn format(node: &NodeConfig) -> String {
     );
     if node.is_addr_set {
         text.push_str("set = advertise\n");
+    }
+    if node.is_provisional {
+        text.push_str("provisional = yes\n");
+    }
+    if node.distrusts_token {
+        text.push_str("distrusts = token\n");
     }
     if let Some((listen, advertise)) = &node.client {
         text.push_str(&format!("client = {listen} {advertise}\n"));
@@ -162,6 +174,8 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
         advertise_addr: field("advertise")?.to_owned(),
         is_addr_set: all().any(|(key, _)| key == "set"),
         client: client.transpose()?,
+        is_provisional: all().any(|(key, _)| key == "provisional"),
+        distrusts_token: all().any(|(key, _)| key == "distrusts"),
         members,
     };
     field("checksum").map(|_| node)
@@ -218,6 +232,8 @@ mod tests {
 
     fn sample() -> NodeConfig {
         NodeConfig {
+            is_provisional: true,
+            distrusts_token: true,
             cluster: ClusterId(7),
             node: NodeId(9),
             name: "m1".into(),

@@ -68,7 +68,7 @@ pub use machine::{ApplyProgress, StateMachine};
 pub use members::epoch::NewEpoch;
 pub use members::genesis::{Genesis, RestoreOptions};
 pub use members::import::{Import, ImportOptions};
-pub use members::restore::{RestoreResult, await_members, check_raise};
+pub use members::restore::{RestoreResult, add_token, await_members, check_raise};
 pub use members::upgrade::check_command;
 pub use members::{check_one_witness, check_room, cluster_version, newer_build, witness};
 pub use quota::tenant_usage::{TenantId, TenantRecord, Tenants};

@@ -24,8 +24,8 @@ pub enum BackupCommand {
     Archive(BackupArchiveArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
-    /// Create the first member of a new cluster from a backup, an archive or a snapshot of etcd, offline;
-    /// start it with `raft-kv start`
+    /// Write the data directory of a new cluster from a backup, an archive or a snapshot of etcd, offline;
+    /// the first start supplies the name, the addresses and the cluster token
     Restore(Box<BackupRestoreArgs>),
     /// Convert a backup to a snapshot of etcd, offline, for `etcdutl snapshot restore`
     Export(BackupExportArgs),
@@ -145,7 +145,7 @@ pub struct BackupRestoreArgs {
     /// [default: take a higher one from the clock]
     #[arg(long, value_name = "N")]
     pub raise_revision: Option<Revision>,
-    /// File with the cluster token with which the other members start, so that they can join; `-` is
+    /// File with a cluster token, if the member starts without one; `-` is
     /// standard input [env: RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,

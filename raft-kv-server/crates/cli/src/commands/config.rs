@@ -47,7 +47,7 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
     ];
     for (name, value) in remembered {
         let unset = |setting: &&mut SettingValue| setting.name == name && setting.source == Source::Default;
-        if value.is_some()
+        if value.as_ref().is_some_and(|value| !value.is_empty())
             && let Some(setting) = values.iter_mut().find(unset)
         {
             setting.value = value;

@@ -146,11 +146,7 @@ fn needs_snapshot(data_dir: &Path, why: &str) -> Failure {
         "Nothing was changed. To move the data with a snapshot:".to_owned(),
         "  1. While etcd runs and no client writes: etcdctl snapshot save etcd.db".to_owned(),
         format!("  2. Stop etcd on all members, and on each: mv {dir}/{ETCD} ./{KEPT}"),
-        format!(
-            "  3. On one member only: raft-kv backup restore etcd.db --data-dir {dir} --name NAME --listen-addr \
-             PEER_IP:PORT"
-        ),
-        "     If the members have a cluster token, add it with --token-file.".to_owned(),
+        format!("  3. On one member only: raft-kv backup restore etcd.db --data-dir {dir}"),
         "  4. Give every member the same --initial-cluster, which lists them all. kubeadm writes different ones.".to_owned(),
 "  5. Start that member, and then the others.".to_owned(),
     ];

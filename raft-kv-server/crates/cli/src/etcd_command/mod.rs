@@ -74,7 +74,7 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     let has_member =
         raft_kv::config::holds_member(Path::new(&data_dir)) || convert::is_needed(Path::new(&data_dir));
     let stored = raft_kv::config::stored_config(Path::new(&data_dir)).ok();
-    let last_addr = stored.as_ref().map(|stored| &*stored.advertise_addr);
+    let last_addr = stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());
     let machine = Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };
     let translated = translate(&options, machine).map_err(|problems| {
         let problems = problems.join("\n  ");

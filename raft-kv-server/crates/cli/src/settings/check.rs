@@ -99,7 +99,7 @@ fn unusable_token(settings: &Settings) -> Option<String> {
 pub fn member_name(settings: &Settings) -> Result<(), StartError> {
     // A file that can't be read is reported, or repaired, when the directory is opened.
     match (&settings.listen.name, stored_config(&settings.data_dir)) {
-        (Some(name), Ok(stored)) if stored.name != *name => {
+        (Some(name), Ok(stored)) if stored.name != *name && !stored.is_provisional => {
             let why =
                 format!("it holds the member {}, not {name}; correct the name or the directory", stored.name);
             Err(StartError::DataDir { dir: settings.data_dir.display().to_string(), why })

@@ -160,7 +160,7 @@ fn backup_without_a_key_contains_no_secrets() {
         restore_args(&file, &dir, &listen).into_iter().filter(|word| *word != "--json").collect();
     let said = raft_kv(&people);
     said.assert_success();
-    for part in ["it has the state of 2", "the root is new", "raft-kv start --data-dir"] {
+    for part in ["it has the state of 2", "the root is new", "its usual command line"] {
         assert!(said.stdout.contains(part), "{said:?}");
     }
     let new = Member::restart(&dir);

@@ -11,7 +11,10 @@ use std::collections::BTreeSet;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{ClusterId, ConfState, NodeId, Placements, Revision, SnapshotMeta};
+use raft_kv_types::{
+    CertifiedNode, ClusterId, ConfState, MemberRecord, NodeId, Placements, Revision, SnapshotMeta,
+    TokenRecord,
+};
 
 use super::genesis::RestoreOptions;
 use super::{changes, epoch, runs};
@@ -60,7 +63,31 @@ pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), Storag
     store.flush()
 }
 
+/// Adds a token to a restored cluster that has no other member yet. Nothing else may use the store. Flushes it.
+pub fn add_token(store: &impl StateStore, (id, token): (String, TokenRecord)) -> Result<(), StorageFailure> {
+    store
+        .write(StateBatch { writes: vec![(Table::Trust, trust::token_key(&id), Some(token.to_bytes()))] })?;
+    store.flush()
+}
+
 impl<S: StateStore> StateMachine<S> {
+    /// Replaces the records of the only member of a cluster that has never run. Flushes the store.
+    pub fn set_first_member(
+        &self,
+        member: &MemberRecord,
+        node: &CertifiedNode,
+    ) -> Result<(), StorageFailure> {
+        let SnapshotMeta { index, term, .. } = self.applied();
+        let writes = self.store.view(|view| {
+            let mut batch = self.new_batch(view);
+            batch.overlay.put(Table::Members, member_key(member.id), member);
+            trust::store_epoch_member(&mut batch, node)?;
+            Ok::<_, StorageFailure>(PreparedBatch::of(batch, index, term).writes)
+        })?;
+        self.store.write(writes)?;
+        self.store.flush()
+    }
+
     /// Turns the copy in `store` into the initial state of another cluster and flushes it. Nothing
     /// else may use the store. After a crash during this function the store is unusable, and the
     /// copy must be provided again.

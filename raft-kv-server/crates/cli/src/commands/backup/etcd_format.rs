@@ -11,11 +11,11 @@ use raft_kv::limits::ORCHESTRATION_PREFIX;
 use tokio::task::spawn_blocking;
 
 use super::location::location;
-use super::summary::RestoredJson;
+use super::summary::{RestoredJson, how_to_start};
 use crate::args::BackupExportArgs;
 use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::printed_commands::{data_dir_option, shell_word};
+use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{Text, count, fields};
 use crate::secret::read_backup_key;
@@ -81,15 +81,12 @@ fn restored_text(made: &ClusterFromEtcd, plan: &RestorePlan, data_dir: &Path) ->
         format!("it has {}, {}", count(made.keys, "key"), other_content(backup)),
     ];
     if plan.new_secrets {
-        lines.push("users have no password until one is set".into());
+        lines.push("users have no password until you run `raft-kv passwd USER`".into());
     }
     if !backup.has_checksum {
         lines.push(NO_CHECKSUM.into());
     }
-    lines.push(format!(
-        "start it with `raft-kv start{}`, or with `raft-kv etcd`\n",
-        data_dir_option(data_dir)
-    ));
+    lines.push(how_to_start(plan, data_dir));
     lines.join("\n")
 }
 

@@ -21,11 +21,10 @@ use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use self::location::location;
-use self::summary::{RestoredJson, summary_text};
+use self::summary::{RestoredJson, how_to_start, summary_text};
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;
 use crate::failure::Failure;
-use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{closed_fences, timestamp};
 use crate::output::{Output, json};
@@ -130,7 +129,9 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
-    let config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
+    let mut config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
+    // The restore may run on another host than the member.
+    config.name = args.listen.name.clone().unwrap_or_default();
     if is_etcd_snapshot(&args.file) {
         return etcd_format::restore(config, &args.file, &plan, output).await;
     }
@@ -138,11 +139,11 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
         || RestoredJson { made: &made, data_dir: args.data_dir.display().to_string() },
-        || restored_text(&made, &args.data_dir),
+        || restored_text(&made, &plan, &args.data_dir),
     )
 }
 
-fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
+fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) -> String {
     let RestoredCluster { node, cluster, from, revision, .. } = made;
     let mut lines = vec![
         format!(
@@ -183,7 +184,7 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         lines.push(format!("these feeds have expired, because the history is not restored: {names}"));
     }
     lines.extend(closed_fences(made.closed_fences));
-    let unlock = if made.locked { "; it requires the cluster's unlock key" } else { "" };
-    lines.push(format!("start it with `raft-kv start{}`{unlock}\n", data_dir_option(data_dir)));
+    lines.extend(made.locked.then(|| "the member needs the cluster's unlock key".into()));
+    lines.push(how_to_start(plan, data_dir));
     lines.join("\n")
 }

@@ -1,8 +1,11 @@
 //! The description of a backup, as JSON and as text.
 
-use raft_kv::backups::{BackupInfo, BackupSummary, KeyedContent, Location};
+use std::path::Path;
+
+use raft_kv::backups::{BackupInfo, BackupSummary, KeyedContent, Location, RestorePlan};
 use serde::Serialize;
 
+use crate::output::printed_commands::shell_word;
 use crate::output::text::{Text, fields, size, timestamp};
 
 /// The result of a restore.
@@ -11,6 +14,19 @@ pub(super) struct RestoredJson<'a, T> {
     #[serde(flatten)]
     pub made: &'a T,
     pub data_dir: String,
+}
+
+/// The last lines of a restore.
+pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
+    let dir = shell_word(&data_dir.to_string_lossy());
+    let mut text = format!(
+        "start one member on {dir} with its usual command line, and the others with empty data directories\n"
+    );
+    if plan.new_secrets {
+        text += "if they use a cluster token, first start that member without `join`, and replace the token with \
+                 `raft-kv token rotate cluster --out FILE`\n";
+    }
+    text
 }
 
 /// What an incremental backup contains.

@@ -1,0 +1,43 @@
+//! A restore writes only data. The member in its directory is provisional: it has no name or address unless the
+//! restore was given one. `service/restored_member.rs` completes it at its first start.
+
+use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{ClusterId, MemberRecord, NodeId};
+
+use crate::member::config::Config;
+
+/// Checks those settings that are given.
+pub(crate) fn check(config: &Config) -> Result<(), Rejection> {
+    if !config.name.is_empty() {
+        check_name(&config.name)?;
+    }
+    config.advertise_addr.iter().chain(&config.advertise_client_addr).try_for_each(|addr| check_addr(addr))
+}
+
+/// What stands for the member in the state.
+pub(crate) fn record(id: NodeId) -> MemberRecord {
+    MemberRecord { id, name: "restored".into(), addr: "localhost:0".into(), client_url: String::new() }
+}
+
+pub(crate) fn node_config(
+    config: &Config,
+    cluster: ClusterId,
+    node: NodeId,
+    new_secrets: bool,
+) -> NodeConfig {
+    NodeConfig {
+        cluster,
+        node,
+        name: config.name.clone(),
+        listen_addr: config.listen_addr,
+        advertise_addr: config.advertise_addr.clone().unwrap_or_default(),
+        is_addr_set: false,
+        client: config
+            .client_addr
+            .map(|listen| (listen, config.advertise_client_addr.clone().unwrap_or_default())),
+        members: Vec::new(),
+        is_provisional: true,
+        distrusts_token: new_secrets,
+    }
+}

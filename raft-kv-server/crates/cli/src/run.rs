@@ -11,7 +11,7 @@ use tracing::Level;
 use crate::args::{Cli, Command};
 use crate::commands::{
     autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, import, kv,
-    lease, member, mirror, node, orchestration, quota, ready, recover, rollback, token, txn, watch,
+    lease, member, mirror, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -173,6 +173,7 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::MoveLeader(args) => cluster::move_leader(&args, output).await,
         Command::Compact(args) => cluster::compact(&args, output).await,
         Command::Member(args) => member::run(&args, output).await,
+        Command::Passwd(args) => passwd::run(&args, output).await,
         Command::Node(args) => node::run(&args, output).await,
         Command::Rollback(args) => rollback::run(&args, output).await,
         Command::State(args) => orchestration::state(&args, output).await,

@@ -61,15 +61,18 @@ impl Secret {
 
     /// The first line of `file`, or of standard input for `-`.
     pub fn read_file(&self, file: &Path) -> Result<Zeroizing<String>, Failure> {
-        let source = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
-        let read = match file == Path::new("-") {
-            true => first_line(std::io::stdin().lock()),
-            false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
-        };
-        read.map_err(|error| {
-            Failure::usage(format!("failed to read the {} from {source}: {error}", self.name))
-        })
+        read_secret_file(self.name, file)
     }
+}
+
+/// Like [`Secret::read_file`], for a secret that has no variable.
+pub fn read_secret_file(name: &str, file: &Path) -> Result<Zeroizing<String>, Failure> {
+    let source = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
+    let read = match file == Path::new("-") {
+        true => first_line(std::io::stdin().lock()),
+        false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
+    };
+    read.map_err(|error| Failure::usage(format!("failed to read the {name} from {source}: {error}")))
 }
 
 fn variable(name: &str) -> Option<OsString> {

@@ -130,7 +130,7 @@ secrets! {
         gives: "log in as its user; the hash lets a thief guess it",
         holders: "its user; members have the hash",
         place: "the state, encrypted with the data key",
-        replacement: ByOwner("set new ones with `etcdctl user passwd`"),
+        replacement: ByOwner("set new ones with `raft-kv passwd USER`"),
     }
     BackupKey {
         name: "backup key",

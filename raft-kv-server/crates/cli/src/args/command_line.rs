@@ -50,7 +50,10 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
     (&["compaction"], "`raft-kv compact` does the same"),
     (&["defrag"], "there is nothing to defragment: space is released by itself"),
     (&["alarm"], "`raft-kv status` names disks that are nearly full; `etcdctl alarm` works as well"),
-    (&["user", "role", "auth"], "`etcdctl` manages users, roles and permissions of this cluster"),
+    (
+        &["user", "role", "auth"],
+        "`etcdctl` manages users, roles and permissions of this cluster; `raft-kv passwd` sets a password",
+    ),
     (&["elect"], "`etcdctl elect` works with this cluster"),
     (&["swarm"], "`raft-kv start`, `token`, `ca` and `autolock` need no `swarm`"),
     (&["service", "stack", "secret"], "`raft-kv state` manages the objects of an orchestrator"),

@@ -7,7 +7,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("the history", &["history", "diff", "undo", "rollback", "compact"]),
     ("an orchestrator", &["state", "task", "worker", "alert"]),
     ("a cluster", &["start", "status", "console", "member", "move-leader", "quota", "backup"]),
-    ("access", &["token", "enroll", "cert", "node", "ca", "autolock"]),
+    ("access", &["token", "enroll", "cert", "node", "passwd", "ca", "autolock"]),
     ("a move from etcd", &["etcd", "import"]),
     ("this machine", &["config", "ready", "check", "recover", "version", "completion"]),
 ];

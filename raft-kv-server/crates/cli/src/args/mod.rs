@@ -31,6 +31,7 @@ mod moment;
 mod monitoring;
 mod node;
 mod orchestration;
+mod passwd;
 mod quota;
 mod recover;
 mod rollback;
@@ -61,6 +62,7 @@ pub use moment::*;
 pub use monitoring::*;
 pub use node::*;
 pub use orchestration::*;
+pub use passwd::*;
 pub use quota::*;
 pub use recover::*;
 pub use rollback::*;
@@ -113,6 +115,8 @@ pub enum Command {
     Member(MemberArgs),
     /// List, show, remove and readmit the nodes that have a certificate
     Node(NodeArgs),
+    /// Set the password of a user, also if nobody can log in
+    Passwd(PasswdArgs),
     /// List, create, rotate and revoke join tokens
     Token(TokenArgs),
     /// Get the first certificate of a client or worker with a join token

@@ -23,6 +23,7 @@ mod moment;
 pub mod node;
 pub mod orchestration;
 mod overview;
+pub mod passwd;
 pub mod quota;
 pub mod ready;
 pub mod recover;

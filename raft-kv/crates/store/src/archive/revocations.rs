@@ -57,7 +57,7 @@ impl LaterRevocation {
     /// What the operator is told if it is kept.
     pub fn when_kept(&self) -> String {
         let next = match self.remedy {
-            Remedy::RemovePassword(_) => ", so it must be set again",
+            Remedy::RemovePassword(_) => ", so it must be set again with `raft-kv passwd`",
             Remedy::KeepRenewal { has_new_key: true, .. } => {
                 ", so the later key is its current one; remove the node if its key was stolen"
             }

@@ -1,0 +1,18 @@
+//! The options of `passwd`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::connection::ConnectArgs;
+
+#[derive(Args, Debug)]
+pub struct PasswdArgs {
+    /// Name of the user
+    pub user: String,
+    /// File with the new password in its first line [default: ask on a terminal, or else read standard input]
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}

@@ -22,6 +22,8 @@ pub struct Need {
 pub const BUILD: &[&Need] = &[&COMPILER, &LIBCLANG];
 /// What the jepsen suites need.
 pub const SUITES: &[&Need] = &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE, &FAKETIME];
+/// What the guides of the documentation need.
+pub const GUIDES: &[&Need] = &[&ROOT, &GO, &NETWORK_TOOLS, &CURL];
 
 pub const COMPILER: Need = Need {
     what: "a C and C++ compiler with make",
@@ -53,6 +55,8 @@ pub const OPENSSL: Need = Need {
     found: || is_installed("openssl"),
     packages: &["openssl"],
 };
+const CURL: Need =
+    Need { what: "curl", why: "the guides use it", found: || is_installed("curl"), packages: &["curl"] };
 pub const DISK_TOOLS: Need = Need {
     what: "mkfs.ext4, mount and perl",
     why: "members are tested with power failures",

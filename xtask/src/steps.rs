@@ -66,12 +66,18 @@ const CI: &[Step] = &[
         let faults = "kill,pause,kill-leader,kill-all,power-cut,power-cut-all,isolate,isolate-leader,bridge";
         run.against_shipped("jepsen", &["--seconds=18", "--nemesis", faults])
     }),
+    Step("the guides for the first start and for backups", setup::GUIDES, |run| {
+        run.guides(&["quickstart", "backup"])
+    }),
     Step("responses of etcd and raft-kv to 10,000 requests", &[&GO], |run| {
         run.against_shipped("differential", &["--requests=10000"])
     }),
 ];
 
 const ALL: &[Step] = &[
+    Step("the guides for operators", setup::GUIDES, |run| {
+        run.guides(&["members", "recovery", "theft", "migrate-from-etcd", "monitoring"])
+    }),
     Step("every etcdctl subcommand", &[&GO], |run| run.clients(&["etcdctl"])),
     Step("etcd's own tests", &[&ROOT, &GO, &NETWORK_TOOLS], |run| run.clients(&["etcd-tests"])),
     Step("etcd clients for Rust, Python and Node", &[&PYTHON, &NODE], |run| {
@@ -284,6 +290,12 @@ impl Run<'_> {
     fn against_shipped(&self, program: &str, words: &[&str]) -> Outcome {
         let shipped = self.shipped()?;
         counted(self.program(program)?.arg("--bin").arg(shipped).args(words))
+    }
+
+    /// Runs the shell blocks of these pages of the documentation.
+    fn guides(&self, pages: &[&str]) -> Outcome {
+        let mut command = self.workspace.program(&self.workspace.root.join("jepsen/guides/run"));
+        counted(command.arg(self.shipped()?).arg(test_kit::etcdctl()?.with_file_name("")).args(pages))
     }
 
     /// Runs other projects' clients. The packages that they install are kept in the build cache.

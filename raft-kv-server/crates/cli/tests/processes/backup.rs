@@ -262,34 +262,3 @@ fn with_a_key_an_unencrypted_backup_is_rejected() {
     raft_kv(&[&restore_args(&file, &dir, &listen)[..], &with_key].concat())
         .assert_fails(1, &["not encrypted"]);
 }
-
-#[test]
-fn a_backup_is_restored_without_its_secrets() {
-    let (folder, one) = one_member();
-    let (file, key) = (folder.path().join("nightly"), key_in(folder.path()));
-    let token = crate::process::token_file(
-        folder.path(),
-        &raft_kv::certificates::ClusterToken::generate().to_string(),
-    );
-    one.cli(&["token", "add", "--token-file", &token]).assert_success();
-    let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
-    one.put("k", "v");
-    one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2").assert_success();
-    assert!(!one.cli(&["state", "show", "secret", "db"]).stdout.contains("hunter2"));
-    one.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
-    let (dir, listen) = (folder.path().join("new"), free_address());
-    let restore =
-        [&restore_args(&file, &dir, &listen)[..], &["--new-secrets", "--key-file", path_str(&key)]].concat();
-    raft_kv(&[&restore[..], &["--token-file", &token]].concat()).assert_fails(1, &["may be a stolen one"]);
-    assert_eq!(raft_kv(&restore).json()["kept_root"], false);
-    let new = Member::restart(&dir);
-    assert_eq!(new.value("k"), "v");
-    let secret = crate::process::with_client(&dir, None, async |client| {
-        let manager = raft_kv::orchestration::Orchestrator::new(client, raft_kv::orchestration::SystemClock);
-        manager.object_named("secret", "db").await.unwrap().unwrap()
-    });
-    assert_eq!(secret.spec, "hunter2");
-    assert_ne!(new.cli(&["ca", "status"]).json()["roots"], one.cli(&["ca", "status"]).json()["roots"]);
-    assert_eq!(new.cli(&["token", "ls"]).json()["tokens"], serde_json::json!([]));
-    admin.cli(&new.addr, &["get", "k"]).assert_fails(1, &["certificate"]);
-}

@@ -1,86 +1,22 @@
-//! The basic scenario with three members in three processes: initialize, join, write, read and
-//! watch. The leader is killed, the cluster continues without data loss, and the killed member
-//! returns.
+//! The basic commands, and what they say without a quorum.
 
 use serde_json::Value;
 
 use crate::process::{
-    CommandOutput, Member, cluster_of, command, endpoints_of, free_address, one_member, path_str, raft_kv,
-    spawn, wait_for_success, wait_until,
+    Member, cluster_of, command, free_address, one_member, path_str, raft_kv, spawn, wait_until,
 };
 
-/// Runs a client command with a client certificate on any of `endpoints`.
-fn cli(files: &Value, endpoints: &[String], words: &[&str]) -> CommandOutput {
-    raft_kv(&client_args(files, endpoints, words))
-}
-
-fn client_args(files: &Value, endpoints: &[String], words: &[&str]) -> Vec<String> {
-    let mut all: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
-    all.extend(["--json".to_owned(), "--endpoints".to_owned(), endpoints.join(",")]);
-    for name in ["cacert", "cert", "key"] {
-        all.extend([format!("--{name}"), files[name].as_str().expect("a path").to_owned()]);
-    }
-    all
-}
-
 #[test]
-fn cluster_continues_without_its_leader() {
-    let (folder, mut members) = cluster_of(3);
-    assert_eq!(members[1].cluster, members[0].cluster);
-
-    let out = folder.path().join("client");
-    let files = members[0].cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
-    let endpoints = endpoints_of(&members);
-
+fn last_member_says_that_it_has_no_quorum() {
+    let (_folder, members) = cluster_of(3);
+    members[0].put("after", "the start");
     // Binary keys and values are returned unchanged by every member.
-    let put = cli(&files, &endpoints, &["put", "--hex", "6bff", "00fe"]).json();
-    let first = put["revision"].as_i64().unwrap();
+    members[0].cli(&["put", "--hex", "6bff", "00fe"]).assert_success();
     for member in &members {
         let answer = member.cli(&["get", "--escaped", "k\\xff"]).json();
         assert_eq!(answer["kvs"][0]["key_base64"], "a/8=");
         assert_eq!(answer["kvs"][0]["value_base64"], "AP4=");
-        assert_eq!(answer["kvs"][0]["mod_revision"], first);
     }
-
-    // A watch from an earlier revision receives past and future events, also across the loss of the
-    // leader.
-    let from = first.to_string();
-    let words = ["watch", "", "--prefix", "--rev", &from, "--events", "12"];
-    let mut watch = spawn(command(&client_args(&files, &endpoints, &words)));
-    assert_eq!(watch.next_json().unwrap()["key_base64"], "a/8=");
-
-    for number in 0..10 {
-        cli(&files, &endpoints, &["put", &format!("n/{number}"), "before"]).json();
-    }
-    let leader = members[1].cli(&["status"]).json()["leader"].as_str().unwrap().to_owned();
-    let at = members.iter().position(|member| member.id == leader).expect("the leader is one of the members");
-    let mut lost = members.remove(at);
-    lost.running.kill();
-    let put = || cli(&files, &endpoints, &["put", "after", "the loss"]);
-    let last =
-        wait_for_success("a write succeeds without the old leader", put).json()["revision"].as_i64().unwrap();
-    for member in &members {
-        let answer = member.cli(&["get", "n/", "--prefix"]).json();
-        assert_eq!(answer["count"], 10, "an acknowledged write is lost");
-    }
-    let mut revisions = vec![];
-    while let Ok(event) = watch.next_json() {
-        assert_eq!(event["type"], "put");
-        revisions.push(event["revision"].as_i64().unwrap());
-    }
-    assert!(revisions.is_sorted(), "{revisions:?}");
-    assert_eq!(revisions.len(), 11);
-    assert_eq!(watch.finish().unwrap().code, Some(0));
-
-    // The killed member returns with its old ID. It catches up from its own log and from the other
-    // members.
-    let back = Member::restart(&lost.data_dir);
-    assert_eq!(back.id, lost.id);
-    wait_for_success("the killed member catches up", || back.cli(&["get", "after", "--serializable"]));
-    assert!(back.revision() >= last);
-
-    // A member exits with code 0 after SIGTERM. The last one has no quorum, and says so.
-    members.push(back);
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {
             wait_until("the last member knows no leader", || {

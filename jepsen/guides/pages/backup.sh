@@ -1,0 +1,50 @@
+install_cluster
+issue_client
+enable_authentication
+on 1 'sudo raft-kv state create secret db --spec - <<<hunter2'
+
+# Neither the password nor the secret may be lost silently.
+exits 1 on 1 'sudo raft-kv backup create plain.rkb'
+follow 1 'backup key'
+prints valid follow 2 'verify nightly.rkb'
+follow 1 'create sunday.rkb'
+on 1 'sudo rm -r NEW'
+
+follow 1 'install -d'
+block '[Service]' >/run/host1/etc/systemd/system/raft-kv-archive.service
+inline 1 'sudo systemctl enable --now raft-kv-archive'
+eventually on 1 'sudo raft-kv backup verify /mnt/backup --key-file backup.key'
+on 1 'sudo raft-kv put later yes'
+# The archive begins at a whole second.
+sleep 1
+time=$(date -u +%FT%T.%3NZ)
+on 1 'sudo raft-kv put later no'
+eventually follow 1 'verify /mnt/backup' "s/2026-[^ ]*/$time/"
+on 1 'sudo systemctl stop raft-kv-archive'
+skip 's3://' 'the step "backups in object storage" has a server for it'
+
+lose 1 2 3
+follow 2 'restore nightly.rkb'
+for n in 1 3; do on $n 'sudo systemctl start raft-kv'; done
+eventually has_voters 3
+prints node2 on 1 'sudo raft-kv member ls'
+prints hello on 1 "$etcdctl --user root:first get greeting"
+prints hidden on 1 'sudo raft-kv state show secret db'
+
+lose 1 2 3
+exits 1 follow 1 'restore nightly.rkb' '/backup restore/s/$/ --new-secrets --token-file token/'
+follow 1 'restore nightly.rkb' '/backup restore/s/$/ --new-secrets/; /systemctl start/d'
+sed -i /^join/d /run/host1/etc/raft-kv/raft-kv.toml
+on 1 'rm token; sudo systemctl start raft-kv'
+eventually inline 1 'sudo raft-kv token rotate cluster --out token'
+for n in 2 3; do
+    install_token $n
+    on $n 'sudo systemctl start raft-kv'
+done
+eventually has_voters 3
+exits 1 on 1 "$etcdctl --dial-timeout 1s --command-timeout 1s get greeting"
+on 1 'rm -r app'
+issue_client
+inline 1 'sudo raft-kv passwd USER' 's/USER/root <<<second/'
+prints hello on 1 "$etcdctl --user root:second get greeting"
+eventually prints 'audit: .*user-passw' on 3 'journalctl -u raft-kv'

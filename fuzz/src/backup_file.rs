@@ -9,7 +9,7 @@ use std::io::{Read, Write};
 use arbitrary::{Result, Unstructured};
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::{Bytes, BytesMut};
-use raft_kv_formats::backup::{BackupEncoding, BackupError, BackupReader, BackupWriter};
+use raft_kv_formats::backup::{BackupError, BackupReader, BackupWriter};
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, NodeId};
@@ -18,7 +18,6 @@ use crate::choices::{noise, some_bytes};
 
 /// `docs/src/internals/disk-format.md` describes the format.
 const MAGIC: &[u8] = b"RKVBACKU";
-const UNIT: usize = 512;
 const CONTENT: u8 = 1;
 const END: u8 = 2;
 /// Maximum size of the content of a part, in bytes.
@@ -30,9 +29,9 @@ fn info(bytes: u64) -> BackupInfo {
     info
 }
 
-fn write(content: &[u8], form: BackupEncoding) -> Vec<u8> {
+fn write(content: &[u8]) -> Vec<u8> {
     let mut writer =
-        BackupWriter::new(Vec::new(), &info(content.len() as u64), form).expect("memory does not fail");
+        BackupWriter::new(Vec::new(), &info(content.len() as u64), None).expect("memory does not fail");
     writer.write_all(content).expect("memory does not fail");
     writer.finish().expect("memory does not fail").0
 }
@@ -53,8 +52,7 @@ fn read(file: &[u8]) -> Result<Vec<u8>, BackupError> {
 
 fn written(u: &mut Unstructured) -> Result<()> {
     let content = vec![u.arbitrary::<u8>()?; u.int_in_range(0..=2000)?];
-    let form = if u.arbitrary()? { BackupEncoding::Plain } else { BackupEncoding::Compressed };
-    let mut file = write(&content, form);
+    let mut file = write(&content);
     let before = file.clone();
     match u.int_in_range(0..=3)? {
         0 => file.truncate(u.int_in_range(0..=file.len())?),
@@ -103,7 +101,6 @@ fn forged(u: &mut Unstructured) -> Result<bool> {
     ((hashed.len() - head) as u64, number).encode(&mut end);
     Bytes::copy_from_slice(digest(&SHA256, &hashed).as_ref()).encode(&mut end);
     part(&mut file, number, end.len() as u32, END, 0, &end);
-    file.resize(file.len().next_multiple_of(UNIT), 0);
     let Ok(content) = read(&file) else { return Ok(false) };
     assert_eq!(content.len() as u64, bytes, "a complete file has the size that its header says");
     Ok(true)
@@ -129,6 +126,6 @@ pub fn backup_file(bytes: &[u8]) {
 /// If forged files do not have the current format. The reader would reject all of them at their header.
 pub fn seeds() -> Vec<Vec<u8>> {
     assert_eq!(forged(&mut Unstructured::new(&[])), Ok(true), "a forged file without parts is valid");
-    let file = [vec![2], write(b"content", BackupEncoding::Compressed)].concat();
+    let file = [vec![2], write(b"content")].concat();
     [noise(6, 120), vec![file]].concat()
 }

@@ -64,7 +64,7 @@ fn check(file: &[u8]) {
     assert_eq!(read_all(&write(&content)).as_ref(), Some(&content));
     let Content { records, revision } = content;
     let store = new_machine().store().clone();
-    let options = ImportOptions { revision, term: 1, is_restore: false, now: 0 };
+    let options = ImportOptions { revision, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
     for record in records {
         match record {
@@ -95,11 +95,14 @@ fn read_all(file: &[u8]) -> Option<Content> {
 }
 
 fn write(content: &Content) -> Vec<u8> {
-    let mut writer = EtcdWriter::new(Cursor::new(Vec::new()));
-    for record in &content.records {
-        writer.add(record.clone()).unwrap();
-    }
-    writer.finish(content.revision, true).unwrap().into_inner()
+    let pass = |mut writer: EtcdWriter| {
+        content.records.iter().for_each(|record| writer.add(record.clone()).unwrap());
+        writer.finish(content.revision, true).unwrap()
+    };
+    let layout = pass(EtcdWriter::new(None).unwrap());
+    let mut file = Vec::new();
+    pass(EtcdWriter::new(Some((&mut file, layout))).unwrap());
+    file
 }
 
 /// Some changes of the database, and a log with one entry.

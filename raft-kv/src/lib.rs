@@ -118,7 +118,7 @@ pub mod backups {
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
     pub use crate::service::from_etcd::{ClusterFromEtcd, continue_from_etcd, restore_etcd_snapshot};
-    pub use crate::service::snapshot::Snapshot;
+    pub use crate::service::snapshot::{Snapshot, SnapshotBlock};
     #[cfg(feature = "cloud-storage")]
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};

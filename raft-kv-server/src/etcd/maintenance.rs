@@ -5,7 +5,6 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use raft_kv::backups::Snapshot;
 use raft_kv::quota::AlarmKind;
 use raft_kv::serving::AdminAction;
 use raft_kv::{Error, Header, NodeId, Rejection};
@@ -22,9 +21,6 @@ use super::convert;
 use crate::api::status::{status, text};
 use crate::api::{EtcdApi, RpcResult};
 use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
-
-/// Size of a part of a snapshot, in bytes, as in etcd.
-const BLOB_BYTES: usize = 32 * 1024;
 
 /// The requested kind of alarm, or `None` for all kinds. An unknown number is rejected: treated as
 /// `None`, it would clear every alarm.
@@ -165,17 +161,9 @@ impl Maintenance for EtcdApi {
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let client = self.client_of(&request)?;
         let (header, snapshot) = client.snapshot().await.map_err(status)?;
-        // As in etcd, the remaining size does not include the checksum at the end.
-        let left = snapshot.len().saturating_sub(Snapshot::CHECKSUM_BYTES);
-        let parts = stream::unfold(Some((snapshot, left)), move |state| async move {
-            let (mut snapshot, left) = state?;
-            let blob = match snapshot.next(BLOB_BYTES).await {
-                Ok(Some(blob)) => blob,
-                Ok(None) => return None,
-                Err(error) => return Some((Err(status(error)), None)),
-            };
-            let left = left.saturating_sub(blob.len() as u64);
-            Some((Ok(blob_message(header, blob, left)), Some((snapshot, left))))
+        let parts = stream::unfold(snapshot, move |mut snapshot| async move {
+            let block = snapshot.next().await?.map_err(status);
+            Some((block.map(|block| blob_message(header, block.bytes, block.remaining)), snapshot))
         });
         Ok(Response::new(Box::pin(parts)))
     }

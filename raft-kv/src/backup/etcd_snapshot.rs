@@ -34,6 +34,8 @@ pub struct EtcdSummary {
     pub auth_enabled: bool,
     /// Whether it has a checksum. The database in a data directory has none.
     pub has_checksum: bool,
+    /// Whether its data comes from raft-kv. Only then it can have tasks and state.
+    pub from_raft_kv: bool,
 }
 
 /// A verified file in etcd's format. etcd can't open it while this value exists.
@@ -129,6 +131,7 @@ fn summarize(reader: &mut EtcdReader<File>) -> Result<EtcdSummary, BackupError> 
         revision,
         auth_enabled: reader.is_auth_enabled()?,
         has_checksum: reader.has_checksum(),
+        from_raft_kv: reader.is_from_raft_kv()?,
         ..counts
     })
 }

@@ -1,19 +1,21 @@
-//! Converts a backup to a snapshot of etcd, with the current keys, leases, users and roles.
+//! Writes a state as a snapshot of etcd, with the current keys, leases, users and roles.
 //!
-//! The backup is extracted as for a restore. etcd orders keys by revision, so they are sorted in a second
-//! database. Both are in a folder next to the snapshot, which is removed at the end.
+//! etcd orders keys by revision, so they are sorted in a second database, without their large values. A backup is first
+//! extracted as for a restore, to a folder next to the snapshot.
 
-use std::io;
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use raft_kv_formats::etcd::{EtcdRecord, EtcdWriter};
+use raft_kv_formats::etcd::{EtcdRecord, EtcdWriter, Layout};
 use raft_kv_net::pki::{BackupKey, Keyring};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{EventKind, KeyRange, KeyValue, RangeRequest, Revision, is_imported};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::{
+    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_imported, wire_struct,
+};
 use serde::Serialize;
 
 use super::archive::read::{SelectedFiles, select_files};
@@ -29,6 +31,8 @@ use crate::member::start_error::StartError;
 /// The number of keys that are read at once, and their size in bytes.
 const PAGE_KEYS: usize = 1000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
+/// Values up to this size in bytes are sorted with their keys, which saves a lookup.
+const MAX_SORTED_VALUE: usize = 256;
 
 /// The result of an export.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -89,76 +93,136 @@ fn write_snapshot(
     folder: &Path,
     partial: &PartialFile,
 ) -> Result<ExportSummary, StartError> {
-    let failed = |error: io::Error| StorageFailure {
-        file: partial.location().to_string(),
-        why: format!("writing it failed: {error}"),
-        next: "check the free disk space, then export again".into(),
-    };
-    let tuning = Tuning::default();
-    let Rebuilt { state, keys, .. } = rebuild(&folder.join("state"), &tuning, files, plan)?;
+    let Rebuilt { state, keys, .. } = rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
-    let sorted = StateDb::open(&folder.join("sorted"), state_options(&tuning))?;
-    let mut writer = EtcdWriter::new(partial.file().expect("it was created from a path"));
+    let file = partial.file().expect("it was created from a path");
     state.view(|view| {
-        let add = &mut |record| writer.add(record).map_err(failed);
-        let revision = read::current_revision(view)?;
-        let omitted_keys = sort_keys(view, &sorted)?;
-        let keys = sorted.view(|sorted| add_keys(sorted, add))?;
-        add_deletes(view, revision, add)?;
-        add_leases(view, add)?;
-        let lost_passwords = add_users_and_roles(view, keyring.as_ref(), add)?;
-        let file = writer.finish(revision, auth::status(view)?.enabled).map_err(failed)?;
-        file.sync_all().map_err(failed)?;
-        Ok(ExportSummary { revision, keys, omitted_keys, lost_passwords })
+        let export = Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_imported, || true)?;
+        export.write(Some((&mut BufWriter::new(file), export.write(None)?)))?;
+        file.sync_all().map_err(write_failed)?;
+        Ok(export.summary)
     })
 }
 
-/// Copies the keys to `sorted` in the order of their revisions. Returns the number of those that it left out.
-fn sort_keys(view: &dyn StateView, sorted: &StateDb) -> Result<u64, StartError> {
-    let mut omitted = 0;
-    let mut request = RangeRequest::new(KeyRange::all());
-    let mut last = Bytes::new();
-    loop {
-        let (_, mut page, more) = read::page(view, &request, PAGE_KEYS, PAGE_BYTES)??;
-        // A page begins with the last key of the previous one, because the key after it may be too long.
-        page.retain(|kv| kv.key != last);
-        let mut batch = StateBatch::default();
-        for kv in page {
-            if is_imported(&kv.key) {
-                let position = [&kv.mod_revision.to_be_bytes(), &kv.key[..]].concat();
-                batch.writes.push((Table::Values, position.into(), Some(kv.to_bytes())));
-            } else {
-                omitted += 1;
-            }
-            last = kv.key;
-        }
-        sorted.write(batch)?;
-        if !more {
-            return Ok(omitted);
-        }
-        request.range.key = last.clone();
+fn write_failed(error: io::Error) -> StorageFailure {
+    StorageFailure {
+        file: "the snapshot".into(),
+        why: format!("writing it failed: {error}"),
+        next: "check the free disk space, then try again".into(),
     }
 }
 
-fn add_keys(sorted: &dyn StateView, add: AddRecord) -> Result<u64, StorageFailure> {
-    let mut count = 0;
-    for pair in sorted.scan(Table::Values, b"", None) {
-        let (_, value) = pair?;
-        let kv = KeyValue::from_bytes(value)
-            .map_err(|error| StorageFailure::damaged("sorted keys", error.what))?;
-        add(EtcdRecord::Put(kv))?;
-        count += 1;
+/// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session continues.
+pub(crate) fn outlives_cluster(key: &[u8]) -> bool {
+    !matches!(KeyFamily::of(key), Some(KeyFamily::Session | KeyFamily::SessionKey))
+}
+
+/// A key in the second database.
+struct SortedKey {
+    kv: KeyValue,
+    /// The size of its value in bytes, if that is left out.
+    omitted: u64,
+}
+wire_struct!(SortedKey { kv, omitted });
+
+/// A state that is ready to be written.
+pub(crate) struct Export<'a> {
+    view: &'a dyn StateView,
+    includes: fn(&[u8]) -> bool,
+    sorted: StateDb,
+    users_and_roles: Vec<EtcdRecord>,
+    summary: ExportSummary,
+}
+
+impl<'a> Export<'a> {
+    /// Sorts the keys that it `includes` in the new folder `scratch`, as long as the result `is_wanted`.
+    pub(crate) fn prepare(
+        view: &'a dyn StateView,
+        keyring: Option<&Keyring>,
+        scratch: &Path,
+        includes: fn(&[u8]) -> bool,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Self, StartError> {
+        let mut summary =
+            ExportSummary { revision: read::current_revision(view)?, ..ExportSummary::default() };
+        let users_and_roles = users_and_roles(view, keyring, &mut summary.lost_passwords)?;
+        let sorted = StateDb::open(scratch, state_options(&Tuning::default().block_cache_bytes(PAGE_BYTES)))?;
+        let mut request = RangeRequest::new(KeyRange::all());
+        let mut last = Bytes::new();
+        while is_wanted() {
+            let (_, mut page, more) = read::page(view, &request, PAGE_KEYS, PAGE_BYTES)??;
+            // A page begins with the last key of the previous one, because the key after it may be too long.
+            page.retain(|kv| kv.key != last);
+            let mut batch = StateBatch::default();
+            for mut kv in page {
+                last = kv.key.clone();
+                if !includes(&kv.key) {
+                    summary.omitted_keys += 1;
+                    continue;
+                }
+                summary.keys += 1;
+                let position = [&kv.mod_revision.to_be_bytes(), &kv.key[..]].concat();
+                let omitted =
+                    if kv.value.len() > MAX_SORTED_VALUE { kv.value.split_off(0).len() as u64 } else { 0 };
+                batch.writes.push((
+                    Table::Values,
+                    position.into(),
+                    Some(SortedKey { kv, omitted }.to_bytes()),
+                ));
+            }
+            sorted.write(batch)?;
+            if !more {
+                return Ok(Self { view, includes, sorted, users_and_roles, summary });
+            }
+            request.range.key = last.clone();
+        }
+        Err(Error::NotDone(NotDone::Deadline).into())
     }
-    Ok(count)
+
+    /// Writes the snapshot. A first call without an output finds its layout.
+    pub(crate) fn write(&self, out: Option<(&mut dyn Write, Layout)>) -> Result<Layout, StartError> {
+        let needs_values = out.is_some();
+        let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
+        let add = &mut |record| writer.add(record).map_err(write_failed);
+        self.sorted.view(|sorted| {
+            for pair in sorted.scan(Table::Values, b"", None) {
+                add(EtcdRecord::Put(self.complete(pair?.1, needs_values)?))?;
+            }
+            Ok::<_, StartError>(())
+        })?;
+        add_deletes(self.view, self.summary.revision, self.includes, add)?;
+        add_leases(self.view, add)?;
+        self.users_and_roles.iter().cloned().try_for_each(add)?;
+        Ok(writer.finish(self.summary.revision, auth::status(self.view)?.enabled).map_err(write_failed)?)
+    }
+
+    /// Gives a sorted key its value, or as many zeros.
+    fn complete(&self, sorted: Bytes, needs_value: bool) -> Result<KeyValue, StartError> {
+        let damaged = || StorageFailure::damaged("sorted keys", "one is not in the state");
+        let SortedKey { kv, omitted } = SortedKey::from_bytes(sorted).map_err(|_| damaged())?;
+        Ok(match omitted {
+            0 => kv,
+            _ if needs_value => {
+                let (_, mut found) = read::range(self.view, &RangeRequest::new(KeyRange::key(kv.key)))??;
+                found.kvs.pop().ok_or_else(damaged)?
+            }
+            _ => KeyValue { value: vec![0; omitted as usize].into(), ..kv },
+        })
+    }
 }
 
 /// Adds the deletes of the current revision. A watch can begin there, and must not miss them.
-fn add_deletes(view: &dyn StateView, revision: Revision, add: AddRecord) -> Result<(), StartError> {
+fn add_deletes(
+    view: &dyn StateView,
+    revision: Revision,
+    includes: fn(&[u8]) -> bool,
+    add: AddRecord,
+) -> Result<(), StartError> {
     let mut next = Some(0);
     while let Some(part) = next {
         let (changes, rest) = read::history(view, (revision, part), revision, PAGE_BYTES)??;
         for event in changes.into_iter().flat_map(|change| change.events) {
-            if event.kind == EventKind::Delete && is_imported(&event.kv.key) {
+            if event.kind == EventKind::Delete && includes(&event.kv.key) {
                 add(EtcdRecord::Delete { key: event.kv.key, revision })?;
             }
         }
@@ -173,17 +237,17 @@ fn add_leases(view: &dyn StateView, add: AddRecord) -> Result<(), StorageFailure
     leases.into_iter().try_for_each(|(id, ttl)| add(EtcdRecord::Lease { id, ttl }))
 }
 
-/// Returns the users whose passwords can't be decrypted.
-fn add_users_and_roles(
+/// Adds the users whose passwords can't be decrypted to `lost`.
+fn users_and_roles(
     view: &dyn StateView,
     keyring: Option<&Keyring>,
-    add: AddRecord,
-) -> Result<Vec<String>, StartError> {
+    lost: &mut Vec<String>,
+) -> Result<Vec<EtcdRecord>, StartError> {
+    let mut records = Vec::new();
     for name in auth::names(view, false)? {
         let permissions = auth::role(view, &name)?.unwrap_or_default().permissions;
-        add(EtcdRecord::Role { name, permissions })?;
+        records.push(EtcdRecord::Role { name, permissions });
     }
-    let mut lost = Vec::new();
     for (name, user) in auth::users(view)? {
         let mut password_hash = user.password.as_ref().map(|_| Vec::new());
         if let Some(sealed) = user.usable_password() {
@@ -192,7 +256,7 @@ fn add_users_and_roles(
                 None => lost.push(name.clone()),
             }
         }
-        add(EtcdRecord::User { name, password_hash, roles: user.roles })?;
+        records.push(EtcdRecord::User { name, password_hash, roles: user.roles });
     }
-    Ok(lost)
+    Ok(records)
 }

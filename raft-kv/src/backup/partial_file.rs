@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
-use raft_kv_formats::backup::{BackupEncoding, BackupWriter};
+use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
@@ -240,8 +240,7 @@ fn seal(
     let fail = |error| failed(file, "writing it")(error);
     let out =
         HashingWriter { out: BufWriter::with_capacity(WRITE_BYTES, out), digest: Context::new(&SHA256) };
-    let encoding = key.map_or(BackupEncoding::Compressed, BackupEncoding::Encrypted);
-    let mut sealer = BackupWriter::new(out, &info, encoding).map_err(fail)?;
+    let mut sealer = BackupWriter::new(out, &info, key).map_err(fail)?;
     let mut whole = false;
     for block in blocks {
         whole = block.is_empty();

@@ -196,6 +196,11 @@ pub(crate) fn all_keys(before: SealingKeys, after: SealingKeys) -> SealingKeys {
 }
 
 impl StateCopy {
+    /// The folder of its checkpoint.
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder.path
+    }
+
     fn add_keys(&mut self, keys: &SealingKeys) {
         let keys = Zeroizing::new(keys.to_bytes().to_vec());
         self.info.bytes += tar_size(keys.len() as u64);

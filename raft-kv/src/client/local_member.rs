@@ -306,12 +306,12 @@ impl LocalMember {
         async move { self.here.service()?.range_measure_as(self.origin(), request, weigh, self.timeout()).await }
     }
 
-    /// A copy of the member's whole state as a stream of bytes: see [`Snapshot`]. Requires an
+    /// The member's keys, leases and users in etcd's format: see [`Snapshot`]. Requires an
     /// administrator.
     ///
     /// # Errors
     /// [`NotDone::LimitReached`] if too many copies are in
-    /// progress, and see [`Error`].
+    /// progress, [`Error::Rejected`] if there are secret objects, and see [`Error`].
     pub fn snapshot(&self) -> impl Future<Output = Result<(Header, Snapshot), Error>> + Send {
         async move { self.here.service()?.snapshot_as(self.origin(), self.timeout()).await }
     }

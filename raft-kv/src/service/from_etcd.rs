@@ -8,7 +8,7 @@ use raft_kv_formats::etcd::EtcdRecord;
 use raft_kv_net::pki::{ClusterToken, Keyring};
 use raft_kv_net::write_private;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Import, ImportOptions, await_members, check_raise};
+use raft_kv_store::{Import, ImportOptions, StateStore, await_members, check_raise, read};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{AuthChange, ClusterId, NodeId, Revision, SealedSecret};
@@ -106,10 +106,10 @@ async fn create(
     let new_secrets = !source.keeps_passwords;
     write_private(&dir.join(RESTORING_FILE), b"restoring the data of etcd\n")?;
     let backup = source.snapshot.summary().clone();
-    let revision = source.revision;
     let write = async {
         let begun = NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, 1).await?;
         let (keys, begun) = blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
+        let revision = begun.state.view(read::current_revision)?;
         let made = provisional::node_config(config, begun.identity.cluster, begun.identity.node, new_secrets);
         begun.complete(&config.tuning, &dir, &made)?;
         Ok(ClusterFromEtcd { backup, cluster: made.cluster, node: made.node, revision, keys })
@@ -125,7 +125,13 @@ async fn create(
 fn load(source: Source, NewCluster { state, keyring, .. }: &NewCluster) -> Result<u64, StartError> {
     let Source { mut snapshot, revision, is_restore, keeps_passwords } = source;
     let now = SystemTime::now();
-    let options = ImportOptions { revision, term: unused_term(1, now), is_restore, now: to_millis(now) };
+    let options = ImportOptions {
+        revision,
+        term: unused_term(1, now),
+        is_restore,
+        has_reserved_keys: snapshot.summary().from_raft_kv,
+        now: to_millis(now),
+    };
     let mut import = Import::open(state.clone(), options)?;
     snapshot.read_all(|record| load_record(&mut import, record, keeps_passwords.then_some(keyring)))?;
     if snapshot.summary().auth_enabled {

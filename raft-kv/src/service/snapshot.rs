@@ -1,83 +1,56 @@
-//! The snapshot that clients of the etcd API get: a backup that is neither compressed nor
-//! encrypted, followed by its SHA-256. Its length is a multiple of 512 plus 32 bytes, which etcd's
-//! clients require.
+//! The snapshot that clients of the etcd API get. It has etcd's format, and is made while it is sent.
 
 use std::io;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::{Bytes, BytesMut};
-use raft_kv_formats::backup::{BackupEncoding, BackupWriter, BlockWriter, plain_len};
+use raft_kv_formats::backup::BlockWriter;
 use raft_kv_formats::messages::Request;
+use raft_kv_net::pki::Keyring;
+use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_types::Header;
-use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use tokio::sync::mpsc;
 
 use super::context::Service;
 use super::origin::RequestOrigin;
+use crate::backup::export::{Export, outlives_cluster};
 use crate::backup::state_copy::StateCopy;
+use crate::member::start_error::StartError;
 
-/// Number of blocks of [`BLOCK`] bytes that are read ahead.
-const READ_AHEAD: usize = 8;
-/// Size of a block in bytes.
-const BLOCK: usize = 64 * 1024;
+/// Number of blocks that are made ahead.
+const READ_AHEAD: usize = 16;
 
-/// A copy that is being read. Dropping it removes its files.
-pub struct Snapshot {
-    len: u64,
-    blocks: mpsc::Receiver<io::Result<Bytes>>,
-    rest: BytesMut,
+/// A part of a [`Snapshot`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SnapshotBlock {
+    /// At most [`Snapshot::BLOCK_BYTES`]. The last block is the SHA-256 of all others.
+    pub bytes: Bytes,
+    /// The size of the following blocks in bytes, without the last one.
+    pub remaining: u64,
 }
+
+/// A snapshot for `etcdutl` that is being read. It is not encrypted, and has the hashes of the passwords. Dropping it
+/// removes its files.
+#[derive(Debug)]
+pub struct Snapshot(mpsc::Receiver<Result<SnapshotBlock, Error>>);
 
 impl Snapshot {
-    /// Size of the checksum at the end, which is returned separately.
-    pub const CHECKSUM_BYTES: u64 = SHA256_OUTPUT_LEN as u64;
+    /// Size of a block in bytes, as in etcd.
+    pub const BLOCK_BYTES: usize = 32 * 1024;
 
-    /// Total size in bytes, including the checksum.
-    pub fn len(&self) -> u64 {
-        self.len
-    }
-
-    /// Always false, because even an empty state has files.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
-    }
-
-    /// The next `bytes` bytes. The last part of the archive may be shorter, the checksum follows
-    /// separately, then `None`. Cancel safe.
+    /// The next block, or `None` after the last one. The first one takes a pass over all keys. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::NotDone`] if the files could not be read completely.
-    pub async fn next(&mut self, bytes: usize) -> Result<Option<Bytes>, Error> {
-        while self.rest.len() < bytes {
-            match self.blocks.recv().await {
-                // Return the checksum separately.
-                Some(Ok(block)) if block.len() == SHA256_OUTPUT_LEN && !self.rest.is_empty() => {
-                    let before = self.rest.split().freeze();
-                    self.rest.extend_from_slice(&block);
-                    return Ok(Some(before));
-                }
-                Some(Ok(block)) => self.rest.extend_from_slice(&block),
-                Some(Err(error)) => {
-                    let why = format!("failed to read the snapshot: {error}; request another one");
-                    return Err(Error::NotDone(NotDone::Unreachable(why)));
-                }
-                None if self.rest.is_empty() => return Ok(None),
-                None => return Ok(Some(self.rest.split().freeze())),
-            }
-        }
-        Ok(Some(self.rest.split_to(bytes).freeze()))
-    }
-}
-
-impl std::fmt::Debug for Snapshot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Snapshot").field("len", &self.len).finish_non_exhaustive()
+    /// [`Error::NotDone`] if the state could not be read completely.
+    pub async fn next(&mut self) -> Option<Result<SnapshotBlock, Error>> {
+        self.0.recv().await
     }
 }
 
 impl Service {
-    /// Starts to send a copy. The caller must be an administrator.
+    /// Starts to send a snapshot. The caller must be an administrator.
     pub(crate) async fn snapshot_as(
         &self,
         origin: &RequestOrigin,
@@ -88,12 +61,23 @@ impl Service {
         let mut audit = self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();
         let started = async {
-            let header = self.member.now()?;
             let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
-            let len = plain_len(&copy.info) + SHA256_OUTPUT_LEN as u64;
+            if copy.info.needs_key.secrets > 0 {
+                let why = "the cluster has objects of the kind `secret`, which etcd's format can't protect; use \
+                           `raft-kv backup create` with a key";
+                return Err(Rejection::invalid("snapshot", why).into());
+            }
+            let header = self.member.header(copy.info.revision);
+            let keyring = self.member.keyring.clone();
             let (blocks, received) = mpsc::channel(READ_AHEAD);
-            tokio::task::spawn_blocking(move || send(&copy, &blocks));
-            Ok((header, Snapshot { len, blocks: received, rest: BytesMut::new() }))
+            tokio::task::spawn_blocking(move || {
+                if let Err(error) = send(&copy, &keyring, &blocks) {
+                    let why = format!("failed to make the snapshot: {error}");
+                    // If the reader was dropped, this fails and is ignored.
+                    let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
+                }
+            });
+            Ok((header, Snapshot(received)))
         };
         let started = started.await;
         audit.end(&started);
@@ -101,25 +85,24 @@ impl Service {
     }
 }
 
-fn send(copy: &StateCopy, blocks: &mpsc::Sender<io::Result<Bytes>>) {
-    let emit = |block| {
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the reader has gone");
-        blocks.blocking_send(Ok(block)).map_err(gone)
-    };
-    let mut digest = Context::new(&SHA256);
-    let sent = (|| {
-        let hash_and_hand_on = |block: Bytes| {
-            digest.update(&block);
-            emit(block)
+fn send(
+    copy: &StateCopy,
+    keyring: &Keyring,
+    blocks: &mpsc::Sender<Result<SnapshotBlock, Error>>,
+) -> Result<(), StartError> {
+    inspect_checkpoint(copy.folder(), |view| {
+        let scratch = copy.folder().join("sorted");
+        let export =
+            Export::prepare(view, Some(keyring), &scratch, outlives_cluster, || !blocks.is_closed())?;
+        let layout = export.write(None)?;
+        let mut remaining = layout.bytes();
+        let emit = |bytes: Bytes| {
+            remaining = remaining.saturating_sub(bytes.len() as u64);
+            blocks
+                .blocking_send(Ok(SnapshotBlock { bytes, remaining }))
+                .map_err(|_| io::ErrorKind::BrokenPipe.into())
         };
-        let out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit: hash_and_hand_on };
-        let mut sealer = BackupWriter::new(out, &copy.info, BackupEncoding::Plain)?;
-        copy.write(&mut sealer)?;
-        sealer.finish().map(drop)
-    })();
-    let sent = sent.and_then(|()| emit(Bytes::copy_from_slice(digest.finish().as_ref())));
-    if let Err(error) = sent {
-        // If the reader was dropped, this fails and is ignored.
-        let _ = blocks.blocking_send(Err(error));
-    }
+        let mut out = BlockWriter { block: BytesMut::new(), size: Snapshot::BLOCK_BYTES, emit };
+        export.write(Some((&mut out, layout))).map(drop)
+    })?
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
 use futures_util::StreamExt;
-use raft_kv::backups::verify_backup;
+use raft_kv::backups::EtcdSnapshot;
 use raft_kv::certificates::Identity;
 use raft_kv::cluster::RaftRole;
 use raft_kv::config::FreeSpace;
@@ -208,7 +208,7 @@ async fn large(one: &TestCluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_is_a_backup_with_its_checksum() {
+async fn snapshot_has_the_format_of_etcd() {
     let one = TestCluster::start().await;
     for n in 0..50 {
         one.etcd.own_client().put(format!("k{n}"), vec![n; 4096]).await.unwrap();
@@ -221,7 +221,7 @@ async fn snapshot_is_a_backup_with_its_checksum() {
     assert_eq!(checksum.blob.as_ref(), digest::digest(&digest::SHA256, &whole).as_ref());
     let mut left = whole.len() as u64;
     for part in content {
-        assert!(part.blob.len() <= BLOB_BYTES);
+        assert!(part.blob.len() <= 32 * 1024);
         left -= part.blob.len() as u64;
         assert_eq!(part.remaining_bytes, left, "the checksum does not count");
     }
@@ -229,8 +229,8 @@ async fn snapshot_is_a_backup_with_its_checksum() {
     // Like a file of `etcdctl snapshot save`, with the checksum at the end.
     let file = one.dir.path().join("saved");
     std::fs::write(&file, [&whole[..], &checksum.blob].concat()).unwrap();
-    let summary = verify_backup(&file, None).unwrap();
-    assert_eq!((summary.info.revision, summary.file_bytes), (51, whole.len() as u64 + 32));
+    let summary = EtcdSnapshot::open(&file, None).unwrap().summary().clone();
+    assert_eq!((summary.revision, summary.versions), (51, 50));
     eventually_removed(&one).await;
 }
 

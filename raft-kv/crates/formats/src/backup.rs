@@ -1,7 +1,6 @@
 //! The format of backup files. A file has a header and parts of bounded size, each compressed,
 //! checksummed and optionally encrypted. The last part contains the checksum of the whole content.
-//! Zeros fill the file up to a multiple of 512 bytes. `docs/src/internals/disk-format.md` describes
-//! the format byte by byte.
+//! `docs/src/internals/disk-format.md` describes the format byte by byte.
 //!
 //! Memory use is limited to one part, whatever sizes a file claims. The reader returns only bytes
 //! whose part was checked, and succeeds only if the whole file is intact.
@@ -17,7 +16,7 @@ mod reader;
 mod writer;
 
 pub use reader::{BackupError, BackupReader, FileSummary};
-pub use writer::{BackupEncoding, BackupWriter, BlockWriter, plain_len};
+pub use writer::{BackupWriter, BlockWriter};
 
 const MAGIC: &[u8; 8] = b"RKVBACKU";
 const VERSION: u32 = 1;
@@ -27,8 +26,6 @@ const PART: usize = 256 * 1024;
 const FRAME: usize = 16;
 /// Bytes that encryption adds to a part.
 const TAG: usize = 16;
-/// The length of a file is a multiple of this, except for the checksum that etcd's clients append.
-pub const UNIT: u64 = 512;
 /// Maximum length of the file header.
 const MAX_HEAD: usize = 64 * 1024;
 const CONTENT: u8 = 1;

@@ -2,15 +2,15 @@
 
 use std::io::{self, Read};
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use raft_kv_net::pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, UNIT, VERSION,
-    about, checksum, digest_of,
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, VERSION, about,
+    checksum, digest_of,
 };
 use crate::messages::BackupInfo;
 
@@ -40,7 +40,7 @@ pub struct FileSummary {
     pub file: u64,
     /// Size of the content in bytes.
     pub content: u64,
-    /// SHA-256 of the file, without the checksum that etcd's clients append.
+    /// SHA-256 of the file.
     pub digest: Bytes,
 }
 
@@ -237,29 +237,12 @@ impl<R: Read> BackupReader<R> {
         Ok(())
     }
 
-    /// Checks the zeros at the end, and the SHA-256 that etcd's clients may have appended.
     fn check_end(&mut self) -> Result<(), BackupError> {
-        let start = self.source.offset;
-        let zeros = start.next_multiple_of(UNIT) - start;
-        let mut padding = vec![0; usize::try_from(zeros).expect("below 512")];
-        self.source.exact(&mut padding, "the padding at its end")?;
-        if padding.iter().any(|byte| *byte != 0) {
-            return Err(BackupError::damaged(start, "the padding at its end is not zero"));
-        }
-        let expect = self.source.digest.clone().finish();
-        self.whole = Bytes::copy_from_slice(expect.as_ref());
-        let at = self.source.offset;
-        let mut rest = Vec::new();
-        (&mut self.source.input)
-            .take(SHA256_OUTPUT_LEN as u64 + 1)
-            .read_to_end(&mut rest)
-            .map_err(|error| BackupError::Io(format!("reading it failed: {error}")))?;
-        self.source.offset += rest.len() as u64;
-        match rest.len() {
-            0 => Ok(()),
-            SHA256_OUTPUT_LEN if rest == expect.as_ref() => Ok(()),
-            SHA256_OUTPUT_LEN => Err(BackupError::damaged(at, "the SHA-256 appended to it is wrong")),
-            _ => Err(BackupError::damaged(at, "it has unexpected data after its end")),
+        self.whole = Bytes::copy_from_slice(self.source.digest.clone().finish().as_ref());
+        match (&mut self.source.input).take(1).read_to_end(&mut Vec::new()) {
+            Ok(0) => Ok(()),
+            Ok(_) => Err(BackupError::damaged(self.source.offset, "it has unexpected data after its end")),
+            Err(error) => Err(BackupError::Io(format!("reading it failed: {error}"))),
         }
     }
 

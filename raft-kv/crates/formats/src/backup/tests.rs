@@ -13,11 +13,11 @@ fn info(bytes: usize) -> BackupInfo {
     BackupInfo { cluster, member, revision: 3, version, bytes: bytes as u64, ..BackupInfo::default() }
 }
 
-fn written(content: &[u8], form: BackupEncoding<'_>) -> Vec<u8> {
-    let mut sealer = BackupWriter::new(Vec::new(), &info(content.len()), form).unwrap();
+fn written(content: &[u8], key: Option<&BackupKey>) -> Vec<u8> {
+    let mut sealer = BackupWriter::new(Vec::new(), &info(content.len()), key).unwrap();
     sealer.write_all(content).unwrap();
     let (file, len) = sealer.finish().unwrap();
-    assert_eq!((file.len() as u64, file.len() % 512), (len, 0));
+    assert_eq!(file.len() as u64, len);
     file
 }
 
@@ -28,17 +28,8 @@ fn read(file: &[u8], key: Option<&BackupKey>) -> Result<Vec<u8>, BackupError> {
     let _ = opener.read_to_end(&mut content);
     let totals = opener.finish()?;
     assert_eq!((totals.file, totals.content), (file.len() as u64, content.len() as u64));
-    let whole = file.len() - file.len() % 512;
-    assert_eq!(totals.digest, digest_of(&file[..whole]));
+    assert_eq!(totals.digest, digest_of(file));
     Ok(content)
-}
-
-fn forms(key: &BackupKey) -> [(BackupEncoding<'_>, Option<&BackupKey>); 3] {
-    [
-        (BackupEncoding::Plain, None),
-        (BackupEncoding::Compressed, None),
-        (BackupEncoding::Encrypted(key), Some(key)),
-    ]
 }
 
 /// Content of which half is compressible.
@@ -52,21 +43,14 @@ fn files_round_trip() {
     let key = BackupKey::generate();
     for len in [0, 1, 511, PART - 1, PART, PART + 1, 3 * PART + 17] {
         let content = content(len);
-        for (form, key) in forms(&key) {
-            let mut file = written(&content, form);
-            if matches!(form, BackupEncoding::Plain) {
-                assert_eq!(plain_len(&info(len)), file.len() as u64);
-            }
-            assert_eq!(read(&file, key).unwrap(), content, "{len} bytes, {form:?}");
-            // Clients of the etcd API append the SHA-256.
-            file.extend(digest_of(&file));
-            assert_eq!(read(&file, key).unwrap(), content);
-            let last = file.len() - 1;
-            file[last] ^= 1;
+        for key in [None, Some(&key)] {
+            let mut file = written(&content, key);
+            assert_eq!(read(&file, key).unwrap(), content, "{len} bytes");
+            file.push(0);
             assert!(matches!(read(&file, key), Err(BackupError::Damaged { .. })));
         }
     }
-    let small = written(&vec![7; 2 * PART], BackupEncoding::Compressed);
+    let small = written(&vec![7; 2 * PART], None);
     assert!(small.len() < PART / 10, "{}", small.len());
 }
 
@@ -74,13 +58,13 @@ fn files_round_trip() {
 fn encrypted_files_need_their_key() {
     let (key, other) = (BackupKey::generate(), BackupKey::generate());
     let content = b"a secret that is told from noise".repeat(20);
-    let file = written(&content, BackupEncoding::Encrypted(&key));
+    let file = written(&content, Some(&key));
     assert!(!file.windows(8).any(|part| part == b"a secret"));
     for wrong in [None, Some(&other)] {
         let Err(BackupError::Rejected(rejection)) = read(&file, wrong) else { panic!("it opened") };
         assert!(rejection.to_string().contains("key"), "{rejection}");
     }
-    let forged = read(&written(&content, BackupEncoding::Compressed), Some(&key));
+    let forged = read(&written(&content, None), Some(&key));
     assert!(matches!(forged, Err(BackupError::Rejected(_))), "with a key, every file must be encrypted");
 }
 
@@ -88,7 +72,7 @@ fn encrypted_files_need_their_key() {
 #[test]
 fn parts_of_encrypted_files_cannot_be_rearranged() {
     let key = BackupKey::generate();
-    let file = written(&content(3 * PART), BackupEncoding::Encrypted(&key));
+    let file = written(&content(3 * PART), Some(&key));
     let head = 16 + u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize + 4;
     let mut parts = Vec::new();
     let mut at = head;
@@ -105,7 +89,6 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
             part[FRAME - 4..FRAME].copy_from_slice(&sum.to_le_bytes());
             forged.extend(part);
         }
-        forged.resize(forged.len().next_multiple_of(512), 0);
         forged
     };
     assert!(read(&put_together(&[0, 1, 2, 3]), Some(&key)).is_ok());
@@ -120,7 +103,7 @@ fn other_files_are_rejected() {
     for foreign in [&b""[..], b"short", &[1; 600], b"raft-kv copy 1 and some more"] {
         assert!(matches!(read(foreign, None), Err(BackupError::NotABackup(_))), "{foreign:?}");
     }
-    let mut newer = written(b"x", BackupEncoding::Compressed);
+    let mut newer = written(b"x", None);
     newer[8] = 2;
     let len = 16 + u32::from_le_bytes(newer[12..16].try_into().unwrap()) as usize;
     let sum = crc32c::crc32c(&newer[..len]).to_le_bytes();
@@ -140,7 +123,7 @@ proptest! {
     ) {
         let _ = read(&[MAGIC, &head[..]].concat(), None);
         // Random parts after an intact header.
-        let mut file = written(b"", BackupEncoding::Compressed);
+        let mut file = written(b"", None);
         file.truncate(20 + u32::from_le_bytes(file[12..16].try_into().unwrap()) as usize);
         file.extend(frame_of(len as usize, len as usize, CONTENT, LZ4));
         file.extend(&parts);
@@ -148,11 +131,11 @@ proptest! {
     }
 
     #[test]
-    fn changed_and_truncated_files_are_rejected(at: prop::sample::Index, bit in 0..8u8, len in 0..2 * PART, which in 0..3usize) {
+    fn changed_and_truncated_files_are_rejected(at: prop::sample::Index, bit in 0..8u8, len in 0..2 * PART, has_key: bool) {
         let key = BackupKey::generate();
-        let (form, key) = forms(&key)[which];
+        let key = has_key.then_some(&key);
         let content = content(len);
-        let file = written(&content, form);
+        let file = written(&content, key);
         let at = at.index(file.len());
         let mut bent = file.clone();
         bent[at] ^= 1 << bit;

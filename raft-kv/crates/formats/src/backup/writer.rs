@@ -2,45 +2,23 @@
 
 use std::io::{self, Write};
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use raft_kv_net::pki::{BACKUP_SALT_BYTES, BackupCipher, BackupKey};
 use raft_kv_types::codec::Wire;
 use rand::RngCore;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, UNIT, about, checksum, digest_of,
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, about, checksum, digest_of,
     frame_of, head_bytes,
 };
 use crate::messages::BackupInfo;
-
-/// How the parts of a file are stored.
-#[derive(Clone, Copy, Debug)]
-pub enum BackupEncoding<'a> {
-    /// Unchanged, so that the file length is known in advance.
-    Plain,
-    /// Compressed.
-    Compressed,
-    /// Compressed and encrypted.
-    Encrypted(&'a BackupKey),
-}
-
-/// The length of a [`BackupEncoding::Plain`] file with this content.
-pub fn plain_len(info: &BackupInfo) -> u64 {
-    let head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
-    let end = FileTrailer { content: 0, parts: 0, digest: vec![0; SHA256_OUTPUT_LEN].into() };
-    let frames = info.bytes.div_ceil(PART as u64) + 1;
-    let len =
-        head_bytes(&head).len() as u64 + frames * FRAME as u64 + info.bytes + end.to_bytes().len() as u64;
-    len.next_multiple_of(UNIT)
-}
 
 /// Writes a backup file.
 pub struct BackupWriter<W: Write> {
     out: W,
     part: Vec<u8>,
     number: u64,
-    compress: bool,
     cipher: Option<BackupCipher>,
     /// The digest of the file header.
     head: Vec<u8>,
@@ -50,36 +28,32 @@ pub struct BackupWriter<W: Write> {
 }
 
 impl<W: Write> BackupWriter<W> {
-    pub fn new(mut out: W, info: &BackupInfo, form: BackupEncoding<'_>) -> io::Result<Self> {
+    pub fn new(mut out: W, info: &BackupInfo, key: Option<&BackupKey>) -> io::Result<Self> {
         let mut head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
-        let cipher = match form {
-            BackupEncoding::Encrypted(key) => {
-                let mut salt = [0; BACKUP_SALT_BYTES];
-                rand::rng().fill_bytes(&mut salt);
-                let cipher = key.cipher(&salt);
-                head.salt = Bytes::copy_from_slice(&salt);
-                head.check = Bytes::copy_from_slice(&cipher.check());
-                Some(cipher)
-            }
-            BackupEncoding::Plain | BackupEncoding::Compressed => None,
-        };
+        let cipher = key.map(|key| {
+            let mut salt = [0; BACKUP_SALT_BYTES];
+            rand::rng().fill_bytes(&mut salt);
+            let cipher = key.cipher(&salt);
+            head.salt = Bytes::copy_from_slice(&salt);
+            head.check = Bytes::copy_from_slice(&cipher.check());
+            cipher
+        });
         let head = head_bytes(&head);
         out.write_all(&head)?;
         let mut digest = Context::new(&SHA256);
         digest.update(&head);
-        let compress = !matches!(form, BackupEncoding::Plain);
         let part = Vec::with_capacity(PART);
         let number = 0;
         let content = 0;
         let written = head.len() as u64;
         let head = digest_of(&head);
-        Ok(Self { out, part, number, compress, cipher, head, digest, content, written })
+        Ok(Self { out, part, number, cipher, head, digest, content, written })
     }
 
     fn put(&mut self, kind: u8, plain: &[u8]) -> io::Result<()> {
         let mut form = PLAIN;
         let mut body = Vec::new();
-        if self.compress && kind == CONTENT {
+        if kind == CONTENT {
             body = lz4_flex::block::compress(plain);
             form = LZ4;
         }
@@ -121,10 +95,8 @@ impl<W: Write> BackupWriter<W> {
         let digest = Bytes::copy_from_slice(self.digest.clone().finish().as_ref());
         let end = FileTrailer { content: self.content, parts: self.number, digest };
         self.put(END, &end.to_bytes())?;
-        let zeros = self.written.next_multiple_of(UNIT) - self.written;
-        self.out.write_all(&vec![0; usize::try_from(zeros).expect("below 512")])?;
         self.out.flush()?;
-        Ok((self.out, self.written + zeros))
+        Ok((self.out, self.written))
     }
 }
 

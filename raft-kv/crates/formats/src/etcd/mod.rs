@@ -15,7 +15,7 @@ mod tests;
 mod wal;
 mod writer;
 
-pub use bbolt::is_database;
+pub use bbolt::{Layout, is_database};
 pub use reader::EtcdReader;
 pub use schema::EtcdRecord;
 pub use wal::{WalEnd, read_wal};

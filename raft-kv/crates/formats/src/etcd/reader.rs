@@ -11,6 +11,7 @@ use super::bbolt::{Cursor, Database, Pair, SHA256_BYTES, damaged, read_failed, s
 use super::schema::{
     APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
     MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
+    WRITTEN_BY_RAFT_KV,
 };
 use crate::backup::BackupError;
 use crate::limits::MAX_RAISED_REVISION;
@@ -55,6 +56,11 @@ impl<R: Read + Seek> EtcdReader<R> {
     pub fn is_auth_enabled(&mut self) -> Result<bool, BackupError> {
         let decode = |value: &[u8]| matches!(value, [0 | 1]).then(|| value == [1]);
         Ok(self.setting(AUTH, AUTH_ENABLED, decode)?.unwrap_or_default())
+    }
+
+    /// Whether the data comes from raft-kv, so that its reserved keys are tasks and state.
+    pub fn is_from_raft_kv(&mut self) -> Result<bool, BackupError> {
+        Ok(self.setting(META, WRITTEN_BY_RAFT_KV, |_| Some(()))?.is_some())
     }
 
     /// The last entry of etcd's log that the database contains.

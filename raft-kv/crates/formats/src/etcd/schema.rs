@@ -20,6 +20,8 @@ pub const ALL_BUCKETS: [&str; 10] =
 pub const COMPACTIONS: [&str; 2] = ["finishedCompactRev", "scheduledCompactRev"];
 /// The key in [`META`] of the last entry of the log that the database contains.
 pub const APPLIED_INDEX: &str = "consistent_index";
+/// A key in [`META`] that etcd ignores and keeps.
+pub const WRITTEN_BY_RAFT_KV: &str = "writtenByRaftKv";
 /// A key in [`AUTH`].
 pub const AUTH_ENABLED: &str = "authEnabled";
 

@@ -43,11 +43,14 @@ fn sample() -> Vec<EtcdRecord> {
 }
 
 fn write(records: &[EtcdRecord]) -> Vec<u8> {
-    let mut writer = EtcdWriter::new(Cursor::new(Vec::new()));
-    for record in records {
-        writer.add(record.clone()).unwrap();
-    }
-    writer.finish(REVISION, true).unwrap().into_inner()
+    let pass = |mut writer: EtcdWriter| {
+        records.iter().for_each(|record| writer.add(record.clone()).unwrap());
+        writer.finish(REVISION, true).unwrap()
+    };
+    let layout = pass(EtcdWriter::new(None).unwrap());
+    let mut file = Vec::new();
+    pass(EtcdWriter::new(Some((&mut file, layout))).unwrap());
+    file
 }
 
 fn without_checksum(mut file: Vec<u8>) -> Vec<u8> {

@@ -2,27 +2,34 @@
 //!
 //! The snapshot names no storage version, because a release of etcd rejects that of a newer one.
 
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 
 use prost::Message;
 use raft_kv_types::{KeyValue, Permission, PermissionKind, Revision};
 
-use super::bbolt::{DatabaseWriter, sha256};
+use super::bbolt::{DatabaseWriter, Layout};
 use super::schema::{
     ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
     META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage, UserOptionsMessage,
+    WRITTEN_BY_RAFT_KV,
 };
 
-/// A snapshot that is being written.
-pub struct EtcdWriter<W> {
-    database: DatabaseWriter<W>,
+/// A snapshot that is being written, from its first byte to its last.
+pub struct EtcdWriter<'a> {
+    database: DatabaseWriter<&'a mut dyn Write>,
+    layout: Option<Layout>,
     last_change: RevisionKey,
 }
 
-impl<W: Read + Write + Seek> EtcdWriter<W> {
-    /// Begins a snapshot in an empty file.
-    pub fn new(file: W) -> Self {
-        Self { database: DatabaseWriter::new(file, &ALL_BUCKETS), last_change: RevisionKey::default() }
+impl<'a> EtcdWriter<'a> {
+    /// Begins a snapshot. Its layout is the result of a first pass without an output, with records of the same sizes.
+    pub fn new(out: Option<(&'a mut dyn Write, Layout)>) -> io::Result<Self> {
+        let layout = out.as_ref().map(|(_, layout)| *layout);
+        Ok(Self {
+            database: DatabaseWriter::new(out, &ALL_BUCKETS)?,
+            layout,
+            last_change: RevisionKey::default(),
+        })
     }
 
     /// Adds a record. Users and roles must be ordered by name, leases by their IDs as unsigned numbers, and
@@ -60,7 +67,7 @@ impl<W: Read + Write + Seek> EtcdWriter<W> {
     }
 
     /// Completes the snapshot. `revision` is its current revision, and all older ones are compacted.
-    pub fn finish(mut self, revision: Revision, is_auth_enabled: bool) -> io::Result<W> {
+    pub fn finish(mut self, revision: Revision, is_auth_enabled: bool) -> io::Result<Layout> {
         if self.last_change.revision < revision {
             // `etcdutl` shows and bumps the revision of the last change. No client can watch the empty key.
             self.add_change(revision, &KeyValueMessage::default())?;
@@ -70,11 +77,12 @@ impl<W: Read + Write + Seek> EtcdWriter<W> {
             self.database.put(META, name.as_bytes(), &compacted.encode())?;
         }
         self.database.put(AUTH, AUTH_ENABLED.as_bytes(), &[is_auth_enabled.into()])?;
-        let mut file = self.database.finish()?;
-        let len = file.seek(SeekFrom::End(0))?;
-        let digest = sha256(&mut file, len)?;
-        file.write_all(digest.as_ref())?;
-        Ok(file)
+        self.database.put(META, WRITTEN_BY_RAFT_KV.as_bytes(), &[1])?;
+        let layout = self.database.finish()?;
+        if self.layout.is_some_and(|announced| announced != layout) {
+            return Err(io::Error::other("the records have changed since the first pass"));
+        }
+        Ok(layout)
     }
 }
 

@@ -13,6 +13,7 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::auth::UserRecord;
 use crate::history::raise_revision;
+use crate::kv::fences;
 use crate::limits::{MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_VALUE_BYTES, MIN_LEASE_TTL, ORCHESTRATION_PREFIX};
 use crate::machine::PreparedBatch;
 use crate::tables::format::{
@@ -36,6 +37,8 @@ pub struct ImportOptions {
     pub term: Term,
     /// Whether the data is a copy, which may be restored on other members, too.
     pub is_restore: bool,
+    /// Whether it may have tasks and state. If it has fences, one more revision closes them.
+    pub has_reserved_keys: bool,
     /// The time in milliseconds since 1970.
     pub now: i64,
 }
@@ -111,7 +114,7 @@ impl<S: StateStore> Import<S> {
 
     /// Begins the batch of a change. It removes the key's old value, if that is stored separately.
     fn supersede(&mut self, key: &Bytes, revision: Revision) -> Result<StateBatch, StorageFailure> {
-        if revision == self.options.revision && is_imported(key) {
+        if revision == self.options.revision && (self.options.has_reserved_keys || is_imported(key)) {
             self.last_changes.push(key.clone());
         }
         let old = self.machine.store.view(|view| load::<VersionRecord>(view, Table::Live, key))?;
@@ -123,11 +126,11 @@ impl<S: StateStore> Import<S> {
     /// Completes and flushes the state, and returns the number of keys. Rejects one that is reserved or too large.
     pub fn finish(mut self) -> StateResult<u64> {
         split_rejection((|| {
+            let ImportOptions { revision, is_restore, has_reserved_keys, now, .. } = self.options;
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                next = self.write(|batch| admit_keys(batch, &from))?;
+                next = self.write(|batch| admit_keys(batch, &from, has_reserved_keys))?;
             }
-            let ImportOptions { revision, is_restore, now, .. } = self.options;
             let last_changes = std::mem::take(&mut self.last_changes);
             self.write(|batch| {
                 if is_restore {
@@ -136,6 +139,7 @@ impl<S: StateStore> Import<S> {
                 log_changes(batch, revision, last_changes)?;
                 raise_revision::raise(batch, revision, now)
             })?;
+            self.write(|batch| fences::close_all(batch, revision + 1))?;
             self.machine.store.flush()?;
             Ok(self.machine.usage().keys)
         })())
@@ -156,14 +160,18 @@ impl<S: StateStore> Import<S> {
 }
 
 /// Checks and counts some keys, and attaches them to their leases. Returns the key to continue with.
-fn admit_keys(batch: &mut ApplyBatch, from: &[u8]) -> Result<Option<Bytes>, ApplyError> {
+fn admit_keys(
+    batch: &mut ApplyBatch,
+    from: &[u8],
+    has_reserved_keys: bool,
+) -> Result<Option<Bytes>, ApplyError> {
     let mut pairs = batch.view().scan(Table::Live, from, None);
     let step = pairs.by_ref().take(STEP_KEYS).collect::<Result<Vec<_>, _>>()?;
     let next = pairs.next().transpose()?.map(|(key, _)| key);
     drop(pairs);
     for (key, record) in step {
         let stored: VersionRecord = decode(Table::Live, record)?;
-        check_key(&key, stored.value_len())?;
+        check_key(&key, stored.value_len(), has_reserved_keys)?;
         batch.state.used.put(&key, None, stored.value_len())?;
         if lease::exists(batch.view(), stored.lease)? {
             lease::hold(&mut batch.overlay, stored.lease, &key, stored.value_len())?;
@@ -176,8 +184,8 @@ fn admit_keys(batch: &mut ApplyBatch, from: &[u8]) -> Result<Option<Bytes>, Appl
     Ok(next)
 }
 
-fn check_key(key: &[u8], value_bytes: usize) -> Result<(), Rejection> {
-    let why = if !is_imported(key) {
+fn check_key(key: &[u8], value_bytes: usize, has_reserved_keys: bool) -> Result<(), Rejection> {
+    let why = if !has_reserved_keys && !is_imported(key) {
         format!("the prefix {ORCHESTRATION_PREFIX} is reserved for tasks and state")
     } else if key.len() > MAX_KEY_BYTES {
         format!("it has {} bytes, the limit is {MAX_KEY_BYTES}", key.len())

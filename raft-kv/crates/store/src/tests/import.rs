@@ -12,7 +12,8 @@ fn imported(
     fill: impl FnOnce(&mut Import<MemoryStore>) -> Result<(), StorageFailure>,
 ) -> Result<Bench, Rejection> {
     let store = Bench::new().machine.store().clone();
-    let options = ImportOptions { revision: LAST, term: 1, is_restore: false, now: 0 };
+    let options =
+        ImportOptions { revision: LAST, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
     fill(&mut import).unwrap();
     import.finish().unwrap().map(|_| Bench::open(store))

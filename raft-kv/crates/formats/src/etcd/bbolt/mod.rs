@@ -10,3 +10,4 @@ pub use layout::is_database;
 pub(super) use layout::{SHA256_BYTES, damaged, read_failed, sha256};
 pub(super) use reader::{Cursor, Database, Pair};
 pub(super) use writer::DatabaseWriter;
+pub use writer::Layout;

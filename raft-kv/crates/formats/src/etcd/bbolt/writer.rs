@@ -1,8 +1,9 @@
 //! Writes a new database from the leaves up. Only the last page of each level of each bucket is in memory.
 
 use std::collections::BTreeMap;
-use std::io::{self, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::BufMut;
 
 use super::layout::{BRANCH_PAGE, BUCKET_FLAG, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_PAGE, Meta};
@@ -14,16 +15,36 @@ const MAX_CHILDREN: usize = 120;
 /// bbolt panics when it deletes a key below a branch with fewer children.
 const MIN_CHILDREN: usize = 2;
 
+/// What the first pages of a database say about the rest. It depends only on the sizes of the keys and values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+impl Layout {
+    /// The size of the database in bytes, without the checksum.
+    pub fn bytes(self) -> u64 {
+        self.pages * PAGE_BYTES as u64
+    }
+}
+
 pub struct DatabaseWriter<W> {
     pages: PageWriter<W>,
     buckets: BTreeMap<&'static str, Tree>,
 }
 
-impl<W: Write + Seek> DatabaseWriter<W> {
-    /// Begins a database with these buckets in an empty file.
-    pub fn new(file: W, buckets: &[&'static str]) -> Self {
-        let buckets = buckets.iter().map(|name| (*name, Tree::default())).collect();
-        Self { pages: PageWriter { file, next_id: META_PAGES }, buckets }
+impl<W: Write> DatabaseWriter<W> {
+    /// Begins a database with these buckets. Without an output, it only finds the layout.
+    pub fn new(out: Option<(W, Layout)>, buckets: &[&'static str]) -> io::Result<Self> {
+        let (out, layout) = out.unzip();
+        let Layout { root, pages: count } = layout.unwrap_or(Layout { root: 0, pages: 0 });
+        let mut pages = PageWriter { out: out.map(|out| (out, Context::new(&SHA256))), next_id: 0 };
+        for transaction in 0..META_PAGES {
+            let meta = Meta { page_bytes: PAGE_BYTES as u32, root, pages: count, transaction };
+            pages.write(META_PAGE, 0, &meta.encode())?;
+        }
+        Ok(Self { pages, buckets: buckets.iter().map(|name| (*name, Tree::default())).collect() })
     }
 
     /// Adds a key, which must be greater than all others of its bucket.
@@ -31,8 +52,8 @@ impl<W: Write + Seek> DatabaseWriter<W> {
         self.buckets.entry(bucket).or_default().put(&mut self.pages, key, value)
     }
 
-    /// Completes the database, and returns its file.
-    pub fn finish(self) -> io::Result<W> {
+    /// Completes the database, and appends its SHA-256 after a flush.
+    pub fn finish(self) -> io::Result<Layout> {
         let Self { mut pages, buckets } = self;
         let mut names = Tree { flags: BUCKET_FLAG, ..Tree::default() };
         for (name, tree) in buckets {
@@ -40,25 +61,28 @@ impl<W: Write + Seek> DatabaseWriter<W> {
             names.put(&mut pages, name.as_bytes(), &[root.to_le_bytes(), [0; 8]].concat())?;
         }
         let root = names.finish(&mut pages)?;
-        let count = std::mem::take(&mut pages.next_id);
-        for transaction in 0..META_PAGES {
-            let meta = Meta { page_bytes: PAGE_BYTES as u32, root, pages: count, transaction };
-            pages.write(META_PAGE, 0, &meta.encode())?;
+        if let Some((mut out, digest)) = pages.out {
+            out.flush()?;
+            out.write_all(digest.finish().as_ref())?;
+            out.flush()?;
         }
-        Ok(pages.file)
+        Ok(Layout { root, pages: pages.next_id })
     }
 }
 
 struct PageWriter<W> {
-    file: W,
+    /// With the checksum so far. Without it, pages are only counted.
+    out: Option<(W, Context)>,
     next_id: u64,
 }
 
-impl<W: Write + Seek> PageWriter<W> {
+impl<W: Write> PageWriter<W> {
     /// Writes the next page, and returns its ID.
     fn write(&mut self, kind: u16, elements: usize, content: &[u8]) -> io::Result<u64> {
         let id = self.next_id;
         let pages = (HEADER_BYTES + content.len()).div_ceil(PAGE_BYTES);
+        self.next_id += pages as u64;
+        let Some((out, digest)) = &mut self.out else { return Ok(id) };
         let mut page = Vec::with_capacity(pages * PAGE_BYTES);
         page.put_u64_le(id);
         page.put_u16_le(kind);
@@ -66,9 +90,8 @@ impl<W: Write + Seek> PageWriter<W> {
         page.put_u32_le(pages as u32 - 1);
         page.put_slice(content);
         page.resize(pages * PAGE_BYTES, 0);
-        self.file.seek(SeekFrom::Start(id * PAGE_BYTES as u64))?;
-        self.file.write_all(&page)?;
-        self.next_id += pages as u64;
+        digest.update(&page);
+        out.write_all(&page)?;
         Ok(id)
     }
 
@@ -124,7 +147,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn put(&mut self, pages: &mut PageWriter<impl Write + Seek>, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn put(&mut self, pages: &mut PageWriter<impl Write>, key: &[u8], value: &[u8]) -> io::Result<()> {
         if self.leaf.last().is_some_and(|last| *last.key >= *key) {
             return Err(io::Error::other("the keys of a bucket are not in order"));
         }
@@ -138,7 +161,7 @@ impl Tree {
         Ok(())
     }
 
-    fn write_leaf(&mut self, pages: &mut PageWriter<impl Write + Seek>) -> io::Result<()> {
+    fn write_leaf(&mut self, pages: &mut PageWriter<impl Write>) -> io::Result<()> {
         let mut child = pages.leaf(&self.leaf, self.flags)?;
         self.leaf.clear();
         self.leaf_bytes = 0;
@@ -154,7 +177,7 @@ impl Tree {
     }
 
     /// Returns the root page.
-    fn finish(self, pages: &mut PageWriter<impl Write + Seek>) -> io::Result<u64> {
+    fn finish(self, pages: &mut PageWriter<impl Write>) -> io::Result<u64> {
         let mut child = pages.leaf(&self.leaf, self.flags)?;
         for mut level in self.levels {
             level.push(child);

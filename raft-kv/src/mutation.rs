@@ -57,8 +57,6 @@ raft_kv_types::mutations! {
     ServeRestoredAlone,
     /// A member without a token can take the place of a voter that is down.
     PeerReplacesVoter,
-    /// A member without a token can take an announced place from any address.
-    AdmitPeerFromAnywhere,
     /// The errors of a background task do not affect its health.
     IgnoreTaskErrors,
     /// The audit lines of changes are lost like other log lines.

@@ -109,20 +109,6 @@ fn is_own(listen: SocketAddr, machine: &[IpAddr], addr: SocketAddr) -> bool {
     addr.port() == listen.port() && (ip == own || (is_machine && !own.is_loopback()))
 }
 
-/// Rejects a member without a token that does not connect from its advertised address. A name may resolve differently
-/// later.
-pub(crate) async fn check_source(from: IpAddr, advertised: &str) -> Result<(), Error> {
-    let from = from.to_canonical();
-    let is_source = |addr: &SocketAddr| addr.ip() == from || (addr.ip().is_loopback() && from.is_loopback());
-    if resolve(advertised).await?.iter().any(is_source) || crate::mutation!(AdmitPeerFromAnywhere) {
-        return Ok(());
-    }
-    let why = format!(
-        "this member connects from {from}, but advertises {advertised}; if that is right, it needs a token"
-    );
-    Err(Error::NotDone(NotDone::Unreachable(why)))
-}
-
 /// The URL of the etcd API; empty if it is disabled.
 pub(crate) fn client_url(addresses: Option<&(SocketAddr, String)>) -> String {
     addresses.map_or(String::new(), |(_, advertised)| format!("https://{advertised}"))

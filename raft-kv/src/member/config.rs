@@ -372,7 +372,7 @@ setters!(Overrides {
 /// Admits members as etcd does: those of the first list, and those that [`member_add`](crate::Client::member_add)
 /// has announced. Each must connect from the address that it advertises.
 ///
-/// This is weaker than a token. Without certificates, any process at such an address can join, and gets all secrets.
+/// This is weaker than a token. Without certificates, any process can join in such a place, and gets all secrets.
 #[derive(Clone, Debug)]
 pub struct Peers {
     /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A new member that

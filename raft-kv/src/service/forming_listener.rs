@@ -19,7 +19,6 @@ use raft_kv_types::log_limit::LogLimit;
 use tokio::task::JoinSet;
 
 use super::connection::send_response;
-use crate::member::addresses::check_source;
 
 /// How long an announcement counts. Members repeat it several times in this time, so one that has
 /// stopped does not count for long.
@@ -174,14 +173,17 @@ impl FormingMembers {
         prover
             .verify_node(TokenClaim::Node, session, &proof)
             .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+        let formation = self.formation.clone();
+        let verified =
+            tokio::task::spawn_blocking(move || formation.prover.verify_source(from, &proof)).await;
+        verified
+            .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?
+            .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
         let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
             return Ok(Response::NoCluster { same_endpoints: true });
         };
         let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
         if same_endpoints {
-            if let Some(addr) = own_list.get(position as usize).filter(|_| !self.formation.has_token()) {
-                check_source(from, addr).await?;
-            }
             self.announcements.lock().add(position, can_create, now);
         } else {
             self.report_other_list(from);

@@ -60,7 +60,7 @@ pub(crate) async fn join_as_peer(
     session: &TlsSessionId,
     request: JoinRequest,
 ) -> ServiceResult {
-    let place = place_of_peer(&service.ca, service.peers.as_ref(), from, &request).await?;
+    let place = place_of_peer(&service.ca, service.peers.as_ref(), &request).await?;
     service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
     admit_new(service, request, Admission::Peer(place)).await
 }

@@ -1,7 +1,7 @@
 //! Admits members without a token, as etcd does.
 //!
-//! **Property:** such a member joins only in the place of an announced one, from the address of that one, and with a
-//! peer certificate if this member has one. So a member that was removed can't return by itself, and no voter is
+//! **Property:** such a member joins only in the place of an announced one, and with a
+//! peer certificate for its address if this member has one. So a member that was removed can't return by itself, and no voter is
 //! pushed out. A peer can't enroll clients. After a purge, no peer is admitted: the thief still has the certificates.
 //!
 //! The members of the first list are announced while the cluster forms. Later, the list admits nobody.
@@ -18,7 +18,6 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{Member, MemberRole, NodeId};
 
 use crate::ca::issue::Ca;
-use crate::member::addresses::check_source;
 use crate::member::config::Peers;
 use crate::member::context::random;
 use crate::mutation;
@@ -43,6 +42,7 @@ pub(super) async fn prove_to_peer(
     let respond = move || {
         let prover = PeerProver::read(certificates.as_ref()).map_err(|why| not_yet(why.to_string()))?;
         prover.verify_node(TokenClaim::Node, &session, &proof).map_err(not_yet)?;
+        prover.verify_source(from, &proof).map_err(not_yet)?;
         Ok(Response::FoundCluster { proof: prover.prove(TokenClaim::Member, &session) })
     };
     let response =
@@ -54,7 +54,6 @@ pub(super) async fn prove_to_peer(
 pub(super) async fn place_of_peer(
     ca: &Ca,
     peers: Option<&Peers>,
-    from: IpAddr,
     request: &JoinRequest,
 ) -> Result<NodeId, Error> {
     let JoinRequest { name, addr, kind, .. } = request;
@@ -81,7 +80,6 @@ pub(super) async fn place_of_peer(
             "it has joined before, but has no data now; run `etcdctl member remove` and `member add` first",
         );
     }
-    check_source(from, addr).await?;
     Ok(record.id)
 }
 

@@ -61,7 +61,7 @@ fn the_first_list_admits_each_member_once() {
 }
 
 #[test]
-fn a_peer_joins_only_from_its_address_and_only_other_peers() {
+fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
     let joins = |admits_peers: bool, addr: &str| {
         block_on(async {
             let dir = tempfile::tempdir().unwrap();
@@ -74,9 +74,7 @@ fn a_peer_joins_only_from_its_address_and_only_other_peers() {
             joined.is_ok()
         })
     };
-    assert!(joins(true, "127.0.0.1:1") && !joins(false, "127.0.0.1:1"));
-    let from_elsewhere = || joins(true, "192.0.2.1:1");
-    assert!(!from_elsewhere() && mutation::with(Some(mutation::AdmitPeerFromAnywhere), from_elsewhere));
+    assert!(joins(true, "192.0.2.1:1") && !joins(false, "127.0.0.1:1"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

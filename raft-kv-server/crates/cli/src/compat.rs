@@ -101,6 +101,7 @@ fn peer_certificates(compat: &CompatArgs) -> Option<PeerCertificates> {
         server,
         allowed_names: compat.peer_cert_allowed_cn.clone(),
         allowed_hosts: compat.peer_cert_allowed_hostname.clone(),
+        allows_any_source: compat.peer_skip_client_san_verification == Some(true),
     })
 }
 

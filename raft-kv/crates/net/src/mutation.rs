@@ -51,4 +51,6 @@ raft_kv_types::mutations! {
     TrustUnprovenServer,
     /// A member with peer certificates accepts a peer with any certificate.
     SkipPeerCertificate,
+    /// A peer certificate is accepted from an address that it does not name.
+    AdmitPeerFromAnywhere,
 }

@@ -4,6 +4,7 @@
 //! A proof is a chain, and a signature of what `pki/token_proof.rs` authenticates. So it is valid only on its own
 //! connection. It must never admit a member by itself: clients often have certificates of the same CA.
 
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use zeroize::Zeroizing;
 
 use crate::chain_verifier::{provider, root_store};
@@ -43,6 +45,8 @@ pub struct PeerCertificates {
     pub allowed_names: Vec<String>,
     /// Unless it is empty, the certificates of other members must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
+    /// Whether a member may connect from an address that its certificate does not name, as behind NAT.
+    pub allows_any_source: bool,
 }
 
 struct PeerProof {
@@ -151,6 +155,30 @@ impl PeerKeys {
     }
 }
 
+/// Whether a certificate names no host at all, or the one at `from`. The source is etcd's `checkCertSAN`.
+fn allows_source(leaf: &[u8], from: IpAddr) -> Option<bool> {
+    let (_, cert) = X509Certificate::from_der(leaf).ok()?;
+    let mut hosts = Vec::new();
+    let mut addresses = Vec::new();
+    for name in cert.subject_alternative_name().ok()?.iter().flat_map(|names| &names.value.general_names) {
+        match *name {
+            GeneralName::DNSName(host) => hosts.push(host),
+            GeneralName::IPAddress(&[a, b, c, d]) => addresses.push(IpAddr::from([a, b, c, d])),
+            GeneralName::IPAddress(bytes) => addresses.push(<[u8; 16]>::try_from(bytes).ok()?.into()),
+            _ => {}
+        }
+    }
+    if hosts.is_empty() || addresses.contains(&from) {
+        return Some(addresses.is_empty() || addresses.contains(&from));
+    }
+    let resolves =
+        |host: &&str| (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == from));
+    let is_named = |name: String| {
+        hosts.iter().any(|host| *host == name || (host.starts_with("*.") && name.ends_with(&host[1..])))
+    };
+    Some(dns_lookup::lookup_addr(&from).is_ok_and(is_named) || hosts.iter().any(resolves))
+}
+
 impl Prover for PeerProver {
     fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes {
         let message = proven(claim, session);
@@ -177,6 +205,23 @@ impl Prover for PeerProver {
         self.verify(&proven(claim, session), proof, None)
     }
 
+    fn verify_source(&self, from: IpAddr, proof: &Bytes) -> Result<(), String> {
+        if self.0.as_ref().is_none_or(|keys| keys.settings.allows_any_source)
+            || crate::mutation!(AdmitPeerFromAnywhere)
+        {
+            return Ok(());
+        }
+        let from = from.to_canonical();
+        let proof = PeerProof::from_bytes(proof.clone()).ok();
+        if proof.and_then(|proof| allows_source(proof.chain.first()?, from)) == Some(true) {
+            return Ok(());
+        }
+        Err(format!(
+            "the new member connects from {from}, which its peer certificate does not name; add that address, or start \
+             all members with --peer-skip-client-san-verification"
+        ))
+    }
+
     fn verify_member(&self, endpoint: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String> {
         let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
         self.verify(&proven(TokenClaim::Member, session), proof, Some(host))
@@ -197,6 +242,10 @@ mod tests {
 
     /// A peer at the host `peer`, with a CA of its own.
     fn peer(change: impl FnOnce(&mut PeerCertificates)) -> PeerProver {
+        peer_at(&["peer"], change)
+    }
+
+    fn peer_at(hosts: &[&str], change: impl FnOnce(&mut PeerCertificates)) -> PeerProver {
         let folder = tempfile::tempdir().unwrap();
         let write = |name: &str, pem: String| {
             std::fs::write(folder.path().join(name), pem).unwrap();
@@ -210,7 +259,10 @@ mod tests {
         )
         .unwrap();
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-        let cert = CertificateParams::new(["peer".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
+        let cert = CertificateParams::new(Vec::from_iter(hosts.iter().map(ToString::to_string)))
+            .unwrap()
+            .signed_by(&key, &ca)
+            .unwrap();
         let files = KeyPairFiles { cert: write("cert", cert.pem()), key: write("key", key.serialize_pem()) };
         let mut settings = PeerCertificates {
             ca: write("ca", ca.pem()),
@@ -218,6 +270,7 @@ mod tests {
             client: files,
             allowed_names: Vec::new(),
             allowed_hosts: Vec::new(),
+            allows_any_source: false,
         };
         change(&mut settings);
         PeerProver::read(Some(&settings)).unwrap()
@@ -254,5 +307,22 @@ mod tests {
         let mut replayed = PeerProof::from_bytes(own.prove(TokenClaim::Member, &other)).unwrap();
         replayed.signature = PeerProof::from_bytes(proof).unwrap().signature;
         own.verify_member("peer:1", &other, &replayed.to_bytes()).unwrap_err();
+    }
+
+    #[test]
+    fn a_certificate_that_names_hosts_is_accepted_only_from_them() {
+        let accepts = |hosts: &[&str], allows_any_source| {
+            let own = peer_at(hosts, |it| it.allows_any_source = allows_any_source);
+            own.verify_source([127, 0, 0, 1].into(), &own.prove(TokenClaim::Node, &SESSION)).is_ok()
+        };
+        for hosts in [&[][..], &["127.0.0.1"], &["192.0.2.1", "localhost"]] {
+            assert!(accepts(hosts, false), "{hosts:?}");
+        }
+        assert!(accepts(&["192.0.2.1"], true));
+        let from_elsewhere = || accepts(&["192.0.2.1"], false);
+        assert!(
+            !from_elsewhere()
+                && crate::mutation::with(Some(crate::mutation::AdmitPeerFromAnywhere), from_elsewhere)
+        );
     }
 }

@@ -57,6 +57,8 @@ pub struct CompatArgs {
     pub peer_cert_allowed_cn: Vec<String>,
     #[arg(long = "compat-peer-cert-allowed-hostname", value_delimiter = ',', hide = true)]
     pub peer_cert_allowed_hostname: Vec<String>,
+    #[arg(long = "compat-peer-skip-client-san-verification", hide = true)]
+    pub peer_skip_client_san_verification: Option<bool>,
 }
 
 impl CompatArgs {

@@ -73,6 +73,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "peer-client-key-file",
             "peer-cert-allowed-cn",
             "peer-cert-allowed-hostname",
+            "peer-skip-client-san-verification",
         ],
         Setting(
             "checked when a member joins, unless there is RAFT_KV_TOKEN. It then has a certificate of the cluster's own CA",
@@ -81,10 +82,6 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (
         &["peer-auto-tls", "self-signed-cert-validity"],
         NoEffect("members get certificates from the cluster's own CA, and renew them"),
-    ),
-    (
-        &["peer-skip-client-san-verification"],
-        Rejected(&[], "members behind NAT need a token in RAFT_KV_TOKEN; remove the option"),
     ),
     (&["initial-cluster-token"], NoEffect("each new cluster gets a random ID")),
     (&["strict-reconfig-check"], NoEffect("no change of the members can cost the quorum")),

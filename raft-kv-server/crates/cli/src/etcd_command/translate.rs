@@ -330,6 +330,7 @@ impl StartCommand<'_> {
         {
             self.problems.push(format!("--{option} is missing: members need it to verify each other"));
         }
+        self.add_switch("peer-skip-client-san-verification");
         let files = ["peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file"];
         for option in restrictions.into_iter().chain(files).filter(has) {
             self.set_compat(option, &options[option]);

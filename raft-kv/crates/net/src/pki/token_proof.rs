@@ -78,6 +78,14 @@ pub trait Prover: Send + Sync {
     fn verify_node(&self, claim: TokenClaim<'_>, session: &TlsSessionId, proof: &Bytes)
     -> Result<(), String>;
 
+    /// Checks that a node with this verified proof may connect `from` there. It can block, to resolve names.
+    ///
+    /// # Errors
+    /// The reason, for that node.
+    fn verify_source(&self, _from: std::net::IpAddr, _proof: &Bytes) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Checks the proof of the member that listens at `endpoint` (`host:port`).
     ///
     /// # Errors

@@ -55,6 +55,8 @@ raft_kv_types::mutations! {
     CreateWithoutListening,
     /// A restored member serves at once, although it was given a list of members.
     ServeRestoredAlone,
+    /// A new member serves alone although another cluster calls its address.
+    IgnoreCallers,
     /// A member without a token can take the place of a voter that is down.
     PeerReplacesVoter,
     /// The errors of a background task do not affect its health.

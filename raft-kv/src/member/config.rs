@@ -192,8 +192,11 @@ pub struct Tuning {
     /// [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the time of a slow sync, and the same on all
     /// members. Not stored: set it at each start.
     pub election_timeout: Duration,
-    /// How long a member with a cluster token listens for members of an existing cluster before it creates one.
+    /// How long a member with a cluster token or peers listens for members of an existing cluster before it serves a
+    /// new one.
     pub listen_before_create: Duration,
+    /// What messages call the setting that lists the members.
+    pub list_option: &'static str,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
     pub auth_token_ttl: Duration,
@@ -220,6 +223,7 @@ setters!(Tuning {
     max_lag: impl Into<Option<Duration>>,
     election_timeout: Duration,
     listen_before_create: Duration,
+    list_option: &'static str,
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
     quota: impl Into<Option<u64>>,
@@ -286,6 +290,7 @@ impl Default for Tuning {
             max_lag: None,
             election_timeout: limits::ELECTION_TIMEOUT,
             listen_before_create: limits::LISTEN_BEFORE_CREATE,
+            list_option: "--join",
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
             quota: None,

@@ -17,7 +17,7 @@ use raft_kv_types::{
 
 use super::auth::read_authorized;
 use super::context::{Service, needs_connection};
-use super::form_cluster::wait_for_voters;
+use super::gate::wait_for_voters;
 use super::origin::RequestOrigin;
 use super::{history, info, leases, maintenance, quota, retention, rollback_points, secret_objects, tenants};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};

@@ -5,13 +5,9 @@
 //! Only the first ordinary voter of the list creates a cluster, once every other member has announced
 //! that it has no data.
 //!
-//! **Property:** no acknowledged write is lost because members form a cluster again, and no two
-//! clusters of the same members acknowledge writes. Two rules ensure this:
-//!
-//! 1. No cluster is created while a member of the list has data. A member that has some never
-//!    announces itself, and no other process can put data into the directory of one that has none.
-//! 2. A new cluster accepts no changes until a majority of the other members of the list have joined. Each
-//!    of them belongs to one cluster, so that is true for one cluster at most.
+//! **Property:** no cluster is created while a member of the list has data. A member that has some never announces
+//! itself, and no other process can put data into the directory of one that has none. The new cluster then passes
+//! `gate.rs`.
 //!
 //! A cluster may also live on in members that are not in the list, such as spares. These keep reconnecting
 //! to the listed addresses. Cluster creation therefore waits for incoming connections, and queries their source
@@ -33,37 +29,27 @@
 //! - **A cluster does not know the token:** the new member stops with an error.
 //! - **A server responds that does not know the token:** it is not trusted. `pki/token_proof.rs` says
 //!   how the members notice.
-//! - **A member was started without the token and the list:** it has created a cluster of its own. When it
-//!   is started with them, it stops with an error.
 
 use std::future::ready;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::Joined;
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::{JoinToken, Keyring, MemberToken, NodeKey, Prover};
-use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{StateStore, StateView};
-use raft_kv_types::CLUSTER_TOKEN_ID;
-use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_net::pki::{JoinToken, NodeKey, Prover};
+use raft_kv_types::error::{Error, Rejection};
 use tokio::task::JoinSet;
 
 use super::create_member::NewMember;
 use super::forming_listener::{Formation, FormingListener};
-use super::node::Node;
 use super::wait_log::WaitLog;
-use crate::ca::readmit::ReadmissionToken;
-use crate::ca::tokens::belongs_to_cluster;
 use crate::member::addresses::own_endpoint;
-use crate::member::context::MemberContext;
 use crate::member::start_error::StartError;
 use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 
 /// Pause before a server is asked again.
-const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
 /// The entry of `endpoints` that is the address of this machine, if there is one. With `wait`, names
 /// that are not known yet are retried for as long as this process runs: one of them can be its own.
@@ -122,7 +108,7 @@ async fn ask(
     pause: Duration,
 ) -> (usize, Result<FoundServer, Error>) {
     tokio::time::sleep(pause).await;
-    let Formation { prover, endpoints, own, can_create } = &*formation;
+    let Formation { prover, endpoints, own, can_create, .. } = &*formation;
     let announcement = own.map(|position| Announcement { endpoints, position, can_create: *can_create });
     (position, find_cluster(&**prover, &endpoint, announcement).await)
 }
@@ -155,6 +141,7 @@ pub(super) async fn form_cluster(
         endpoints: endpoints.to_vec(),
         own: endpoints.iter().position(|endpoint| *endpoint == new.addr).filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
+        list_option: new.config.tuning.list_option,
     });
     let listener = FormingListener::open(new.config.listen_addr, formation.clone())?;
     let joined = join_or_create(new, &formation, &listener).await;
@@ -191,9 +178,10 @@ async fn join_or_create(
         if has_listened && !found_cluster && listener.is_creator() {
             if listed == 1 {
                 tracing::warn!(
-                    "creating a new cluster, because --join lists no other member and none has called. If this \
+                    "creating a new cluster, because {0} lists no other member and none has called. If this \
                      member belongs to an existing cluster, stop it now, empty its data directory, and add the \
-                     other members to --join"
+                     other members to {0}",
+                    formation.list_option
                 );
             }
             return Ok(None);
@@ -246,7 +234,7 @@ async fn join_or_create(
 
 /// What a member waits for that has neither joined nor created a cluster.
 fn describe_wait<'a>(
-    Formation { endpoints, own, can_create, .. }: &Formation,
+    Formation { endpoints, own, can_create, list_option, .. }: &Formation,
     addr: &str,
     missing: &[usize],
     obstacles: impl Iterator<Item = (&'a String, &'a Option<Obstacle>)>,
@@ -254,7 +242,7 @@ fn describe_wait<'a>(
     let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
             Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
-                "it has no data, but can't reach this member at {addr}, has --no-create, or --join lacks its own \
+                "it has no data, but can't reach this member at {addr}, only joins existing clusters, or {list_option} lacks its own \
                  address"
             ),
             Obstacle::NoData => "it has no data yet".to_owned(),
@@ -272,112 +260,18 @@ fn describe_wait<'a>(
             "a cluster, which the first ordinary voter of the list creates when all members run".to_owned()
         }
         None if endpoints.iter().any(|endpoint| endpoint == addr) => {
-            "a cluster to join; this member creates none, because of --no-create".to_owned()
+            "a cluster to join; its settings forbid this member to create one".to_owned()
         }
-        None => format!("a cluster; this member can't take part in creating it, because --join lacks {addr}"),
+        None => format!(
+            "a cluster; this member can't take part in creating it, because it only joins, or {list_option} lacks {addr}"
+        ),
     };
     if reasons.is_empty() { what } else { format!("{what} ({})", reasons.join("; ")) }
-}
-
-/// Rejects a member that has a cluster of its own, although its settings name the members of another one.
-/// It was started before it had them. If it served clients, they would write to different clusters.
-///
-/// Without a token, nothing proves that `others` belong to another cluster, so there is only a warning.
-pub(super) fn check_own_cluster(
-    data_dir: &Path,
-    state: &StateDb,
-    keyring: &Keyring,
-    others: &[String],
-    token: Option<&ReadmissionToken>,
-) -> Result<(), StartError> {
-    let token = token.and_then(|token| token.text.0.parse::<MemberToken>().ok());
-    if others.is_empty() || !state.view(|view| is_started_too_early(view, keyring, token.as_ref()))? {
-        return Ok(());
-    }
-    let dir = data_dir.display().to_string();
-    let why = format!(
-        "this member has a cluster of its own, because it was started before `join` was set. To join the \
-         other members, move its data away and start it again: `mv {dir} {dir}.old`. To keep its data \
-         instead, start it without `join`"
-    );
-    if token.is_some() {
-        return Err(StartError::DataDir { dir, why });
-    }
-    tracing::warn!("{why}");
-    Ok(())
-}
-
-/// Whether the state is that of a cluster that never had another member, and that none can join with the
-/// token.
-fn is_started_too_early(
-    view: &dyn StateView,
-    keyring: &Keyring,
-    token: Option<&MemberToken>,
-) -> Result<bool, StorageFailure> {
-    if !raft_kv_store::read::holds_state(view)?
-        || raft_kv_store::read::joined_members(view)? > 1
-        || raft_kv_store::read::had_other_members(view)?
-    {
-        return Ok(false);
-    }
-    Ok(match token {
-        Some(token) => !belongs_to_cluster(token, view, keyring)?,
-        // A restored member is the one that the others should join.
-        None if raft_kv_store::read::epoch(view)? > 1 => false,
-        None => raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
-    })
-}
-
-/// The number of voters and standbys with which a new cluster accepts changes: the first member, and a majority of
-/// the others. `members` is the length of the list.
-pub(super) fn voters_of_new_cluster(members: usize) -> usize {
-    if members < 2 { 1 } else { (members - 1) / 2 + 2 }
-}
-
-/// Waits until the cluster accepts changes, if this member knows that it is a new one. If that never
-/// happens, the operator notices it before there is any data.
-pub(super) async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
-    let member = &node.service.member;
-    let formed = async {
-        let mut log = WaitLog::new();
-        while let Ok(Some(voters)) = member.read(raft_kv_store::read::forming) {
-            log.write(|| format!("more members: the new cluster accepts changes when it has {voters}"));
-            tokio::time::sleep(PAUSE / 10).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        () = formed => Ok(()),
-        error = node.stopped() => Err(error.into()),
-    }
-}
-
-/// Waits until the cluster accepts changes.
-pub(super) async fn wait_for_voters(member: &MemberContext, timeout: Duration) -> Result<(), Error> {
-    let formed = async {
-        while !member.accepts_changes() {
-            tokio::time::sleep(PAUSE / 10).await;
-        }
-    };
-    tokio::time::timeout(timeout, formed).await.map_err(|_| {
-        let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
-                   them with empty data directories";
-        Error::NotDone(NotDone::Unreachable(why.into()))
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn two_clusters_of_the_same_members_never_have_enough_voters() {
-        for members in 2..=15 {
-            let others = voters_of_new_cluster(members) - 1;
-            assert!(2 * others > members - 1 && others < members, "{members}");
-        }
-        assert_eq!(voters_of_new_cluster(1), 1);
-    }
 
     #[test]
     fn waiting_members_say_what_is_missing() {
@@ -388,6 +282,7 @@ mod tests {
                 endpoints,
                 own,
                 can_create: true,
+                list_option: "--join",
             };
             let obstacles =
                 [None, Some(Obstacle::NoData), Some(Obstacle::Temporary("there is no response".into()))];

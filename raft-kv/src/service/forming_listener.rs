@@ -64,6 +64,8 @@ pub(super) struct Formation {
     pub(super) own: Option<usize>,
     /// Whether it is an ordinary voter.
     pub(super) can_create: bool,
+    /// See [`Tuning::list_option`](crate::Tuning::list_option).
+    pub(super) list_option: &'static str,
 }
 
 impl Formation {
@@ -196,8 +198,8 @@ impl FormingMembers {
         if let Some(omitted) = OTHER_LIST.admit() {
             tracing::warn!(
                 %from, omitted, own = self.formation.endpoints.join(","),
-                "a new member has another list of addresses in --join, so no cluster is created; give all \
-                 members the same list in the same order"
+                "a new member has another list of addresses in {}, so no cluster is created; give all \
+                 members the same list in the same order", self.formation.list_option
             );
         }
     }
@@ -235,7 +237,13 @@ mod tests {
     async fn another_token_does_not_end_the_wait_of_others() {
         let prover = Box::new(ClusterToken::generate().secret());
         let members = FormingMembers {
-            formation: Arc::new(Formation { prover, endpoints: Vec::new(), own: None, can_create: true }),
+            formation: Arc::new(Formation {
+                prover,
+                endpoints: Vec::new(),
+                own: None,
+                can_create: true,
+                list_option: "",
+            }),
             announcements: Mutex::new(Announcements(Vec::new())),
         };
         let session = TlsSessionId([7; 32]);

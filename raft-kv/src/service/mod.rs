@@ -16,6 +16,7 @@ pub(crate) mod dispatch;
 pub(crate) mod form_cluster;
 pub(crate) mod forming_listener;
 pub(crate) mod from_etcd;
+mod gate;
 pub(crate) mod history;
 mod info;
 pub(crate) mod join;

@@ -16,7 +16,7 @@ use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
 use super::context::Service;
-use super::form_cluster::wait_for_voters;
+use super::gate::wait_for_voters;
 use super::join::{RequestedMember, join, join_as_peer, rejoin};
 use super::origin::RequestOrigin;
 use super::peers::prove_to_peer;

@@ -20,15 +20,13 @@ use super::auth::AccessControl;
 use super::context::Service;
 use super::costly_writes::CostlyWrites;
 use super::create_member::{NewMember, open_parts, store_joined_member};
-use super::form_cluster::{
-    check_own_cluster, find_own_endpoint, form_cluster, join_cluster, voters_of_new_cluster,
-    wait_until_formed,
-};
+use super::form_cluster::{find_own_endpoint, form_cluster, join_cluster};
+use super::gate::{Gate, MemberList, voters_of_new_cluster};
 use super::node::Node;
 use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
 use super::request_queue::RequestQueue;
-use super::restored_member::{self, await_list, find_rival};
+use super::restored_member;
 use super::retention::RetentionTask;
 use super::{quota, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
@@ -72,7 +70,7 @@ struct Startup {
     client_endpoint: ClientEndpoint,
     signer: Option<Signer>,
     /// Addresses of other members, besides those that it remembers.
-    endpoints: Vec<String>,
+    list: MemberList,
     readmission: Option<Readmission>,
     /// Replace the member's labels, unless there are none.
     labels: MemberLabels,
@@ -83,7 +81,7 @@ impl Startup {
     fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
         let NewMember { config: Config { tuning, labels, peers, .. }, client_endpoint, signer, dir, .. } =
             new;
-        Self { dir, tuning, client_endpoint, signer, endpoints: Vec::new(), readmission, labels, peers }
+        Self { dir, tuning, client_endpoint, signer, list: MemberList::default(), readmission, labels, peers }
     }
 }
 
@@ -157,7 +155,13 @@ impl Node {
     ) -> Result<Self, StartError> {
         let prover = PeerProver::read(certificates.as_ref())?;
         if members.is_empty() {
-            return Self::create(config).await;
+            // Callers can't prove who they are, so only the gate can act on them.
+            let listening = config.tuning.listen_before_create;
+            let node = Self::create(config).await?;
+            return match tokio::time::timeout(listening, node.stopped()).await {
+                Ok(error) => Err(error.into()),
+                Err(_) => Ok(node),
+            };
         }
         let mut new = NewMember::prepare(config)?;
         new.client_endpoint.close();
@@ -218,9 +222,7 @@ impl Node {
         voters: usize,
     ) -> Result<Self, StartError> {
         let (node_config, keystore) = new.create_cluster(token, voters).await?;
-        let node = Self::run(Startup::of_new_member(new, None), node_config, keystore).await?;
-        wait_until_formed(&node).await?;
-        Ok(node)
+        Self::run(Startup::of_new_member(new, None), node_config, keystore).await
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -302,22 +304,16 @@ impl Node {
         }
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
-        let others = endpoints.clone();
-        let token = readmission.as_ref().map(|it| it.token.clone());
-        let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels, peers };
-        let node = Self::run(startup, node_config, keystore).await?;
-        tokio::select! {
-            biased;
-            formed = wait_until_formed(&node) => formed?,
-            rival = find_rival(&node, &others, earlier, token.as_ref().map(|token| &*token.0)) => return Err(rival),
-        }
-        Ok(node)
+        let list = MemberList { others: endpoints, earlier };
+        let startup = Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers };
+        Self::run(startup, node_config, keystore).await
     }
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
     async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
-        let Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels, peers: admitted } =
+        let Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers: admitted } =
             startup;
+        let endpoints = list.others.clone();
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
         let token = readmission
@@ -325,8 +321,7 @@ impl Node {
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
         let text = token.as_ref().map(|token| &*token.text.0);
-        await_list(&parts.state, &node, &keystore.keyring(), text, endpoints.len())?;
-        check_own_cluster(dir.path(), &parts.state, &keystore.keyring(), &endpoints, token.as_ref())?;
+        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, list, &tuning)?;
         // Load them again: a rejoin under a new id has replaced them.
         let credentials =
             renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;
@@ -354,7 +349,7 @@ impl Node {
             me: node.node,
             name: node.name.clone(),
             addr: node.advertise_addr.clone(),
-            listed: endpoints.clone(),
+            listed: admitted.as_ref().map_or(&endpoints, |peers| &peers.members).clone(),
             client_url: client_endpoint.url(),
             announced: AtomicBool::new(node.is_announced()),
             formed: AtomicBool::default(),
@@ -411,7 +406,9 @@ impl Node {
             });
         }
         let client_listener = Mutex::new(client_endpoint.listener);
-        Ok(Self { service, endpoint, served, tasks, dir, client_listener })
+        let mut node = Self { service, endpoint, served, tasks, dir, client_listener };
+        gate.pass(&mut node).await?;
+        Ok(node)
     }
 }
 

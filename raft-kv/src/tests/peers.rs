@@ -7,7 +7,7 @@ use raft_kv_net::PeerProver;
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::{MemberRole, NodeStanding};
 
-use super::support::{block_on, config, end, retried, tuning, wait_for_leader, wait_for_voters};
+use super::support::{block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters};
 use crate::config::Peers;
 use crate::service::create_member::NewMember;
 use crate::{Config, Node, StartError, mutation};
@@ -75,6 +75,31 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
         })
     };
     assert!(joins(true, "192.0.2.1:1") && !joins(false, "127.0.0.1:1"));
+}
+
+/// The first member of kubeadm lists only itself.
+#[test]
+fn a_member_that_lost_its_disk_serves_no_second_cluster() {
+    let stops = |patience| {
+        block_on(async {
+            let dir = tempfile::tempdir().unwrap();
+            let mut nodes = three(dir.path()).await;
+            let lost = nodes.remove(0);
+            let empty =
+                with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
+            end([lost]).await;
+            let second = retried(async || Node::start(empty.clone()).await).await;
+            let stops = tokio::time::timeout(patience, second.stopped()).await.is_ok();
+            drop(second);
+            let is_refused =
+                async || Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster");
+            until("it stays stopped", async || !stops || is_refused().await).await;
+            end(nodes).await;
+            stops
+        })
+    };
+    assert!(stops(Duration::from_secs(60)));
+    assert!(!mutation::with(Some(mutation::IgnoreCallers), || stops(crate::limits::LISTEN_BEFORE_CREATE)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

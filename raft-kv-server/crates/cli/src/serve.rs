@@ -155,8 +155,13 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .labels(MemberLabels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));
     if let Some(peers) = compat::peers(settings) {
-        // As in etcd, the members of the list alone decide on a new cluster.
-        return Ok(config.peers(peers).tuning(tuning(settings).listen_before_create(Duration::ZERO)));
+        let mut config = config.peers(peers);
+        // As in etcd, the members of a list alone decide on a new cluster. A member for local tests starts at once.
+        let is_local = |addr: &str| ["localhost:", "127.", "[::1]"].iter().any(|host| addr.starts_with(host));
+        if !settings.join.is_empty() || config.advertise_addr.as_deref().is_none_or(is_local) {
+            config.tuning.listen_before_create = Duration::ZERO;
+        }
+        return Ok(config);
     }
     let token_file = settings.token_file.as_deref();
     if !settings.join.is_empty() {
@@ -181,7 +186,9 @@ pub fn config(data_dir: &Path, listen: &ListenArgs, signer_args: &SignerArgs) ->
 fn tuning(settings: &Settings) -> Tuning {
     let usual = Tuning::default();
     let leaf_validity = settings.cert_validity.unwrap_or(usual.leaf_validity);
+    let list_option = if settings.compat.is_on() { "--initial-cluster" } else { usual.list_option };
     usual
+        .list_option(list_option)
         .leaf_validity(leaf_validity)
         .snapshot_rate(settings.snapshot_rate)
         .scrub_bytes_per_second(settings.scrub_rate)

@@ -124,6 +124,12 @@ impl<F: Files> RaftLog<F> {
         self.run
     }
 
+    /// Whether this is the first opening since the log was created.
+    pub fn is_first_run(&self) -> bool {
+        // Its creation has written the first marker.
+        self.run == 2
+    }
+
     /// Bytes of entries in memory.
     pub fn cached_bytes(&self) -> usize {
         self.cache_bytes

@@ -204,7 +204,7 @@ pub mod locks {
 /// What a member reports about itself, and what it measures.
 pub mod monitoring {
     pub use crate::member::metrics::MemberMetrics;
-    pub use crate::runtime::StageDurations;
+    pub use crate::runtime::{EventCounts, StageDurations};
     pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
     pub use raft_kv_net::PeerTraffic;
     pub use raft_kv_replica::pending_requests::ProposalCounts;

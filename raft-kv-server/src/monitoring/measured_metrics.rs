@@ -1,6 +1,8 @@
 //! What the member has measured, as metrics: durations, proposals, the traffic with the others, its CA
 //! and rollback points.
 
+use std::sync::atomic::Ordering;
+
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
@@ -13,6 +15,8 @@ use crate::telemetry::metrics::{Durations, Labeled, counter, gauge};
 /// Batches that take longer to apply are counted as slow, in seconds. This is a bound of the
 /// histograms; etcd's default is 0.1.
 const SLOW_APPLY: f64 = 0.128;
+/// The same for linearizable reads; etcd's is 0.5.
+const SLOW_READ: f64 = 0.512;
 
 /// The metrics of the member `own`.
 pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMetrics) {
@@ -23,6 +27,7 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     let slow = metrics.stages.apply.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_APPLY);
     let help = "Number of batches of log entries that took longer than 128 ms to apply";
     counter(registry, "etcd_server_slow_apply", help, slow.map(|(_, count)| count).sum());
+    events(registry, metrics);
     for (name, help, histogram) in [
         (
             "raft_kv_request_queue_duration_seconds",
@@ -72,6 +77,28 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
         let newest = metrics.points.iter().max().map_or(0, |created| to_seconds(*created));
         let help = "Time when the newest rollback point was created, in seconds since 1970; 0 for none";
         gauge(registry, "raft_kv_rollback_point_created_timestamp_seconds", help, newest);
+    }
+}
+
+fn events(registry: &mut Registry, MemberMetrics { stages, counts, .. }: &MemberMetrics) {
+    let slow = stages.read_index.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_READ);
+    let help = "Number of groups of linearizable reads that waited longer than 512 ms";
+    counter(registry, "etcd_server_slow_read_indexes", help, slow.map(|(_, count)| count).sum());
+    for (name, help, count) in [
+        ("etcd_mvcc_put", "Number of keys that this member has written", &counts.puts),
+        ("etcd_mvcc_delete", "Number of keys that this member has deleted", &counts.deletes),
+        (
+            "etcd_server_read_indexes_failed",
+            "Number of groups of linearizable reads that have failed",
+            &counts.failed_reads,
+        ),
+        (
+            "etcd_server_heartbeat_send_failures",
+            "How often the leader was too busy to send a heartbeat in time",
+            &counts.late_heartbeats,
+        ),
+    ] {
+        counter(registry, name, help, count.load(Ordering::Relaxed));
     }
 }
 

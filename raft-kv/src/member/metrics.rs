@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 
 use super::context::MemberContext;
 use super::data_dir::DAMAGED_FOLDER;
-use crate::runtime::StageDurations;
+use crate::runtime::{EventCounts, StageDurations};
 
 /// What a member has measured since its start. The histograms are those that it records into.
 #[derive(Clone, Debug)]
@@ -20,6 +20,8 @@ pub struct MemberMetrics {
     pub proposals: ProposalCounts,
     /// How long the stages of a request take.
     pub stages: StageDurations,
+    /// How often things have happened.
+    pub counts: std::sync::Arc<EventCounts>,
     /// How long changes of the state take.
     pub state: StateDurations,
     /// The traffic with each of the other members.
@@ -47,6 +49,7 @@ impl MemberContext {
         };
         Ok(MemberMetrics {
             proposals,
+            counts: self.runtime.counts.clone(),
             stages: self.runtime.durations().clone(),
             state: self.runtime.state().durations().clone(),
             peers: self.others.upgrade().map(|others| others.peers.traffic()).unwrap_or_default(),

@@ -178,6 +178,7 @@ pub(super) struct ApplyStage {
     /// Whether the last entries took longer than [`MAX_DIRECT_TIME`].
     pub(super) slow: Arc<AtomicBool>,
     pub(super) durations: Histogram,
+    pub(super) counts: Arc<super::durations::EventCounts>,
     /// The number of changes that the removal of old versions has not made up for.
     pub(super) uncollected_changes: usize,
 }
@@ -301,7 +302,7 @@ impl ApplyStage {
         mut report: ApplyReport,
         changes: Vec<RevisionEvents>,
     ) -> Result<(), StorageFailure> {
-        self.uncollected_changes += changes.iter().map(|change| change.events.len()).sum::<usize>();
+        self.uncollected_changes += self.counts.add(&changes);
         if report.raised {
             // Watchers read their events from the store, or learn that these are compacted.
             self.watches.replaced(report.revision);

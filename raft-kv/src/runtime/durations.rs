@@ -1,10 +1,11 @@
-//! How long the stages of a request take.
+//! How long the stages of a request take, and how often things happen.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use raft_kv_types::Index;
 use raft_kv_types::histogram::Histogram;
+use raft_kv_types::{EventKind, Index, RevisionEvents};
 
 /// The durations that the threads of a node measure. Clones record into the same histograms.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,34 @@ pub struct StageDurations {
     pub commit: Histogram,
     /// Applying a batch of committed entries.
     pub apply: Histogram,
+    /// Until a group of linearizable reads may proceed.
+    pub read_index: Histogram,
+}
+
+/// What the threads of a node have counted since its start.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct EventCounts {
+    /// Keys that were written, except by large rollbacks.
+    pub puts: AtomicU64,
+    /// Keys that were deleted, with the same exception.
+    pub deletes: AtomicU64,
+    /// Groups of linearizable reads that have failed.
+    pub failed_reads: AtomicU64,
+    /// How often the leader was so busy that it left out a heartbeat.
+    pub late_heartbeats: AtomicU64,
+}
+
+impl EventCounts {
+    /// Returns the number of the events.
+    pub(super) fn add(&self, changes: &[RevisionEvents]) -> usize {
+        let events = changes.iter().flat_map(|change| &change.events);
+        let all = events.clone().count();
+        let puts = events.filter(|event| event.kind == EventKind::Put).count();
+        self.puts.fetch_add(puts as u64, Ordering::Relaxed);
+        self.deletes.fetch_add((all - puts) as u64, Ordering::Relaxed);
+        all
+    }
 }
 
 /// Measures how long proposed entries take to be committed.

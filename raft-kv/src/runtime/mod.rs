@@ -27,7 +27,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
-pub use durations::StageDurations;
+pub use durations::{EventCounts, StageDurations};
 pub(crate) use history_searcher::OnFound;
 use own_kind::OwnKind;
 use parking_lot::Mutex;
@@ -88,6 +88,7 @@ pub struct NodeRuntime {
     log_stats: Arc<Mutex<LogStats>>,
     log_busy_since: Arc<Mutex<Option<Instant>>>,
     durations: StageDurations,
+    pub(crate) counts: Arc<EventCounts>,
     collected: watch::Receiver<Revision>,
     auth: watch::Receiver<u64>,
     auth_enabled: Arc<AtomicBool>,
@@ -162,6 +163,7 @@ impl NodeRuntime {
         let log_stats = Arc::new(Mutex::new(LogStats::default()));
         let inbox_bytes = Arc::new(AtomicUsize::new(0));
         let durations = StageDurations::default();
+        let counts = Arc::new(EventCounts::default());
 
         let shared_log = log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
         let log_busy_since = shared_log.busy_since.clone();
@@ -184,6 +186,7 @@ impl NodeRuntime {
             flush: None,
             slow: Arc::default(),
             durations: durations.apply.clone(),
+            counts: counts.clone(),
             uncollected_changes: 0,
         }));
         let raft_thread = raft_thread::RaftThread {
@@ -204,6 +207,7 @@ impl NodeRuntime {
             traced: Default::default(),
             next_ticket: 1,
             durations: durations.clone(),
+            counts: counts.clone(),
             commit_timer: Default::default(),
             wake: None,
             client_probe: client_probe::ClientProbe::new(tokio::runtime::Handle::current()),
@@ -230,6 +234,7 @@ impl NodeRuntime {
             log_stats,
             log_busy_since,
             durations,
+            counts,
             collected,
             auth,
             auth_enabled,

@@ -23,7 +23,7 @@ use tokio::time::{Instant as TimerInstant, sleep_until};
 
 use super::apply_thread::ApplyQueue;
 use super::client_probe::ClientProbe;
-use super::durations::{CommitTimer, StageDurations};
+use super::durations::{CommitTimer, EventCounts, StageDurations};
 use super::log_thread::LogQueue;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::stages::TracedRequests;
@@ -56,8 +56,8 @@ pub trait PeerTransport: Send + Sync + 'static {
 /// The callers that get the response to a request.
 pub(super) enum Callers {
     One(Answer),
-    /// Linearizable reads that were taken together.
-    Reads(Vec<Answer>),
+    /// Linearizable reads that were taken together at this time.
+    Reads(Vec<Answer>, Instant),
 }
 
 impl Callers {
@@ -65,7 +65,9 @@ impl Callers {
         // The clients may have given up.
         match self {
             Self::One(caller) => drop(caller.send(result)),
-            Self::Reads(callers) => callers.into_iter().for_each(|caller| drop(caller.send(result.clone()))),
+            Self::Reads(callers, _) => {
+                callers.into_iter().for_each(|caller| drop(caller.send(result.clone())))
+            }
         }
     }
 }
@@ -89,6 +91,7 @@ pub(super) struct RaftThread {
     pub(super) traced: TracedRequests,
     pub(super) next_ticket: Ticket,
     pub(super) durations: StageDurations,
+    pub(super) counts: Arc<EventCounts>,
     pub(super) commit_timer: CommitTimer,
     /// When to call the replica again, even without input.
     pub(super) wake: Option<Instant>,
@@ -125,6 +128,9 @@ impl RaftThread {
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
             if now >= next_tick {
                 next_tick = now + limits::TICK;
+                self.counts
+                    .late_heartbeats
+                    .fetch_add(self.leadership.borrow().ready.into(), Ordering::Relaxed);
             }
             if let Err(error) = self.handle(inputs).await {
                 return self.end(error).await;
@@ -204,7 +210,7 @@ impl RaftThread {
                     }
                     let callers = reads.into_iter().map(|(_, answer)| answer).collect();
                     let deadline = now - self.clock + self.read_timeout;
-                    let ticket = self.ticket(Callers::Reads(callers));
+                    let ticket = self.ticket(Callers::Reads(callers, now));
                     requests.push(LocalRequest { ticket, deadline, request: NodeRequest::Barrier });
                 }
                 RaftThreadMessage::Input(input) => {
@@ -279,6 +285,10 @@ impl RaftThread {
         }
         for (ticket, result) in effects.answers {
             if let Some(callers) = self.callers.remove(&ticket) {
+                if let Callers::Reads(_, taken) = callers {
+                    self.durations.read_index.record(taken.elapsed());
+                    self.counts.failed_reads.fetch_add(result.is_err().into(), Ordering::Relaxed);
+                }
                 callers.send(result);
             }
         }

@@ -48,7 +48,7 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 /// The fuzz target. A database is longer than most inputs, so the input is also used as changes of a valid one.
 pub fn etcd_files(bytes: &[u8]) {
-    let _ = read_wal(bytes);
+    let _ = read_wal(bytes, 0);
     check(bytes);
     let mut file = DATABASE.clone();
     for change in bytes.chunks_exact(4) {
@@ -83,6 +83,7 @@ fn check(file: &[u8]) {
 fn read_all(file: &[u8]) -> Option<Content> {
     let mut reader = EtcdReader::open(Cursor::new(file)).ok()?;
     let _ = reader.members();
+    let _ = reader.digest(false);
     let _ = reader.applied_index();
     let _ = reader.is_auth_enabled();
     let mut records = Vec::new();

@@ -6,13 +6,15 @@ use std::io::BufReader;
 use std::path::Path;
 
 use raft_kv_formats::backup::BackupError;
-use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, is_database, read_wal};
+use raft_kv_formats::etcd::{EtcdReader, EtcdRecord, WalEnd, is_database, read_wal};
+use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::Revision;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::location::{Location, invalid_backup};
 use super::summary::backup_error;
+use crate::member::files::failed;
 use crate::member::start_error::StartError;
 
 /// What a snapshot in etcd's format contains.
@@ -80,29 +82,23 @@ impl EtcdSnapshot {
         &self.summary
     }
 
-    /// Says why this database may lack writes of its cluster, now or later. Returns `None` if it belongs to the
-    /// only member, and contains all of that member's write-ahead log in the folder `wal`. It blocks.
-    ///
-    /// # Errors
-    /// [`StartError::Storage`] if the database is damaged.
-    pub fn why_incomplete(&mut self, wal: &Path) -> Result<Option<String>, StartError> {
-        const RESTART: &str = "start etcd once, and stop it with SIGTERM while no client writes";
-        let members = self.reader.members().map_err(|error| backup_error(error, &self.location))?;
-        let applied = self.reader.applied_index().map_err(|error| backup_error(error, &self.location))?;
-        if members.len() > 1 {
-            return Ok(Some(format!("its cluster has {} members", members.len())));
-        }
-        Ok(match log_end(wal) {
-            Err(why) => {
-                Some(format!("its log {} can't be read: {why}; after a crash, {RESTART}", wal.display()))
-            }
-            Ok(end) if end.index > applied => Some(format!(
-                "etcd was not stopped cleanly, so its database has only {applied} of the {} entries of its log; \
-                 {RESTART}. With etcd 3.4, put any key just before you stop it",
-                end.index
-            )),
-            Ok(end) if members != [end.member] => Some("its member is not part of the cluster".into()),
-            Ok(_) => None,
+    /// Describes this database, whose log has this `end`. With `is_shared`, other members have the same log.
+    pub(crate) fn describe(
+        &mut self,
+        end: WalEnd,
+        members: Vec<String>,
+        is_shared: bool,
+    ) -> Result<EtcdDirectory, StartError> {
+        let failed = |error| backup_error(error, &self.location);
+        let cluster = (is_shared && end.has_run).then_some(end.cluster);
+        Ok(EtcdDirectory {
+            members,
+            cluster,
+            applied: self.reader.applied_index().map_err(failed)?,
+            last_write: end.last_write,
+            revision: self.summary.revision,
+            digest: self.reader.digest(cluster.is_none()).map_err(failed)?,
+            is_ready: false,
         })
     }
 
@@ -136,13 +132,35 @@ fn summarize(reader: &mut EtcdReader<File>) -> Result<EtcdSummary, BackupError> 
     })
 }
 
-struct LogEnd {
-    member: u64,
-    index: u64,
+/// A member, as etcd stores it.
+#[derive(Deserialize)]
+pub(crate) struct EtcdMember {
+    pub(crate) id: u64,
+    #[serde(rename = "peerURLs")]
+    urls: Vec<String>,
+    #[serde(rename = "isLearner", default)]
+    pub(crate) is_learner: bool,
+}
+
+impl EtcdMember {
+    /// The `host:port` of its first peer URL.
+    pub(crate) fn addr(&self) -> Option<String> {
+        Some(self.urls.first()?.split_once("://")?.1.trim_end_matches('/').to_owned())
+    }
+}
+
+/// Reads the members of a database, and nothing else.
+pub(crate) fn members_of(database: &Path) -> Result<Vec<EtcdMember>, StartError> {
+    let location = Location::from(database);
+    let file = File::open(database).map_err(failed(database, "opening it"))?;
+    let records = EtcdReader::open(file).and_then(|mut reader| reader.members());
+    let records = records.map_err(|error| backup_error(error, &location))?;
+    let members = records.iter().map(|record| serde_json::from_slice(record)).collect::<Result<_, _>>();
+    members.map_err(|error| invalid_backup(&location, format!("a record of a member is invalid: {error}")))
 }
 
 /// Reads the newest file of a write-ahead log. Its name is `SEQUENCE-FIRST_INDEX.wal`.
-fn log_end(wal: &Path) -> Result<LogEnd, String> {
+pub(crate) fn log_end(wal: &Path) -> Result<WalEnd, String> {
     let first_index =
         |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
     let mut newest = None;
@@ -152,9 +170,8 @@ fn log_end(wal: &Path) -> Result<LogEnd, String> {
     }
     let (name, first) = newest.ok_or("it has no files")?;
     let file = File::open(wal.join(&name)).map_err(|error| format!("{name}: {error}"))?;
-    let end = read_wal(BufReader::new(file)).map_err(|error| match error {
+    read_wal(BufReader::new(file), first).map_err(|error| match error {
         BackupError::Io(why) => format!("{name}: {why}"),
         _ => format!("{name} has a damaged or incomplete record"),
-    })?;
-    Ok(LogEnd { member: end.member, index: end.last_index.unwrap_or(first.saturating_sub(1)) })
+    })
 }

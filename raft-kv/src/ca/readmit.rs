@@ -52,7 +52,7 @@ impl ReadmissionToken {
         for endpoint in &self.endpoints {
             match find_cluster(&secret, endpoint, None).await {
                 Ok(FoundServer::Waiting { .. }) => is_waiting = true,
-                Ok(FoundServer::Member(_)) | Err(Error::Rejected(_)) => return false,
+                Ok(_) | Err(Error::Rejected(_)) => return false,
                 Err(_) => {}
             }
         }

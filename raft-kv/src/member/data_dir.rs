@@ -30,7 +30,8 @@ const CREATING_FILE: &str = "creating";
 const HAS_DATA: &[u8] = b"the files of a new member, which is incomplete\n";
 /// etcd needs a folder with this name. Without the file, it would start here and serve an empty store.
 pub(crate) const ETCD_GUARD_FILE: &str = "member";
-const ETCD_GUARD: &[u8] = b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
+pub(crate) const ETCD_GUARD: &[u8] =
+    b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
 /// Locked by the running process.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Tells the next start about damage that was found while the member ran.

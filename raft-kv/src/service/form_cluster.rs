@@ -142,6 +142,7 @@ pub(super) async fn form_cluster(
         own: endpoints.iter().position(|endpoint| *endpoint == new.addr).filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
         list_option: new.config.tuning.list_option,
+        converting: None.into(),
     });
     let listener = FormingListener::open(new.config.listen_addr, formation.clone())?;
     let joined = join_or_create(new, &formation, &listener).await;
@@ -204,6 +205,7 @@ async fn join_or_create(
                     Err(error) => Obstacle::Temporary(temporary(error)?),
                 }
             }
+            Ok(FoundServer::Converting(_)) => Obstacle::Temporary("it converts the data of etcd".into()),
             Ok(FoundServer::Waiting { same_endpoints: true }) => Obstacle::NoData,
             Ok(FoundServer::Waiting { same_endpoints: false }) => {
                 Obstacle::Temporary("it was started with another list of addresses".into())
@@ -283,6 +285,7 @@ mod tests {
                 own,
                 can_create: true,
                 list_option: "--join",
+                converting: None.into(),
             };
             let obstacles =
                 [None, Some(Obstacle::NoData), Some(Obstacle::Temporary("there is no response".into()))];

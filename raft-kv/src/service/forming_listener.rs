@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
 use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic};
@@ -66,6 +67,8 @@ pub(super) struct Formation {
     pub(super) can_create: bool,
     /// See [`Tuning::list_option`](crate::Tuning::list_option).
     pub(super) list_option: &'static str,
+    /// The data of etcd that it converts. It then announces nothing.
+    pub(super) converting: Mutex<Option<EtcdDirectory>>,
 }
 
 impl Formation {
@@ -181,6 +184,12 @@ impl FormingMembers {
         verified
             .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?
             .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+        if let Some(directory) = self.formation.converting.lock().clone() {
+            return Ok(Response::Converting {
+                proof: prover.prove(TokenClaim::Member, session),
+                directory: directory.into(),
+            });
+        }
         let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
             return Ok(Response::NoCluster { same_endpoints: true });
         };
@@ -243,6 +252,7 @@ mod tests {
                 own: None,
                 can_create: true,
                 list_option: "",
+                converting: Mutex::default(),
             }),
             announcements: Mutex::new(Announcements(Vec::new())),
         };

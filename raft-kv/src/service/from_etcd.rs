@@ -15,7 +15,7 @@ use raft_kv_types::{AuthChange, ClusterId, NodeId, Revision, SealedSecret};
 use serde::Serialize;
 
 use super::auth::check_hash;
-use super::create_member::{NewCluster, NewMember};
+use super::create_member::NewCluster;
 use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary};
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::blocking;
@@ -66,25 +66,20 @@ pub async fn restore_etcd_snapshot(
     let raise = plan.raise.unwrap_or_else(|| unused_revision(known, SystemTime::now()) - known);
     let revision = check_raise(known, raise)?;
     let source = Source { snapshot, revision, is_restore: true, keeps_passwords: !plan.new_secrets };
-    create(&config, source, plan.cluster_token.as_ref()).await
+    create(&config, source, plan.cluster_token.as_ref(), 1).await
 }
 
-/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. The database must be
-/// [complete](EtcdSnapshot::why_incomplete), and that etcd must not run again. The member serves alone; others can
-/// join with the cluster token in [`Config::join`].
-///
-/// # Errors
-/// Those of [`restore_etcd_snapshot`], and a token that is not a cluster token.
-pub async fn continue_from_etcd(
-    config: Config,
+/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. Its cluster accepts changes
+/// when it has this number of `voters`.
+pub(super) async fn continue_from_etcd(
+    config: &Config,
     database: EtcdSnapshot,
-) -> Result<ClusterFromEtcd, StartError> {
+    voters: usize,
+) -> Result<(), StartError> {
     let token = config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
-    // Its start must not fail after the conversion.
-    let NewMember { config, .. } = NewMember::prepare(config)?;
     let revision = database.summary().revision;
     let source = Source { snapshot: database, revision, is_restore: false, keeps_passwords: true };
-    create(&config, source, token.as_ref()).await
+    create(config, source, token.as_ref(), voters).await.map(drop)
 }
 
 /// The data of etcd, and what becomes of it.
@@ -99,6 +94,7 @@ async fn create(
     config: &Config,
     source: Source,
     token: Option<&ClusterToken>,
+    voters: usize,
 ) -> Result<ClusterFromEtcd, StartError> {
     provisional::check(config)?;
     let dir = DataDir::open(&config.data_dir, true)?;
@@ -107,7 +103,8 @@ async fn create(
     write_private(&dir.join(RESTORING_FILE), b"restoring the data of etcd\n")?;
     let backup = source.snapshot.summary().clone();
     let write = async {
-        let begun = NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, 1).await?;
+        let begun =
+            NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, voters).await?;
         let (keys, begun) = blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
         let revision = begun.state.view(read::current_revision)?;
         let made = provisional::node_config(config, begun.identity.cluster, begun.identity.node, new_secrets);

@@ -7,9 +7,10 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
+use raft_kv::backups::{convert_etcd_directory, holds_etcd, members_of_converted};
 use raft_kv::certificates::{UnlockKey, is_locked};
 use raft_kv::cluster::{MemberKind, MemberLabels, RaftRole};
-use raft_kv::config::{Overrides, Readmission, UnlockMode};
+use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::tls::ClientPolicy;
@@ -24,7 +25,6 @@ use sd_notify::NotifyState;
 use serde::Serialize;
 
 use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, Settings, SignerArgs, parse_duration};
-use crate::etcd_command::convert::convert;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::Summary;
@@ -41,24 +41,27 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Opens the member in the data directory. If there is none, a new member creates a cluster or joins
 /// one. Then runs the member.
-pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failure> {
+pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
     output.never_wait();
     variables::log_unknown();
     // Reading files can block. Until signals are watched, they end the process.
     let client_tls = check::client_tls(&settings)?;
-    convert(&settings.data_dir, || new_member(&settings)).await?;
-    let mut signals = Signals::new()?;
-    ignore_hangups()?;
-    let data_dir = &settings.data_dir;
-    let is_new = !raft_kv::config::holds_member(data_dir);
     // An existing member remembers its address.
-    if is_new || settings.listen.etcd_addr.is_some() {
+    if !holds_member(&settings.data_dir) || settings.listen.etcd_addr.is_some() {
         check::listeners(&settings).map_err(Failure::usage)?;
     }
     let policy = compat::client_policy(&settings)?;
     let mut monitoring = open_monitoring(&settings, policy.clone())?;
     // Fail before anything is written. While the member waits for its cluster, clients should try another one.
     drop(compat::client_sockets(&settings.compat)?);
+    let mut signals = Signals::new()?;
+    ignore_hangups()?;
+    let Some(converted) = signals.until_signal(convert(&mut settings, &monitoring)).await else {
+        return Ok(());
+    };
+    converted?;
+    let data_dir = &settings.data_dir;
+    let is_new = !holds_member(data_dir);
     let unlock_key = unlock_key(&settings, is_new)?;
     let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
     let key_from_input = unlock_key.clone().filter(|_| is_from_input);
@@ -101,6 +104,20 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
         Ok(())
     };
     serve(node, listener, key_from_input.as_ref(), signals, report_ready).await
+}
+
+/// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd had.
+async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Result<(), Failure> {
+    let is_alone = settings.compat.force_new_cluster == Some(true);
+    if holds_etcd(&settings.data_dir) {
+        monitoring.set_reason("the member converts the data of etcd, or waits for the others to compare it");
+        convert_etcd_directory(new_member(settings)?, is_alone).await?;
+        settings.no_create = true;
+    }
+    if !is_alone && let Some(members) = members_of_converted(&settings.data_dir)? {
+        settings.join = members;
+    }
+    Ok(())
 }
 
 /// Warns of settings for another kind of member than this one.

@@ -20,6 +20,7 @@
 #[allow(missing_docs)]
 pub mod backup;
 pub mod etcd;
+pub mod etcd_directory;
 pub mod info;
 pub mod limits;
 pub mod messages;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::pki::{JoinSecret, MemberToken, Prover, TokenClaim};
 use raft_kv_net::{MemberConnection, connect_first};
@@ -25,6 +26,8 @@ const TIMEOUT: Duration = DEFAULT_REQUEST_TIMEOUT.saturating_add(Duration::from_
 pub enum FoundServer {
     /// Its cluster knows the token. Requests can be sent on this connection to it.
     Member(MemberConnection),
+    /// It has the data of etcd, and compares it with that of the others.
+    Converting(Box<EtcdDirectory>),
     /// It waits for the cluster as well.
     Waiting {
         /// Whether it has the same list of endpoints.
@@ -65,11 +68,16 @@ pub async fn find_cluster(
         });
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?).map_err(printable)?;
+        let verify = |proof| {
+            secret
+                .verify_member(endpoint, &session, &proof)
+                .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))
+        };
         match response {
-            Response::FoundCluster { proof } => match secret.verify_member(endpoint, &session, &proof) {
-                Ok(()) => Ok(FoundServer::Member(connection)),
-                Err(why) => Err(Error::NotDone(NotDone::Unreachable(why))),
-            },
+            Response::FoundCluster { proof } => verify(proof).map(|()| FoundServer::Member(connection)),
+            Response::Converting { proof, directory } => {
+                verify(proof).map(|()| FoundServer::Converting(directory))
+            }
             Response::NoCluster { same_endpoints } => Ok(FoundServer::Waiting { same_endpoints }),
             other => Err(unexpected(&other)),
         }
@@ -106,7 +114,7 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
             |why: String| Err(Error::NotDone(NotDone::Unreachable(format!("{endpoint}: {why}"))));
         match find_cluster(secret, endpoint, None).await {
             Ok(FoundServer::Member(connection)) => Ok(connection),
-            Ok(FoundServer::Waiting { .. }) => unreachable("this member has no data yet".into()),
+            Ok(_) => unreachable("this member has no data yet".into()),
             Err(Error::NotDone(why)) => unreachable(why.to_string()),
             Err(error) => Err(error),
         }

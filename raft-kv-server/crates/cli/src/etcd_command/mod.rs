@@ -2,7 +2,6 @@
 //! a service. The options are translated to those of `raft-kv start`, with which the process then
 //! replaces itself.
 
-pub(crate) mod convert;
 mod translate;
 
 use std::ffi::{OsStr, OsString};
@@ -71,8 +70,8 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     reject_in(words.iter().map(OsString::from))?;
     let options = read_options(words)?;
     let data_dir = translate::data_dir(&options);
-    let has_member =
-        raft_kv::config::holds_member(Path::new(&data_dir)) || convert::is_needed(Path::new(&data_dir));
+    let has_member = raft_kv::config::holds_member(Path::new(&data_dir))
+        || raft_kv::backups::holds_etcd(Path::new(&data_dir));
     let stored = raft_kv::config::stored_config(Path::new(&data_dir)).ok();
     let last_addr = stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());
     let machine = Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, Member, Process, cli_on, free_address, new_member, path_str, raft_kv, run, spawn,
+    CommandOutput, Member, Process, cli_on, command, free_address, new_member, path_str, raft_kv, run, spawn,
     wait_for_success,
 };
 
@@ -189,7 +189,7 @@ fn directory_of_one_stopped_etcd_is_converted() {
     let added =
         etcd.client.text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
     etcd.process.stop().unwrap();
-    refuse(&["has 2 members", "raft-kv backup restore"]);
+    refuse(&["has a learner", "etcdutl snapshot restore"]);
 
     let etcd = Etcd::start(&dir, &[]);
     etcd.client.text(&format!("member remove {}", added.split_whitespace().nth(1).unwrap()));
@@ -215,4 +215,63 @@ fn directory_of_one_stopped_etcd_is_converted() {
     fs::create_dir(dir.join("converting")).unwrap();
     fs::rename(dir.join("state"), dir.join("converting/state")).unwrap();
     assert_eq!(start().unwrap().value("/app/a"), "3");
+}
+
+/// As with kubeadm, each member lists only itself and those before it.
+#[test]
+#[ignore = "needs etcd"]
+fn directories_of_three_members_become_one_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    let [urls, peers] = [(); 2].map(|()| [(); 3].map(|()| format!("http://{}", free_address())));
+    let names = ["a", "b", "c"];
+    let list =
+        |last: usize| Vec::from_iter((0..=last).map(|at| format!("{}={}", names[at], peers[at]))).join(",");
+    let etcd = |at: usize, list: &str| {
+        test_kit::etcd(names[at], &path(names[at]), &urls[at], &peers[at], list).unwrap()
+    };
+    let start = |at: usize| {
+        let mut start = command(&["etcd"]);
+        start.args(etcd(at, &list(at)).get_args());
+        spawn(start)
+    };
+    let clients = urls.each_ref().map(|url| Etcdctl(vec![format!("--endpoints={url}")]));
+    let all_have = |expected: &str| {
+        for client in &clients {
+            let found = wait_for_success("it serves", || client.run("get key --print-value-only", ""));
+            assert_eq!(found.stdout.trim(), expected);
+        }
+    };
+
+    let [a, b, c] = [0, 1, 2].map(|at| spawn(etcd(at, &list(2))));
+    all_have("");
+    a.stop().unwrap();
+    let first = start(0);
+    wait_for_success("two members write", || clients[1].run("put key late", ""));
+    b.stop().unwrap();
+    c.stop().unwrap();
+    let members = [first, start(1), start(2)];
+    all_have("late");
+    assert!(names.iter().all(|name| path(name).join("member.etcd/snap/db").exists()));
+
+    cli_on(&path("a"), &["state", "create", "service", "web", "--spec", "/dev/null"]).assert_success();
+    clients[0].text(&format!("snapshot save {}", path("saved").display()));
+    clients[0].text("put key new");
+    all_have("new");
+    drop(members);
+    for (name, peer) in names.iter().zip(&peers) {
+        fs::remove_dir_all(path(name)).unwrap();
+        let line = format!(
+            "snapshot restore {} --data-dir={} --name={name} --initial-advertise-peer-urls={peer} --initial-cluster={} \
+             --bump-revision=1000 --mark-compacted",
+            path("saved").display(),
+            path(name).display(),
+            list(2)
+        );
+        etcdutl(&Vec::from_iter(line.split(' '))).assert_success();
+    }
+    let _members = [0, 1, 2].map(start);
+    all_have("late");
+    cli_on(&path("c"), &["state", "show", "service", "web"]).assert_success();
+    clients[2].run("get key --rev=500", "").assert_fails(1, &["compacted"]);
 }

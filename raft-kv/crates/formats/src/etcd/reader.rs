@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message;
 use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
@@ -69,15 +70,32 @@ impl<R: Read + Seek> EtcdReader<R> {
         Ok(self.setting(META, APPLIED_INDEX, decode)?.unwrap_or_default())
     }
 
-    /// The IDs of the members, including learners.
-    pub fn members(&mut self) -> Result<Vec<u64>, BackupError> {
+    /// The records of the members, in JSON.
+    pub fn members(&mut self) -> Result<Vec<Bytes>, BackupError> {
         let mut members = Vec::new();
         let mut cursor = self.bucket(MEMBERS)?;
         while let Some(pair) = self.database.next(&mut cursor)? {
-            let id = u64::from_str_radix(&String::from_utf8_lossy(&pair.key), 16);
-            members.push(id.map_err(|_| invalid(MEMBERS, &pair))?);
+            members.push(pair.value);
         }
         Ok(members)
+    }
+
+    /// The SHA-256 of the records. Unless it `is_exact`, it has only what is equal on all members that have applied the
+    /// same entries: the changes since the last compaction. Each member removes the older ones at its own pace.
+    pub fn digest(&mut self, is_exact: bool) -> Result<Bytes, BackupError> {
+        let [_, begun] = COMPACTIONS;
+        let compacted = self.setting(META, begun, RevisionKey::decode)?.map_or(0, |key| key.revision);
+        let mut digest = Context::new(&SHA256);
+        for bucket in if is_exact { &[KEYS, LEASES, ROLES, USERS, AUTH][..] } else { &[KEYS] } {
+            let mut cursor = self.bucket(bucket)?;
+            while let Some(Pair { key, value, .. }) = self.database.next(&mut cursor)? {
+                if is_exact || RevisionKey::decode(&key).is_some_and(|key| key.revision > compacted) {
+                    digest.update(&key);
+                    digest.update(&value);
+                }
+            }
+        }
+        Ok(Bytes::copy_from_slice(digest.finish().as_ref()))
     }
 
     /// Passes all records to `take`: leases, roles, users, and then the changes of keys, the oldest first.

@@ -23,8 +23,12 @@ const MAX_RECORD_BYTES: u64 = 256 * 1024 * 1024;
 pub struct WalEnd {
     /// The ID of the member that wrote it.
     pub member: u64,
-    /// The index of its last entry, if it has one.
-    pub last_index: Option<u64>,
+    /// The ID of its cluster.
+    pub cluster: u64,
+    /// No entry after this index changes anything.
+    pub last_write: u64,
+    /// Whether etcd has run with it. `etcdutl snapshot restore` writes only changes of members, in term 1.
+    pub has_run: bool,
 }
 
 #[derive(Message)]
@@ -42,20 +46,27 @@ struct Record {
 struct Metadata {
     #[prost(uint64, tag = "1")]
     member: u64,
+    #[prost(uint64, tag = "2")]
+    cluster: u64,
 }
 
 #[derive(Message)]
 struct Entry {
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
 }
 
-/// Reads one file of the log.
+/// Reads one file of the log, whose entries begin at `first_index`.
 ///
 /// # Errors
 /// It can't be read, or a record is damaged or incomplete.
-pub fn read_wal(mut file: impl BufRead) -> Result<WalEnd, BackupError> {
-    let mut end = WalEnd::default();
+pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, BackupError> {
+    let mut end =
+        WalEnd { last_write: first_index.saturating_sub(1), has_run: first_index > 0, ..WalEnd::default() };
     let mut checksum = 0;
     let mut offset = 0;
     while !file.fill_buf().map_err(read_failed(offset))?.is_empty() {
@@ -77,8 +88,17 @@ pub fn read_wal(mut file: impl BufRead) -> Result<WalEnd, BackupError> {
         };
         match record.kind {
             _ if checksum != record.checksum => return Err(invalid()),
-            METADATA => end.member = Metadata::decode(record.data).map_err(|_| invalid())?.member,
-            ENTRY => end.last_index = Some(Entry::decode(record.data).map_err(|_| invalid())?.index),
+            METADATA => {
+                let Metadata { member, cluster } = Message::decode(record.data).map_err(|_| invalid())?;
+                end = WalEnd { member, cluster, ..end };
+            }
+            ENTRY => {
+                let Entry { term, index, data } = Message::decode(record.data).map_err(|_| invalid())?;
+                end.has_run |= term > 1;
+                // An entry replaces all that follow it. That of a new leader is empty.
+                end.last_write =
+                    if data.is_empty() { end.last_write.min(index.saturating_sub(1)) } else { index };
+            }
             _ => {}
         }
         offset += (length.len() + bytes.len()) as u64;

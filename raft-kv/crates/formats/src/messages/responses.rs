@@ -17,6 +17,7 @@ use raft_kv_types::{
 };
 use serde::Serialize;
 
+use crate::etcd_directory::EtcdDirectory;
 use crate::info::Info;
 
 /// The content of one kind of response.
@@ -95,6 +96,8 @@ responses! {
     32 => UndoPreview(preview: Box<UndoPreview>),
     33 => ArchivedRecords(records: ArchivedRecords),
     34 => Secret(content: Result<raft_kv_types::SecretBytes, raft_kv_types::Unreadable>),
+    /// The responding member has a data directory of etcd. The proof is as for `FoundCluster`.
+    35 => Converting { proof: Bytes, directory: Box<EtcdDirectory> },
 }
 
 // The results of commands and of requests to the certificate authority are one level deeper.

@@ -1,5 +1,8 @@
 //! A new cluster with the data of another store.
 
+use raft_kv_types::FenceRecord;
+use raft_kv_types::codec::Wire;
+
 use super::*;
 
 const LAST: Revision = 50;
@@ -11,9 +14,15 @@ fn version(key: &str, value: &str, mod_revision: Revision, lease: LeaseId) -> Ke
 fn imported(
     fill: impl FnOnce(&mut Import<MemoryStore>) -> Result<(), StorageFailure>,
 ) -> Result<Bench, Rejection> {
+    imported_with(false, fill)
+}
+
+fn imported_with(
+    has_reserved_keys: bool,
+    fill: impl FnOnce(&mut Import<MemoryStore>) -> Result<(), StorageFailure>,
+) -> Result<Bench, Rejection> {
     let store = Bench::new().machine.store().clone();
-    let options =
-        ImportOptions { revision: LAST, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
+    let options = ImportOptions { revision: LAST, term: 1, is_restore: false, has_reserved_keys, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
     fill(&mut import).unwrap();
     import.finish().unwrap().map(|_| Bench::open(store))
@@ -59,4 +68,14 @@ fn import_names_an_invalid_key_unless_it_was_deleted() {
         assert!(why.contains(expected), "{why}");
         assert!(imported(|import| import.put(kv.clone()).and_then(|()| import.delete(kv.key, 6))).is_ok());
     }
+}
+
+#[test]
+fn imported_fences_are_closed() {
+    let fence = |is_closed| FenceRecord { term: 7, is_closed }.to_bytes();
+    let open = KeyValue { value: fence(false), ..version("_rk/f/scheduler", "", 5, 0) };
+    let bench = imported_with(true, |import| import.put(open)).unwrap();
+    let closed = bench.get("_rk/f/scheduler", 0).unwrap();
+    assert_eq!((closed.value, closed.mod_revision), (fence(true), LAST + 1));
+    assert_eq!(bench.view(read::usage), bench.view(read::recount));
 }

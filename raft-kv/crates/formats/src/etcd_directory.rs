@@ -1,0 +1,120 @@
+//! Chooses the data directory with which a stopped cluster of etcd continues.
+//!
+//! **Property:** its database has every write that etcd has acknowledged. Such a write is in the logs of a majority. So
+//! it is enough that the logs with later writes, together with those that are lost, are fewer than a majority.
+
+use bytes::Bytes;
+use raft_kv_types::{Revision, wire_struct};
+
+/// What a member tells the others about its data directory of etcd.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EtcdDirectory {
+    /// The sorted addresses of all members.
+    pub members: Vec<String>,
+    /// The ID of the cluster whose log they share. A directory that was restored or ran alone has none.
+    pub cluster: Option<u64>,
+    /// The last entry of the log that the database contains.
+    pub applied: u64,
+    /// No later entry of the log changes anything.
+    pub last_write: u64,
+    /// The revision of the database.
+    pub revision: Revision,
+    /// Its digest, which is exact if there is no `cluster`.
+    pub digest: Bytes,
+    /// The chosen member has converted its data; another one has put its data aside.
+    pub is_ready: bool,
+}
+wire_struct!(EtcdDirectory { members, cluster, applied, last_write, revision, digest, is_ready });
+
+/// Returns the address of the member whose data is converted. `found` has the directories of all members that have one,
+/// in the order of their addresses.
+///
+/// # Errors
+/// Why none is certain to be complete.
+pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a str, String> {
+    let newest = found.iter().rev().max_by_key(|(_, directory)| directory.applied);
+    let &(chosen, newest) = newest.ok_or("no member has data")?;
+    for (addr, other) in found {
+        if other.members != newest.members {
+            let [own, others] = [newest, other].map(|it| it.members.join(", "));
+            return Err(format!("{chosen} has the members {own}, but {addr} has {others}"));
+        }
+        if other.cluster != newest.cluster {
+            return Err(format!(
+                "{chosen} and {addr} are from different clusters, or only one of them was restored"
+            ));
+        }
+        let is_behind =
+            newest.cluster.is_some() && other.applied < newest.applied && other.revision <= newest.revision;
+        if !is_behind && (other.revision, &other.digest) != (newest.revision, &newest.digest) {
+            return Err(format!(
+                "the data of {chosen} at revision {} differs from that of {addr} at revision {}",
+                newest.revision, other.revision
+            ));
+        }
+    }
+    let is_complete = match newest.cluster {
+        Some(_) => {
+            let covered = found.iter().filter(|(_, other)| other.last_write <= newest.applied).count();
+            2 * covered >= newest.members.len()
+        }
+        None => found.iter().all(|(_, other)| other.last_write <= other.applied),
+    };
+    if !is_complete {
+        return Err("etcd was not stopped cleanly, or too many directories are empty, so acknowledged writes may be in no \
+                    database. Start etcd once, and stop it with SIGTERM while no client writes. With etcd 3.4, put any \
+                    key just before you stop it"
+            .into());
+    }
+    Ok(chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MEMBERS: [&str; 3] = ["a", "b", "c"];
+
+    fn stopped(applied: u64, last_write: u64) -> EtcdDirectory {
+        let members = MEMBERS.map(String::from).into();
+        EtcdDirectory {
+            members,
+            cluster: Some(1),
+            applied,
+            last_write,
+            revision: applied as i64,
+            ..Default::default()
+        }
+    }
+
+    fn restored(digest: &'static str) -> EtcdDirectory {
+        EtcdDirectory { cluster: None, digest: digest.into(), ..stopped(3, 3) }
+    }
+
+    #[track_caller]
+    fn check(directories: &[EtcdDirectory], expected: Result<&str, &str>) {
+        match (choose_directory(&Vec::from_iter(MEMBERS.into_iter().zip(directories))), expected) {
+            (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
+            (chosen, _) => assert_eq!(chosen, expected.map_err(String::from)),
+        }
+    }
+
+    #[test]
+    fn a_write_that_a_majority_may_have_is_never_dropped() {
+        check(&[stopped(5, 5), stopped(7, 7), stopped(7, 9)], Ok("b"));
+        check(&[stopped(5, 5), stopped(7, 8), stopped(7, 9)], Err("not stopped cleanly"));
+        check(&[stopped(5, 7), stopped(7, 7)], Ok("b"));
+        check(&[stopped(5, 8), stopped(7, 7)], Err("not stopped cleanly"));
+        check(&[stopped(7, 7)], Err("empty"));
+    }
+
+    #[test]
+    fn directories_must_have_the_same_origin() {
+        check(&[restored("x"), restored("x"), restored("x")], Ok("a"));
+        check(&[restored("x")], Ok("a"));
+        check(&[restored("x"), restored("x"), restored("y")], Err("differs from that of c"));
+        check(&[restored("x"), restored("x"), stopped(9, 9)], Err("only one of them was restored"));
+        check(&[stopped(7, 7), EtcdDirectory { digest: "y".into(), ..stopped(7, 7) }], Err("differs"));
+        check(&[stopped(7, 7), EtcdDirectory { members: vec![], ..stopped(7, 7) }], Err("has the members"));
+    }
+}

@@ -93,6 +93,12 @@ pub const NODE: Need = Need {
     found: || is_installed("node") && is_installed("npm"),
     packages: &["nodejs", "npm"],
 };
+pub const POSTGRES: Need = Need {
+    what: "PostgreSQL",
+    why: "Patroni runs it during a migration from etcd",
+    found: || is_installed("pg_ctlcluster"),
+    packages: &["postgresql"],
+};
 pub const JSONNET: Need = Need {
     what: "jsonnet",
     why: "etcd's alerts and dashboards are written in it",

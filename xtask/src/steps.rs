@@ -76,8 +76,13 @@ const CI: &[Step] = &[
 
 const ALL: &[Step] = &[
     Step("the guides for operators", setup::GUIDES, |run| {
-        run.guides(&["members", "recovery", "theft", "migrate-from-etcd", "monitoring"])
+        run.guides(&["members", "recovery", "theft", "monitoring"])
     }),
+    Step(
+        "the guide for migration, with Patroni and PostgreSQL",
+        &[&ROOT, &GO, &NETWORK_TOOLS, &PYTHON, &setup::POSTGRES],
+        |run| run.guides(&["migrate-from-etcd"]),
+    ),
     Step("every etcdctl subcommand", &[&GO], |run| run.clients(&["etcdctl"])),
     Step("etcd's own tests", &[&ROOT, &GO, &NETWORK_TOOLS], |run| run.clients(&["etcd-tests"])),
     Step("etcd clients for Rust, Python and Node", &[&PYTHON, &NODE], |run| {
@@ -294,8 +299,9 @@ impl Run<'_> {
 
     /// Runs the shell blocks of these pages of the documentation.
     fn guides(&self, pages: &[&str]) -> Outcome {
+        let etcd = PathBuf::from(test_kit::etcdctl()?.get_program()).with_file_name("");
         let mut command = self.workspace.program(&self.workspace.root.join("jepsen/guides/run"));
-        counted(command.arg(self.shipped()?).arg(test_kit::etcdctl()?.with_file_name("")).args(pages))
+        counted(command.arg(self.shipped()?).arg(etcd).args(pages))
     }
 
     /// Runs other projects' clients. The packages that they install are kept in the build cache.

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 
 use crate::checker::fleet::{FleetChange, FleetEvent, RunningTask};
 
-/// The shortest interval that members allow.
-pub(crate) const HEARTBEAT: Duration = Duration::from_secs(1);
+/// Short, but enough for fifty workers of an unoptimized build to reconnect on two cores.
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(2);
 pub(crate) const WORKERS_PER_HOST: usize = 10;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;

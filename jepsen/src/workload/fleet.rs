@@ -32,7 +32,7 @@ pub static WORKLOAD: Workload = Workload {
 };
 
 /// Minimum duration of a fault. It outlasts even the extended sessions of a lost member.
-pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(8);
+pub const FAULT_DURATION: Duration = HEARTBEAT.saturating_mul(7);
 const HOSTS: usize = 5;
 const WORKERS: usize = HOSTS * WORKERS_PER_HOST;
 const REPLICAS: u64 = 6;

@@ -88,6 +88,7 @@ impl SessionExtender {
         let timeout = self.timeout;
         let any_session = RangeRequest::new(KeyFamily::Session.keys()).limit(1).serializable();
         let (header, found) = local.range(any_session).await?;
+        self.lost.begin_round(self.began.elapsed());
         if !found.kvs.is_empty() {
             let members = local.members().await?.1.into_iter().filter(|it| it.role != MemberRole::Witness);
             let others: Vec<_> = members.map(|it| it.record.id).filter(|id| *id != header.member).collect();

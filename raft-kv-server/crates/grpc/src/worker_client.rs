@@ -156,6 +156,8 @@ struct SessionConnection {
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
+    /// Whether it only lasts until another session is open. A slow manager still gets the heartbeats until then.
+    is_leaving: bool,
     unacknowledged: Option<SentReport>,
 }
 
@@ -229,6 +231,7 @@ impl SessionRequest {
             opened,
             beat_at,
             asked: None,
+            is_leaving: false,
             unacknowledged: None,
         };
         Ok((connection, first))
@@ -308,9 +311,20 @@ impl WorkerClient {
     /// A message that says what is wrong with the credentials.
     pub fn renew(&mut self, credentials: &Credentials) -> Result<(), String> {
         self.tls = config(credentials).map_err(|error| error.to_string())?;
-        self.opening = JoinSet::new();
-        self.disconnect();
+        self.leave();
         Ok(())
+    }
+
+    /// Looks for another session. A request in progress may have the old certificate, or wait for a manager that hangs.
+    fn leave(&mut self) {
+        self.opening = JoinSet::new();
+        if let Some(connection) = &mut self.connection {
+            connection.is_leaving = true;
+        }
+    }
+
+    fn has_lasting_session(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| !connection.is_leaving)
     }
 
     /// Waits until tasks or objects change. It reconnects as often as necessary. Dropping the
@@ -328,9 +342,10 @@ impl WorkerClient {
                     return Ok(std::mem::take(&mut self.changes));
                 }
                 SessionEvent::Disconnected => {
-                    self.failed = self.endpoint().map(str::to_owned);
-                    // The first endpoint, to which the worker was about to return, may hang.
-                    self.opening = JoinSet::new();
+                    if self.has_lasting_session() {
+                        self.failed = self.endpoint().map(str::to_owned);
+                        self.leave();
+                    }
                     self.disconnect();
                 }
                 SessionEvent::Ended(ended) => {
@@ -344,13 +359,13 @@ impl WorkerClient {
     /// Requests a session if there is none, or if it is time to return to the first endpoint.
     fn request_session(&mut self) {
         let stays = |current| current == self.endpoints[0] || Instant::now() < self.return_at;
-        if !self.opening.is_empty() || self.endpoint().is_some_and(stays) {
+        if !self.opening.is_empty() || (self.has_lasting_session() && self.endpoint().is_some_and(stays)) {
             return;
         }
         let mut endpoints = self.endpoints.clone();
         // It is random, so that not all workers reconnect at the same time.
         let pause = self.pause.mul_f64(rand::random_range(0.3..1.0));
-        if self.connection.is_some() {
+        if self.has_lasting_session() {
             endpoints.truncate(1);
         } else {
             let failed = endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
@@ -392,7 +407,7 @@ impl WorkerClient {
     fn opened(&mut self, result: Result<(SessionConnection, ManagerMessage), OpenFailure>) -> SessionEvent {
         let mut event = SessionEvent::Nothing;
         match result {
-            Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.connection.is_some() => {}
+            Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
             Ok((connection, first)) => {
                 self.disconnect();
                 self.connection = Some(connection);
@@ -430,7 +445,9 @@ impl WorkerClient {
         {
             return SessionEvent::Disconnected;
         }
-        let asked = connection.asked.filter(|_| !mutation::active(mutation::StayWithHungManager));
+        let asked = connection
+            .asked
+            .filter(|_| !connection.is_leaving && !mutation::active(mutation::StayWithHungManager));
         let given_up = asked.map(|asked| asked + response_timeout);
         tokio::select! {
             // After a pause of this process, the response may be waiting.
@@ -452,8 +469,10 @@ impl WorkerClient {
             }
             () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
             () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
+                self.failed = Some(connection.endpoint.clone());
                 self.allow_more_time();
-                SessionEvent::Disconnected
+                self.leave();
+                SessionEvent::Nothing
             }
         }
     }

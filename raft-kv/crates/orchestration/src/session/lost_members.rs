@@ -1,5 +1,6 @@
 //! The workers of a member that hangs or is cut off are silent through no fault of their own. The leader renews
-//! their sessions for a while, so that they have twice the usual time to reach another member.
+//! their sessions for a while, so that they have twice the usual time to reach another member. It does the same
+//! for all sessions after its election or its own pause, when all workers connect at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +21,9 @@ const CONCURRENT_RENEWALS: usize = 256;
 pub struct LostMembers {
     ttl: Duration,
     outages: BTreeMap<NodeId, Outage>,
+    last_round: Option<Duration>,
+    /// Until this time, all sessions are renewed.
+    grace: Duration,
 }
 
 /// When a member has first and last failed to respond.
@@ -32,7 +36,14 @@ struct Outage {
 impl LostMembers {
     /// `ttl` is that of the [sessions](super::SessionSettings::ttl).
     pub fn new(ttl: Duration) -> Self {
-        Self { ttl, outages: BTreeMap::new() }
+        Self { ttl, outages: BTreeMap::new(), last_round: None, grace: Duration::ZERO }
+    }
+
+    /// Notes that this member works as the leader at the monotonic time `now`. Call it once per heartbeat interval.
+    pub fn begin_round(&mut self, now: Duration) {
+        if self.last_round.replace(now).is_none_or(|last| now > last + self.ttl / 2) {
+            self.grace = now + self.ttl;
+        }
     }
 
     /// Notes which members are `silent` at the monotonic time `now`, and renews the sessions that are due.
@@ -46,11 +57,14 @@ impl LostMembers {
         now: Duration,
     ) -> Result<(), Error> {
         let excused = self.excused(silent, now);
-        if excused.is_empty() {
+        let is_for_all = now < self.grace;
+        if excused.is_empty() && !is_for_all {
             return Ok(());
         }
         let mut sessions = store.range(RangeRequest::new(layout::all_alive()).serializable()).await?.1.kvs;
-        sessions.retain(|kv| SessionRecord::of(kv).is_some_and(|record| excused.contains(&record.member)));
+        sessions.retain(|kv| {
+            is_for_all || SessionRecord::of(kv).is_some_and(|record| excused.contains(&record.member))
+        });
         let leases: Vec<LeaseId> = sessions.iter().map(|kv| kv.lease).collect();
         let renew = |lease| async move {
             match store.lease_keep_alive(lease).await {

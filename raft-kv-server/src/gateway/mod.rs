@@ -209,6 +209,8 @@ pub fn state<S: State>(state: &Arc<S>) -> Vec<Route> {
         ("raftkv/state/list", one_response!(state.list)),
         ("raftkv/state/apply", one_response!(state.apply)),
         ("raftkv/fence/acquire", one_response!(state.acquire_fence)),
+        ("raftkv/index/add", one_response!(state.add_index)),
+        ("raftkv/index/remove", one_response!(state.remove_index)),
         ("raftkv/state/watch", response_stream!(state.watch)),
     ]
 }

@@ -2,13 +2,14 @@
 //! enforces the rules.
 
 use raft_kv::Rejection;
-use raft_kv::orchestration::{Fence, FollowTarget, ObjectBy, ObjectKey};
+use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey, Orchestrator, SystemClock};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
-    AcquireFenceRequest, ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest,
-    GetObjectRequest, ListObjectsRequest, ListObjectsResponse, ObjectResponse, ObjectsChanged,
-    SetObjectStatusRequest, StateResponse, UpdateObjectRequest, WatchObjectsRequest,
+    AcquireFenceRequest, AddIndexRequest, AddIndexResponse, ApplyRequest, ApplyResponse, CreateObjectRequest,
+    DeleteObjectRequest, GetObjectRequest, ListObjectsRequest, ListObjectsResponse, ObjectResponse,
+    ObjectsChanged, RemoveIndexRequest, SetObjectStatusRequest, StateResponse, UpdateObjectRequest,
+    WatchObjectsRequest,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -67,15 +68,16 @@ impl State for EtcdApi {
 
     async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
         let orchestrator = service::reading(self, &request)?;
-        let ListObjectsRequest { kind, label, refers_to, after, limit } = request.into_inner();
-        let by = match (label, refers_to) {
-            (None, None) => ObjectBy::All,
-            (Some(label), None) => ObjectBy::Label(label.name, label.value),
-            (None, Some(to)) => ObjectBy::Ref(messages::to_reference(to)),
-            (Some(_), Some(_)) => {
+        let ListObjectsRequest { kind, label, refers_to, index, after, limit } = request.into_inner();
+        let by = match (label, refers_to, index) {
+            (None, None, None) => ObjectBy::All,
+            (Some(label), None, None) => ObjectBy::Label(label.name, label.value),
+            (None, Some(to), None) => ObjectBy::Ref(messages::to_reference(to)),
+            (None, None, Some(index)) => ObjectBy::Index(index.name, index.value),
+            _ => {
                 return Err(rejected(Rejection::invalid(
                     "list",
-                    "specify either a label or a reference, not both",
+                    "specify only one of a label, a reference and an index",
                 )));
             }
         };
@@ -85,6 +87,21 @@ impl State for EtcdApi {
             revision: listed.revision,
             next: listed.next.unwrap_or_default(),
         }))
+    }
+
+    async fn add_index(&self, request: Request<AddIndexRequest>) -> RpcResult<AddIndexResponse> {
+        let orchestrator = Orchestrator::new(service::allowed(self, &request).await?, SystemClock);
+        let AddIndexRequest { kind, name, path, unique, refers_to } = request.into_inner();
+        let index = Index::from_parts(name, path, unique, refers_to);
+        let conflicts = orchestrator.add_indexes(&kind, &[index]).await.map_err(status)?;
+        Ok(Response::new(AddIndexResponse { conflicts: conflicts.iter().map(ToString::to_string).collect() }))
+    }
+
+    async fn remove_index(&self, request: Request<RemoveIndexRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = Orchestrator::new(service::allowed(self, &request).await?, SystemClock);
+        let RemoveIndexRequest { kind, name } = request.into_inner();
+        orchestrator.remove_index(&kind, &name).await.map_err(status)?;
+        Ok(Response::new(StateResponse {}))
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {

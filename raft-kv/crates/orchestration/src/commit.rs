@@ -31,7 +31,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 self.clock.sleep(self.conflict_pause(attempt)).await;
             }
             let mut tx = Transaction::new(self);
-            let value = match body.clone()(&mut tx).await {
+            let result = body.clone()(&mut tx).await;
+            if let Some((kind, wanted)) = tx.missing_indexes.take() {
+                Box::pin(self.ensure_indexes(&kind, wanted)).await?;
+                continue;
+            }
+            let value = match result {
                 Ok(value) => value,
                 Err(Error::Rejected(Rejection::Compacted { requested, .. }))
                     if requested == tx.builder.revision() =>

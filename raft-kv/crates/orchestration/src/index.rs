@@ -1,58 +1,158 @@
-//! Indexes of objects. An entry is a label `index/NAME/VALUE`, so managers in all languages share them, and a
-//! rollback restores them with the objects. With the label value `unique`, no other object of the kind can have
-//! the label.
+//! Indexes of objects. The store has their definitions, and each writer derives the entries from the spec. A rollback
+//! restores definitions and entries together with the objects.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{KeyValue, readable, wire_enum, wire_struct};
+use serde_json::Value;
+
+use crate::limits::{MAX_INDEX_ENTRIES, MAX_ORCHESTRATION_NAME_BYTES};
 use crate::types::{Object, ObjectKey};
+use crate::{layout, rules};
 
-const PREFIX: &str = "index/";
-const UNIQUE: &str = "unique";
-
-/// The index entries and references of one object; see [`Kind::index`](crate::Kind::index).
+/// Finds the objects of a kind by a field of their specs, which must be JSON.
 ///
-/// An object can have several values in one index. Each is one of its [64 labels](crate::limits::MAX_LABELS).
-/// The name of an index should not contain `/`.
-#[derive(Debug, Default)]
+/// The path is a JSON pointer (RFC 6901) in which an array stands for each of its items: `/ports/published` selects that
+/// field of all ports. Strings, numbers and booleans are indexed. An object can have [64 entries](MAX_INDEX_ENTRIES) in all
+/// indexes together, of 256 bytes each.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Index {
-    /// Whether the entry with this label name is unique.
-    entries: BTreeMap<String, bool>,
-    refs: Vec<ObjectKey>,
+    name: Cow<'static, str>,
+    path: Cow<'static, str>,
+    is_unique: bool,
+    refers_to: Cow<'static, str>,
 }
 
 impl Index {
-    /// Lets [`ObjectBy::index`](crate::ObjectBy::index) find the object by `value`.
-    pub fn add(&mut self, name: &str, value: impl ToString) {
-        self.entries.entry(label_name(name, &value.to_string())).or_default();
+    /// An index for [`ObjectBy::index`](crate::ObjectBy::index).
+    pub const fn new(name: &'static str, path: &'static str) -> Self {
+        Self::reference(name, path, "")
     }
 
-    /// Like [`add`](Self::add), but the object is rejected as
-    /// [`InUse`](raft_kv_types::error::Rejection::InUse) if another one of its kind has the value.
-    pub fn unique(&mut self, name: &str, value: impl ToString) {
-        self.entries.insert(label_name(name, &value.to_string()), true);
+    /// An object is also rejected as [`InUse`](Rejection::InUse) if another one has one of its values.
+    pub const fn unique(name: &'static str, path: &'static str) -> Self {
+        let mut index = Self::new(name, path);
+        index.is_unique = true;
+        index
     }
 
-    /// Requires that the object `to` exists, and keeps it from being deleted.
-    pub fn reference(&mut self, to: ObjectKey) {
-        self.refs.push(to);
-    }
-
-    /// Replaces the entries and references of `object`. Its other labels stay.
-    pub(crate) fn store_in(self, object: &mut Object) {
-        object.labels.retain(|(name, _)| !name.starts_with(PREFIX));
-        for (name, is_unique) in self.entries {
-            object.labels.push((name, if is_unique { UNIQUE.into() } else { String::new() }));
+    /// The values are also [references](Object::refs): IDs of objects of this kind, which must exist and can't be deleted.
+    pub const fn reference(name: &'static str, path: &'static str, kind: &'static str) -> Self {
+        Self {
+            name: Cow::Borrowed(name),
+            path: Cow::Borrowed(path),
+            is_unique: false,
+            refers_to: Cow::Borrowed(kind),
         }
-        object.refs = self.refs;
+    }
+
+    /// Any of these, from texts that are not constant. `refers_to` can be empty.
+    pub fn from_parts(name: String, path: String, is_unique: bool, refers_to: String) -> Self {
+        Self { name: name.into(), path: path.into(), is_unique, refers_to: refers_to.into() }
+    }
+
+    pub(crate) fn stored(&self, state: IndexState) -> StoredIndex {
+        let Self { name, path, is_unique, refers_to } = self.clone();
+        StoredIndex { name: name.into(), path: path.into(), is_unique, refers_to: refers_to.into(), state }
     }
 }
 
-pub(crate) fn label_name(index: &str, value: &str) -> String {
-    format!("{PREFIX}{index}/{value}")
+/// While an index is not ready, no object of its kind is written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum IndexState {
+    Building,
+    Ready,
+    Removing,
+}
+wire_enum!(IndexState { 1 => Building, 2 => Ready, 3 => Removing });
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StoredIndex {
+    pub name: String,
+    pub path: String,
+    pub is_unique: bool,
+    pub refers_to: String,
+    pub state: IndexState,
+}
+wire_struct!(StoredIndex { name, path, is_unique, refers_to, state });
+
+impl StoredIndex {
+    /// Decodes the indexes of a kind.
+    pub fn all_in(kv: Option<KeyValue>) -> Result<Vec<Self>, Error> {
+        let Some(KeyValue { key, value, .. }) = kv else { return Ok(Vec::new()) };
+        Vec::from_bytes(value).map_err(|_| Rejection::Malformed { what: readable(&key).to_string() }.into())
+    }
+
+    pub fn check(&self, kind: &str) -> Result<(), Rejection> {
+        rules::check_name("kind", kind)?;
+        rules::check_name("name of the index", &self.name)?;
+        rules::check_name("path of the index", &self.path)?;
+        let why = if !self.path.starts_with('/') {
+            "its path must begin with /"
+        } else if self.refers_to.len() > MAX_ORCHESTRATION_NAME_BYTES {
+            "the kind that it refers to is too long"
+        } else if ObjectKey::new(kind, "").is_secret() {
+            "it would reveal the secrets; use labels"
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::invalid(format!("index {}", self.name), why))
+    }
+
+    /// A spec that is no JSON has none.
+    pub fn values(&self, spec: &[u8]) -> BTreeSet<String> {
+        let path = Vec::from_iter(
+            self.path.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~")),
+        );
+        let mut values = BTreeSet::new();
+        if let Ok(spec) = serde_json::from_slice(spec) {
+            collect(&spec, &path, &mut values);
+        }
+        values
+    }
+
+    /// The object that a value refers to.
+    pub fn target(&self, value: &str) -> Option<ObjectKey> {
+        (!self.refers_to.is_empty()).then(|| ObjectKey::new(&self.refers_to, value))
+    }
+
+    /// The keys of the entries of an object.
+    pub fn keys(&self, Object { key, spec, .. }: &Object) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for value in self.values(spec) {
+            keys.push(layout::index_entry(key, &self.name, &value));
+            keys.extend(self.target(&value).map(|to| layout::indexed_ref(key, &self.name, &to)));
+        }
+        keys
+    }
 }
 
-/// If a label is an entry of a unique index: the name of the index and the value, for a message.
-pub(crate) fn unique_value((name, value): &(String, String)) -> Option<String> {
-    let entry = name.strip_prefix(PREFIX).filter(|_| value == UNIQUE)?;
-    Some(entry.replacen('/', " ", 1))
+fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
+    match (json, path) {
+        (Value::Array(items), _) => items.iter().for_each(|item| collect(item, path, values)),
+        (Value::Object(fields), [name, rest @ ..]) => {
+            fields.get(name).into_iter().for_each(|field| collect(field, rest, values))
+        }
+        (Value::String(text), []) => values.extend([text.clone()]),
+        (Value::Number(_) | Value::Bool(_), []) => values.extend([json.to_string()]),
+        _ => {}
+    }
+}
+
+/// Rejects an object whose entries exceed a limit.
+pub(crate) fn check_entries(indexes: &[StoredIndex], object: &Object) -> Result<(), Rejection> {
+    let values = Vec::from_iter(indexes.iter().flat_map(|index| index.values(&object.spec)));
+    if values.len() > MAX_INDEX_ENTRIES
+        || values.iter().any(|value| value.len() > MAX_ORCHESTRATION_NAME_BYTES)
+    {
+        let why = format!(
+            "its indexed fields can have {MAX_INDEX_ENTRIES} values of {MAX_ORCHESTRATION_NAME_BYTES} bytes; use fewer or shorter ones"
+        );
+        return Err(Rejection::invalid(format!("{} {}", object.key.kind, object.name), why));
+    }
+    Ok(())
 }

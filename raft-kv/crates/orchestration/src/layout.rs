@@ -120,9 +120,24 @@ pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
 pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
     KeyRange::prefix(labelled(KeyFamily::ObjectIndex, &["l", kind], label))
 }
-/// The objects that have a label with this name, whatever its value.
-pub fn objects_with_label_name(kind: &str, name: &str) -> KeyRange {
-    KeyRange::prefix([&key(KeyFamily::ObjectIndex, &["l", kind, name])[..], b"="].concat())
+/// The definitions of the indexes of a kind.
+pub fn indexes(kind: &str) -> Bytes {
+    key(KeyFamily::ObjectIndex, &["d", kind])
+}
+pub fn index_entry(of: &ObjectKey, index: &str, value: &str) -> Bytes {
+    key(KeyFamily::ObjectIndex, &["i", &of.kind, index, value, &of.id])
+}
+pub fn index_entries(kind: &str, index: &str, value: &str) -> KeyRange {
+    below(KeyFamily::ObjectIndex, &["i", kind, index, value])
+}
+/// Like [`object_ref`], for a reference that an index has derived.
+pub fn indexed_ref(of: &ObjectKey, index: &str, to: &ObjectKey) -> Bytes {
+    key(KeyFamily::ObjectIndex, &["r", &to.kind, &to.id, &of.kind, index, &of.id])
+}
+/// The object that has the reference in either key.
+pub fn referrer(key: &[u8]) -> Option<ObjectKey> {
+    let parts = parts(key)?;
+    Some(ObjectKey::new(parts.get(4)?, parts.last()?))
 }
 /// Index of objects by reference.
 pub fn object_ref(of: &ObjectKey, to: &ObjectKey) -> Bytes {

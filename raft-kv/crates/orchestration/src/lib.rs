@@ -8,7 +8,7 @@
 //! | `rules` | which changes are valid, as pure functions |
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
-//! | `typed`, `index` | objects as Rust types, and their indexes |
+//! | `typed`, `unknown_fields`, `index`, `index_changes` | objects as Rust types, and their indexes |
 //! | `orchestrator`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
 //! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_state` | a copy of the state in memory |
@@ -41,6 +41,7 @@ mod counts;
 mod describe;
 mod fence;
 mod index;
+mod index_changes;
 mod layout;
 mod leadership;
 pub mod limits;
@@ -73,6 +74,7 @@ pub use counts::ObjectCounts;
 pub use describe::{describe, is_index_key};
 pub use fence::{Fence, acquire_store_fence};
 pub use index::Index;
+pub use index_changes::IndexConflict;
 pub use leadership::{LeaderContext, run_while_leader};
 pub use orchestrator::{Change, Changed, Orchestrator};
 pub use page::{ListPage, Page};

@@ -16,6 +16,10 @@ pub const MAX_LABEL_NAME_BYTES: usize = 512;
 pub const MAX_LABEL_VALUE_BYTES: usize = 512;
 /// Maximum number of objects that one object or task refers to.
 pub const MAX_REFS: usize = 64;
+/// Maximum number of indexes of a kind.
+pub const MAX_INDEXES: usize = 16;
+/// Maximum number of values that an object has in all indexes together.
+pub const MAX_INDEX_ENTRIES: usize = 64;
 /// Maximum size of the spec of an object or task, in bytes.
 pub const MAX_SPEC_BYTES: usize = 512 * 1024;
 /// Maximum size of an object's status, in bytes.

@@ -37,6 +37,8 @@ raft_kv_types::mutations! {
     WatchOmitsStatus,
     /// Two objects get the same value of a unique index.
     SkipUniqueCheck,
+    /// A new index lacks the objects that exist.
+    IndexOnlyNewObjects,
     /// A transaction with an unknown outcome is sent again as a new request.
     RepeatWithNewKey,
     /// A controller decides before its cache shows its own last write.

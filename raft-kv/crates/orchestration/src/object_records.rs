@@ -7,11 +7,12 @@ use raft_kv_types::Revision;
 use raft_kv_types::Unreadable;
 use raft_kv_types::error::{Error, Rejection};
 
+use crate::index::{StoredIndex, check_entries};
 use crate::store::KeyValueStore;
 use crate::stored::{object_bytes, object_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
 use crate::types::{Object, ObjectKey};
-use crate::{index, layout, rules};
+use crate::{layout, rules};
 
 fn what(key: &ObjectKey) -> String {
     format!("{} {}", key.kind, key.id)
@@ -32,9 +33,10 @@ pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, key: &ObjectK
 }
 
 /// The index keys of an object, except for the name index.
-fn indexes(object: &Object) -> impl Iterator<Item = Bytes> {
+fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
     let labels = object.labels.iter().map(|label| layout::object_label(&object.key, label));
-    labels.chain(object.refs.iter().map(|to| layout::object_ref(&object.key, to)))
+    let refs = object.refs.iter().map(|to| layout::object_ref(&object.key, to));
+    labels.chain(refs).chain(indexes.iter().flat_map(|index| index.keys(object))).collect()
 }
 
 async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
@@ -49,8 +51,16 @@ async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Ob
     Ok(())
 }
 
-async fn check_refs<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
-    for to in object.refs.iter().filter(|to| **to != object.key) {
+async fn check_refs<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    indexes: &[StoredIndex],
+    object: &Object,
+) -> Result<(), Error> {
+    let mut refs = object.refs.clone();
+    for index in indexes {
+        refs.extend(index.values(&object.spec).iter().filter_map(|value| index.target(value)));
+    }
+    for to in refs.iter().filter(|to| **to != object.key) {
         let key = layout::object(to);
         if txn.get(&key).await?.is_none() {
             return Err(Rejection::ObjectNotFound { what: what(to) }.into());
@@ -61,14 +71,21 @@ async fn check_refs<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Obje
 }
 
 /// Rejects an object if another one has one of its unique values. The object's own index keys must be removed.
-async fn check_unique<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
+async fn check_unique<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    index: &StoredIndex,
+    object: &Object,
+) -> Result<(), Error> {
     let kind = &object.key.kind;
-    for label in &object.labels {
-        let Some(value) = index::unique_value(label) else { continue };
-        let (holders, _) = txn.list_unchanged(layout::objects_with_label_name(kind, &label.0), 1).await?;
+    for value in index.values(&object.spec) {
+        let (holders, _) = txn.list_unchanged(layout::index_entries(kind, &index.name, &value), 1).await?;
         if let Some(id) = holders.first().and_then(|key| layout::last_part(key)) {
             let holder = needed(txn, &ObjectKey::new(kind, id)).await?;
-            return Err(Rejection::InUse { what: value, by: format!("{kind} {}", holder.name) }.into());
+            return Err(Rejection::InUse {
+                what: format!("{} {value}", index.name),
+                by: format!("{kind} {}", holder.name),
+            }
+            .into());
         }
     }
     Ok(())
@@ -77,11 +94,22 @@ async fn check_unique<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Ob
 /// Writes an object. `before` is its stored spec, which a secret keeps if it gets no other.
 async fn write<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
+    indexes: &[StoredIndex],
     object: &Object,
     before: Bytes,
 ) -> Result<(), Error> {
-    if !crate::mutation!(SkipUniqueCheck) {
-        check_unique(txn, object).await?;
+    if !indexes.is_empty()
+        && let Err(error) = serde_json::from_slice::<serde_json::Value>(&object.spec)
+    {
+        let why = format!("the kind {} has indexes, so it must be JSON ({error})", object.key.kind);
+        return Err(Rejection::invalid("spec", why).into());
+    }
+    check_entries(indexes, object)?;
+    check_refs(txn, indexes, object).await?;
+    for index in indexes {
+        if index.is_unique && !crate::mutation!(SkipUniqueCheck) {
+            check_unique(txn, index, object).await?;
+        }
     }
     let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {
         true if object.spec.is_empty() => before,
@@ -89,7 +117,7 @@ async fn write<S: KeyValueStore>(
         false => object.spec.clone(),
     };
     txn.put(layout::object(&object.key), object_bytes(&Object { spec, ..object.clone() }));
-    for key in indexes(object) {
+    for key in index_keys(indexes, object) {
         txn.put(key, Bytes::new());
     }
     Ok(())
@@ -116,6 +144,7 @@ pub async fn opened<S: KeyValueStore>(store: &S, object: Object) -> Result<Objec
 
 pub async fn create<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
+    indexes: &[StoredIndex],
     mut object: Object,
     now: SystemTime,
 ) -> Result<Object, Error> {
@@ -130,11 +159,10 @@ pub async fn create<S: KeyValueStore>(
     }
     txn.require_unchanged(&key).await?;
     reserve_name(txn, &object).await?;
-    check_refs(txn, &object).await?;
     object.created = now;
     object.updated = now;
     object.version = CHANGED;
-    write(txn, &object, Bytes::new()).await?;
+    write(txn, indexes, &object, Bytes::new()).await?;
     match object.status.is_empty() {
         true => txn.remove(layout::object_status(&object.key)),
         false => txn.put(layout::object_status(&object.key), object.status.clone()),
@@ -144,6 +172,7 @@ pub async fn create<S: KeyValueStore>(
 
 pub async fn update<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
+    indexes: &[StoredIndex],
     mut object: Object,
     now: SystemTime,
 ) -> Result<Object, Error> {
@@ -158,15 +187,14 @@ pub async fn update<S: KeyValueStore>(
         reserve_name(txn, &object).await?;
         txn.remove(layout::object_name(&before.key.kind, &before.name));
     }
-    check_refs(txn, &object).await?;
     if !crate::mutation!(KeepStaleIndex) {
-        for key in indexes(&before) {
+        for key in index_keys(indexes, &before) {
             txn.remove(key);
         }
     }
     let keeps_spec = object.key.is_secret() && object.spec.is_empty() && !before.spec.is_empty();
     object.unreadable = keeps_spec.then_some(Unreadable::Omitted);
-    write(txn, &object, before.spec).await?;
+    write(txn, indexes, &object, before.spec).await?;
     Ok(object)
 }
 
@@ -184,24 +212,23 @@ pub async fn set_status<S: KeyValueStore>(
 
 pub async fn delete<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
+    indexes: &[StoredIndex],
     key: &ObjectKey,
     version: Revision,
 ) -> Result<(), Error> {
     let before = needed(txn, key).await?;
     rules::version(|| what(key), version, before.version)?;
     txn.require_unchanged(&layout::object(key)).await?;
-    let (users, _) = txn.list_unchanged(layout::referring(key), 2).await?;
-    let own = layout::object_ref(key, key);
-    if let Some(user) = users.into_iter().find(|user| *user != own) {
-        let parts = layout::parts(&user).unwrap_or_default();
-        let by = parts.iter().rev().take(2).rev().cloned().collect::<Vec<_>>().join(" ");
-        return Err(Rejection::InUse { what: what(key), by }.into());
+    // They include its references to itself.
+    for index in index_keys(indexes, &before) {
+        txn.remove(index);
+    }
+    let (users, _) = txn.list_unchanged(layout::referring(key), 1).await?;
+    if let Some(user) = users.first().and_then(|user| layout::referrer(user)) {
+        return Err(Rejection::InUse { what: what(key), by: what(&user) }.into());
     }
     txn.remove(layout::object(key));
     txn.remove(layout::object_status(key));
     txn.remove(layout::object_name(&key.kind, &before.name));
-    for index in indexes(&before) {
-        txn.remove(index);
-    }
     Ok(())
 }

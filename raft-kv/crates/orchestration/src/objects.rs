@@ -7,12 +7,14 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, RangeRequest, Revision};
 
 use crate::commit_state::OnUnknown;
+use crate::index::StoredIndex;
 use crate::object_records::opened;
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
 use crate::transaction::Transaction;
+use crate::txn_builder::read_keys;
 use crate::types::{Object, ObjectKey};
 use crate::{ObjectBy, layout, page};
 
@@ -26,7 +28,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_object(Change::Create(object)).await
     }
 
-    /// Changes everything except the status of an object. Its `version` must be the stored one.
+    /// Changes everything except the status of an object. Its `version` must be the stored one. Writes
+    /// nothing if the object is unchanged.
     ///
     /// # Errors
     /// [`Rejection::VersionConflict`], and the errors of [`create`](Self::create).
@@ -43,7 +46,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.batch(vec![Change::Delete(key.clone(), version)]).await.map(drop)
     }
 
-    /// Sets an object's status, without a version check.
+    /// Sets an object's status, without a version check. Writes nothing if it has this status.
     ///
     /// # Errors
     /// [`Rejection::ObjectNotFound`], [`Rejection::Invalid`] if the status is too long, and errors
@@ -91,7 +94,11 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             Some([layout::object(&key), layout::object_status(&key)])
         };
         let ListPage { items: found, revision, next } =
-            page::items(&self.store, by.range(kind), page, keys_of).await?;
+            page::items(&self.store, by.clone().range(kind), page, keys_of).await?;
+        if let ObjectBy::Index(..) = by {
+            let (_, mut indexes) = read_keys(&self.store, &[layout::indexes(kind)], revision, false).await?;
+            by.check(kind, &StoredIndex::all_in(indexes.remove(0))?)?;
+        }
         let mut items = Vec::with_capacity(found.len());
         for pair in &found {
             if let [Some(kv), status] = pair {

@@ -178,12 +178,15 @@ pub(crate) fn needed(change: &Change) -> Vec<bytes::Bytes> {
     match change {
         Change::Create(object) | Change::Update(object) => {
             let mut keys: Vec<_> = object.refs.iter().map(layout::object).collect();
+            keys.push(layout::indexes(&object.key.kind));
             keys.push(layout::object(&object.key));
             keys.push(layout::object_status(&object.key));
             keys.push(layout::object_name(&object.key.kind, &object.name));
             keys
         }
-        Change::Delete(key, _) => vec![layout::object(key), layout::object_status(key)],
+        Change::Delete(key, _) => {
+            vec![layout::object(key), layout::object_status(key), layout::indexes(&key.kind)]
+        }
         Change::CreateTask(task, _) => vec![layout::task(&task.id)],
         Change::Assign { id, .. } | Change::SetDesired { id, .. } | Change::DeleteTask(id) => {
             vec![layout::task(id), layout::task_status(id)]

@@ -1,9 +1,11 @@
 //! Which objects or tasks a listing has, and the index that finds them.
 
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, NodeId};
 
+use crate::index::{IndexState, StoredIndex};
+use crate::layout;
 use crate::types::{ObjectKey, TaskState};
-use crate::{index, layout};
 
 /// Selects objects of a kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,15 +26,23 @@ impl ObjectBy {
         Self::Index(name.into(), value.to_string())
     }
 
+    /// Rejects an index that is not among the ready ones of the kind, because it would find too little.
+    pub(crate) fn check(&self, kind: &str, indexes: &[StoredIndex]) -> Result<(), Error> {
+        let Self::Index(name, _) = self else { return Ok(()) };
+        match indexes.iter().find(|index| index.name == *name).map(|index| index.state) {
+            Some(IndexState::Ready) => Ok(()),
+            Some(IndexState::Building) => Err(Error::NotDone(NotDone::Busy)),
+            _ => Err(Rejection::ObjectNotFound { what: format!("index {name} of {kind}") }.into()),
+        }
+    }
+
     /// The keys that end with the IDs of the selected objects.
     pub(crate) fn range(self, kind: &str) -> KeyRange {
         match self {
             Self::All => layout::objects(kind),
             Self::Label(name, value) => layout::objects_labelled(kind, &(name, value)),
             Self::Ref(to) => layout::referring_of_kind(&to, kind),
-            Self::Index(name, value) => {
-                layout::objects_with_label_name(kind, &index::label_name(&name, &value))
-            }
+            Self::Index(name, value) => layout::index_entries(kind, &name, &value),
         }
     }
 }

@@ -5,10 +5,11 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, KeyValue, NodeId};
 
 use crate::commit_state::OnUnknown;
+use crate::index::{Index, IndexState, StoredIndex};
 use crate::limits::MAX_KEYS_PER_LIST_STEP;
 use crate::orchestrator::{Change, Changed, Orchestrator, needed};
 use crate::store::{Clock, KeyValueStore};
@@ -23,7 +24,7 @@ use crate::{ObjectBy, TaskBy, layout, object_records, rules, task_records};
 /// returns. If a change is rejected, the transaction fails, even if the closure ignores the error.
 ///
 /// A transaction that changes something can have [96 conditions](crate::limits::MAX_BATCH_COMPARES). Each key,
-/// object or worker that it reads or changes needs one, each task two, and each list, new name, reference and
+/// object or worker that it reads or changes needs one, each task two, and each list, kind, new name, reference and
 /// unique value one more. The status of an object has no version, so its change is no conflict.
 pub struct Transaction<'a, S, C> {
     pub(crate) orchestrator: &'a Orchestrator<S, C>,
@@ -31,6 +32,8 @@ pub struct Transaction<'a, S, C> {
     now: SystemTime,
     /// The error of the first change that failed. Some of its writes may be planned.
     failure: Option<Error>,
+    /// The kind whose indexes must be completed, or get these, before it can run again.
+    pub(crate) missing_indexes: Option<(String, &'static [Index])>,
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
@@ -132,6 +135,9 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 
     /// Lists objects of a kind, ordered by ID.
     pub async fn objects(&mut self, kind: &str, by: ObjectBy) -> Result<Vec<Object>, Error> {
+        if let ObjectBy::Index(..) = by {
+            by.check(kind, &self.indexes(kind, &[]).await?)?;
+        }
         let ids = self.ids_in(by.range(kind)).await?;
         let keys: Vec<ObjectKey> = ids.into_iter().map(|id| ObjectKey::new(kind, id)).collect();
         let wanted = keys.iter().flat_map(|key| [layout::object(key), layout::object_status(key)]).collect();
@@ -223,7 +229,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
     pub(crate) fn new(orchestrator: &'a Orchestrator<S, C>) -> Self {
         let builder = TxnBuilder::new(orchestrator.store());
-        Self { orchestrator, builder, now: orchestrator.now(), failure: None }
+        Self { orchestrator, builder, now: orchestrator.now(), failure: None, missing_indexes: None }
     }
 
     /// Makes any change of a [batch](Orchestrator::batch).
@@ -237,14 +243,24 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
 
     /// Plans the writes of a change that was [prepared](Orchestrator::prepare).
     pub(crate) async fn plan(&mut self, change: Change) -> Result<Changed, Error> {
+        self.builder.fetch(needed(&change)).await?;
+        let indexes = &match &change {
+            Change::Create(Object { key, .. })
+            | Change::Update(Object { key, .. })
+            | Change::Delete(key, _) => self.indexes(&key.kind, &[]).await?,
+            _ => Vec::new(),
+        };
         let txn = &mut self.builder;
         let now = self.now;
-        txn.fetch(needed(&change)).await?;
         match change {
-            Change::Create(object) => object_records::create(txn, object, now).await.map(Changed::Object),
-            Change::Update(object) => object_records::update(txn, object, now).await.map(Changed::Object),
+            Change::Create(object) => {
+                object_records::create(txn, indexes, object, now).await.map(Changed::Object)
+            }
+            Change::Update(object) => {
+                object_records::update(txn, indexes, object, now).await.map(Changed::Object)
+            }
             Change::Delete(key, version) => {
-                object_records::delete(txn, &key, version).await.map(|()| Changed::Gone)
+                object_records::delete(txn, indexes, &key, version).await.map(|()| Changed::Gone)
             }
             Change::CreateTask(task, history) => {
                 task_records::create(txn, task, history, now).await.map(Changed::Task)
@@ -255,6 +271,21 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
             }
             Change::DeleteTask(id) => task_records::delete(txn, &id).await.map(|()| Changed::Gone),
         }
+    }
+
+    /// Returns the indexes of a kind, if all are ready and the `wanted` ones are among them.
+    pub(crate) async fn indexes(
+        &mut self,
+        kind: &str,
+        wanted: &'static [Index],
+    ) -> Result<Vec<StoredIndex>, Error> {
+        let all = StoredIndex::all_in(self.builder.get_unchanged(&layout::indexes(kind)).await?)?;
+        let has_wanted = wanted.iter().all(|index| all.contains(&index.stored(IndexState::Ready)));
+        if has_wanted && all.iter().all(|index| index.state == IndexState::Ready) {
+            return Ok(all);
+        }
+        self.missing_indexes = Some((kind.into(), wanted));
+        Err(Error::NotDone(NotDone::Busy))
     }
 
     /// Remembers whether a change has failed.

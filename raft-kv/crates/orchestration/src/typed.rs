@@ -5,10 +5,11 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_types::Revision;
 use raft_kv_types::Unreadable;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::index::IndexState;
 use crate::store::{Clock, KeyValueStore};
 use crate::task_records::draw_id;
 use crate::types::{Object, ObjectKey};
@@ -27,20 +28,16 @@ use crate::{Change, Index, ObjectBy, Orchestrator, Page, Transaction, rules};
 ///
 /// impl Kind for Service {
 ///     const NAME: &str = "service";
-///
-///     fn index(&self, index: &mut Index) {
-///         index.add("team", &self.team);
-///         self.ports.iter().for_each(|port| index.unique("port", port));
-///     }
+///     const INDEXES: &[Index] = &[Index::new("team", "/team"), Index::unique("port", "/ports")];
 /// }
 /// ```
 pub trait Kind: Serialize + DeserializeOwned + Send + Sync {
     /// The kind of the objects.
     const NAME: &'static str;
 
-    /// Lists the object's index entries and references. It is called when the object is
-    /// [saved](Transaction::save), and not if its spec is written in another way.
-    fn index(&self, _index: &mut Index) {}
+    /// They are added to the cluster by the first transaction or controller that uses the type. From then on they
+    /// hold for all writers, until they are [removed](Orchestrator::remove_index).
+    const INDEXES: &'static [Index] = &[];
 }
 
 /// A stored [`Object`] with its spec decoded.
@@ -96,6 +93,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 
     /// Lists objects, ordered by ID.
     pub async fn list<K: Kind>(&mut self, by: ObjectBy) -> Result<Vec<Typed<K>>, Error> {
+        self.indexes(K::NAME, K::INDEXES).await?;
         self.objects(K::NAME, by).await?.into_iter().map(Typed::decode).collect()
     }
 
@@ -110,15 +108,13 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     }
 
     async fn plan_save<K: Kind>(&mut self, name: &str, spec: &K) -> Result<String, Error> {
+        self.indexes(K::NAME, K::INDEXES).await?;
         let before = self.object_named(K::NAME, name).await?;
         let mut object = before.clone().unwrap_or_else(|| {
             Object::new(ObjectKey::new(K::NAME, draw_id(self.orchestrator.clock())), name, "")
         });
         let json = serde_json::to_vec(spec).map_err(|error| Rejection::invalid("spec", error.to_string()))?;
         object.spec = json.into();
-        let mut index = Index::default();
-        spec.index(&mut index);
-        index.store_in(&mut object);
         rules::object(&mut object)?;
         let id = object.key.id.clone();
         match before {
@@ -149,7 +145,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
     /// Like [`Transaction::list`], for any number of objects.
     pub async fn list<K: Kind>(&self, by: ObjectBy) -> Result<Vec<Typed<K>>, Error> {
-        self.objects(K::NAME, by, Page::all()).await?.items.into_iter().map(Typed::decode).collect()
+        self.select::<K>(by, Page::all()).await?.into_iter().map(Typed::decode).collect()
     }
 
     /// Lists objects as they were at an earlier revision, for example that of a rollback point.
@@ -157,7 +153,22 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`Rejection::Compacted`], and errors of the store.
     pub async fn list_at<K: Kind>(&self, by: ObjectBy, revision: Revision) -> Result<Vec<Typed<K>>, Error> {
-        self.objects(K::NAME, by, Page::at(revision)).await?.items.into_iter().map(Typed::decode).collect()
+        self.select::<K>(by, Page::at(revision)).await?.into_iter().map(Typed::decode).collect()
+    }
+
+    /// Scans the objects if the cluster lacks an index of the type at that revision.
+    async fn select<K: Kind>(&self, by: ObjectBy, page: Page) -> Result<Vec<Object>, Error> {
+        let found = self.objects(K::NAME, by.clone(), page.clone()).await;
+        let own = Vec::from_iter(K::INDEXES.iter().map(|index| index.stored(IndexState::Ready)));
+        if let Err(Error::Rejected(Rejection::ObjectNotFound { .. }) | Error::NotDone(NotDone::Busy)) = found
+            && let ObjectBy::Index(name, value) = by
+            && let Some(index) = own.iter().find(|index| index.name == name)
+        {
+            let mut all = self.objects(K::NAME, ObjectBy::All, page).await?.items;
+            all.retain(|object| index.values(&object.spec).contains(&value));
+            return Ok(all);
+        }
+        Ok(found?.items)
     }
 
     /// Like [`Transaction::save`].

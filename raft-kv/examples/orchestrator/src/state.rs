@@ -23,10 +23,7 @@ pub type Store = Orchestrator<Client, SystemClock>;
 
 impl Kind for Service {
     const NAME: &str = "service";
-
-    fn index(&self, index: &mut Index) {
-        index.add("project", &self.project);
-    }
+    const INDEXES: &[Index] = &[Index::new("project", "/project")];
 }
 
 /// Replaces the services of a project, after it has created a rollback point. Returns the name of the point, or

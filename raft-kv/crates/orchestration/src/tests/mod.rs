@@ -2,6 +2,7 @@
 //! model, and individual tests check specific guarantees.
 
 mod guarantees;
+mod indexes;
 mod invariants;
 mod machine_store;
 mod random_calls;
@@ -23,11 +24,7 @@ pub struct Service {
 
 impl Kind for Service {
     const NAME: &str = "service";
-
-    fn index(&self, index: &mut Index) {
-        index.add("team", &self.team);
-        self.ports.iter().for_each(|port| index.unique("port", port));
-    }
+    const INDEXES: &[Index] = &[Index::new("team", "/team"), Index::unique("port", "/ports")];
 }
 
 type Orch = Orchestrator<MachineStore, CountingClock>;

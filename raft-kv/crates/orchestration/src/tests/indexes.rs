@@ -1,0 +1,122 @@
+//! Indexes are compared with scans, while writers of all kinds run at the same time.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+
+use proptest::prelude::*;
+use raft_kv_store::Command;
+use raft_kv_types::PointChange;
+use raft_kv_types::error::{Error, Rejection};
+
+use super::machine_store::{interleave, run};
+use super::{Orch, Service, key, orchestrator};
+use crate::{Index, Kind, Object, ObjectBy, Page, mutation};
+
+const PORTS: std::ops::Range<u16> = 0..4;
+
+#[derive(Clone, Debug)]
+enum Call {
+    Save(u8, Vec<u16>),
+    /// As the command line and gRPC do.
+    Write(u8, Vec<u16>),
+    Delete(u8),
+    RemoveIndex,
+    Rollback,
+}
+
+fn any_call() -> impl Strategy<Value = Call> {
+    let object = || (0..3_u8, prop::collection::vec(PORTS, 0..3));
+    prop_oneof![
+        2 => object().prop_map(|(name, ports)| Call::Save(name, ports)),
+        3 => object().prop_map(|(name, ports)| Call::Write(name, ports)),
+        1 => (0..3_u8).prop_map(Call::Delete),
+        2 => prop::sample::select(vec![Call::RemoveIndex, Call::Rollback]),
+    ]
+}
+
+async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
+    match call {
+        Call::Save(name, ports) => {
+            orch.save(&name.to_string(), &Service { ports, ..Service::default() }).await.map(drop)
+        }
+        Call::Write(name, ports) => {
+            let (name, spec) = (name.to_string(), format!(r#"{{"team": "", "ports": {ports:?}}}"#));
+            match orch.object_named("service", &name).await? {
+                Some(old) => {
+                    orch.update(Object { spec: spec.into(), labels: Vec::new(), ..old }).await.map(drop)
+                }
+                None => orch.create(Object::new(key("service", &name), name, spec)).await.map(drop),
+            }
+        }
+        Call::Delete(name) => {
+            orch.transact(async |tx| tx.remove::<Service>(&name.to_string()).await).await.map(drop)
+        }
+        Call::RemoveIndex => orch.remove_index("service", "port").await,
+        Call::Rollback => {
+            // This read gives the other calls a turn.
+            orch.object_named("service", "").await?;
+            let change =
+                PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
+            Ok(orch.store().bench.lock().ask(Command::Point(change)).map(drop)?)
+        }
+    }
+}
+
+fn index_equals_scan(orch: &Orch) -> bool {
+    let all = run(orch.list::<Service>(ObjectBy::All)).unwrap();
+    PORTS.into_iter().all(|port| {
+        let scanned = all.iter().filter(|service| service.spec.ports.contains(&port));
+        run(orch.list::<Service>(ObjectBy::index("port", port))).unwrap().iter().eq(scanned)
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn each_index_equals_a_scan(
+        rounds in prop::collection::vec(([any_call(), any_call()], any::<[u8; 32]>()), 1..8),
+        point_at in 0..60,
+    ) {
+        let (world, orch) = orchestrator();
+        let (mut steps, mut checked) = (0, BTreeSet::new());
+        for (calls, turns) in rounds {
+            let calls = calls.map(|call| Box::pin(make(&orch, call)) as Pin<Box<dyn Future<Output = _>>>);
+            interleave(calls.into(), &turns, || {
+                if steps == point_at {
+                    let (name, author, comment) = ("p".into(), String::new(), String::new());
+                    world.ask(Command::Point(PointChange::Create { name, at: None, expires: None, author, comment, now: 1 }));
+                }
+                steps += 1;
+                prop_assert!(!checked.insert(world.revision()) || index_equals_scan(&orch));
+                Ok(())
+            })?;
+        }
+    }
+}
+
+#[test]
+fn a_new_index_has_the_old_objects_and_names_their_conflicts() {
+    let is_right = || {
+        let (_, orch) = orchestrator();
+        (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
+        run(orch.objects("service", ObjectBy::index("port", 3), Page::all())).unwrap_err();
+        let conflicts = run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+        assert_eq!(conflicts[0].to_string(), "port 3 is used by 0 and 1");
+        index_equals_scan(&orch) && run(make(&orch, Call::Write(2, vec![3]))).is_err()
+    };
+    assert!(is_right() && !mutation::with(Some(mutation::IndexOnlyNewObjects), is_right));
+}
+
+#[test]
+fn a_reference_in_a_spec_protects_its_object() {
+    let (_, orch) = orchestrator();
+    run(orch.add_indexes("service", &[Index::reference("uses", "/ports", "port")])).unwrap();
+    run(make(&orch, Call::Write(0, vec![1]))).unwrap_err();
+    let port = run(orch.create(Object::new(key("port", "1"), "one", ""))).unwrap();
+    run(make(&orch, Call::Write(0, vec![1]))).unwrap();
+    let in_use = Rejection::InUse { what: "port 1".into(), by: "service 0".into() };
+    assert_eq!(run(orch.delete(&port.key, port.version)), Err(in_use.into()));
+    run(orch.remove_index("service", "uses")).unwrap();
+    run(orch.delete(&port.key, port.version)).unwrap();
+}

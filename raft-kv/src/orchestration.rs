@@ -75,9 +75,9 @@ use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
     ChangedItem, Clock, Controller, Fence, FollowTarget, Index, IndexConflict, KeyValueStore, Kind, Labels,
-    LeaderContext, ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Reported,
-    Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker, WorkerState,
-    describe, is_index_key, run_while_leader, session,
+    LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page,
+    Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker,
+    WorkerState, describe, is_index_key, run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};

@@ -9,6 +9,7 @@ use raft_kv_types::{Event, EventKind, Revision, WatchBatch, WatchRequest};
 
 use crate::cached_state::FAMILIES;
 use crate::limits::{ORCHESTRATION_PREFIX, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::object_records::opened;
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::{CachedState, ChangedItem, Orchestrator, Page, page};
 
@@ -57,7 +58,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             unreported: BTreeSet::new(),
         };
         cache.list().await?;
-        cache.unreported.clear();
+        cache.report().await?;
         Ok(cache)
     }
 }
@@ -76,7 +77,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         while self.unreported.is_empty() {
             self.step().await?;
         }
-        Ok(std::mem::take(&mut self.unreported))
+        self.report().await
     }
 
     /// Waits until the state shows all writes of the cache's orchestrator and its clones, and takes other changes
@@ -93,6 +94,15 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         for _ in 0..MAX_WAITING_BATCHES {
             let Some(next) = self.watch.as_mut().and_then(|watch| watch.next().now_or_never()) else { break };
             self.receive(next)?;
+        }
+        self.report().await
+    }
+
+    /// Decrypts the secrets among the changes, and returns all of these.
+    async fn report(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
+        while let Some((_, sealed)) = self.state.sealed.first_key_value() {
+            let secret = opened(self.orchestrator.store(), sealed.clone()).await?;
+            Arc::make_mut(&mut self.state).set_opened(secret);
         }
         Ok(std::mem::take(&mut self.unreported))
     }

@@ -8,7 +8,7 @@ use raft_kv_types::{KeyFamily, KeyValue, NodeId, Revision};
 
 use crate::stored::{node_of, object_of, task_of};
 use crate::types::{Object, ObjectKey, Task, Worker};
-use crate::{Kind, Typed, layout};
+use crate::{Kind, Listing, Typed, layout};
 
 /// The families of the keys that the state is made of.
 pub(crate) const FAMILIES: [KeyFamily; 5] =
@@ -30,14 +30,15 @@ pub enum ChangedItem {
     Worker(NodeId),
 }
 
-/// All objects, tasks and workers at one revision; see [`Cache`](crate::Cache). The specs of
-/// [secrets](ObjectKey::is_secret) are empty: read them from the store.
+/// All objects, tasks and workers at one revision; see [`Cache`](crate::Cache).
 #[derive(Clone, Debug, Default)]
 pub struct CachedState {
     revision: Revision,
     /// The stored keys. An item and its status change independently, so both are kept to decode it again.
     keys: BTreeMap<Bytes, KeyValue>,
     objects: BTreeMap<ObjectKey, Object>,
+    /// The secrets that have changed, as they are stored. The cache decrypts them before it reports them.
+    pub(crate) sealed: BTreeMap<ObjectKey, Object>,
     tasks: BTreeMap<String, Task>,
     /// The service, slot and ID of each task.
     slots: BTreeSet<(String, u64, String)>,
@@ -82,11 +83,8 @@ impl CachedState {
     }
 
     /// Returns all objects of a kind, ordered by ID.
-    ///
-    /// # Errors
-    /// As for [`get`](Self::get).
-    pub fn list<K: Kind>(&self) -> Result<Vec<Typed<K>>, Error> {
-        self.objects(K::NAME).cloned().map(Typed::decode).collect()
+    pub fn list<K: Kind>(&self) -> Listing<K> {
+        self.objects(K::NAME).cloned().collect()
     }
 
     /// Returns an object without decoding its spec.
@@ -124,6 +122,12 @@ impl CachedState {
     /// All workers, ordered by ID.
     pub fn workers(&self) -> impl Iterator<Item = &Worker> {
         self.workers.values()
+    }
+
+    /// Takes a secret that was decrypted.
+    pub(crate) fn set_opened(&mut self, secret: Object) {
+        self.sealed.remove(&secret.key);
+        self.objects.insert(secret.key.clone(), secret);
     }
 
     /// Makes this the state that consists of `listed`.
@@ -169,11 +173,13 @@ impl CachedState {
     fn decode(&mut self, owner: Owner) -> Result<Option<ChangedItem>, Error> {
         match owner {
             Owner::Object(key) => {
+                self.sealed.remove(&key);
                 let Some(kv) = self.keys.get(&layout::object(&key)) else {
                     return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
                 };
                 let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
                 if key.is_secret() && !object.spec.is_empty() {
+                    self.sealed.insert(key.clone(), object.clone());
                     object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
                     object.spec = Bytes::new();
                 }

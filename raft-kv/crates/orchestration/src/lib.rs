@@ -63,6 +63,7 @@ mod transaction;
 mod txn_builder;
 mod typed;
 mod types;
+mod unknown_fields;
 mod workers;
 
 pub use alerts::Alerts;
@@ -87,5 +88,5 @@ pub use stored::node_of;
 pub use stored::{object_of, secret_keys};
 pub use tasks::Reported;
 pub use transaction::Transaction;
-pub use typed::{Kind, Typed};
+pub use typed::{Kind, Listing, Typed};
 pub use types::{Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState};

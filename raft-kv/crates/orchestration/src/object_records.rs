@@ -179,6 +179,14 @@ pub async fn update<S: KeyValueStore>(
     let before = needed(txn, &object.key).await?;
     rules::version(|| what(&object.key), object.version, before.version)?;
     txn.require_unchanged(&layout::object(&object.key)).await?;
+    let keeps_spec = object.key.is_secret() && object.spec.is_empty() && !before.spec.is_empty();
+    object.unreadable = keeps_spec.then_some(Unreadable::Omitted);
+    if (&object.name, &object.labels, &object.refs) == (&before.name, &before.labels, &before.refs)
+        && (keeps_spec || plain_spec(txn.store(), &before).await?.as_ref() == Ok(&object.spec))
+        && !txn.is_written(&layout::object(&object.key))
+    {
+        return Ok(Object { spec: object.spec, unreadable: object.unreadable, ..before });
+    }
     object.created = before.created;
     object.updated = now;
     object.version = CHANGED;
@@ -192,8 +200,6 @@ pub async fn update<S: KeyValueStore>(
             txn.remove(key);
         }
     }
-    let keeps_spec = object.key.is_secret() && object.spec.is_empty() && !before.spec.is_empty();
-    object.unreadable = keeps_spec.then_some(Unreadable::Omitted);
     write(txn, indexes, &object, before.spec).await?;
     Ok(object)
 }
@@ -204,8 +210,11 @@ pub async fn set_status<S: KeyValueStore>(
     status: Bytes,
 ) -> Result<(), Error> {
     rules::object_status(&status)?;
-    needed(txn, key).await?;
+    let before = needed(txn, key).await?;
     txn.require_same_existence(&layout::object(key)).await?;
+    if before.status == status {
+        return txn.require_unchanged(&layout::object_status(key)).await;
+    }
     txn.put(layout::object_status(key), status);
     Ok(())
 }

@@ -69,6 +69,12 @@ fn refs(refs: &mut Vec<ObjectKey>) -> Result<(), Rejection> {
 /// Validates an object and brings it into its stored form.
 pub fn object(object: &mut Object) -> Result<(), Rejection> {
     object_key(&object.key)?;
+    if !object.key.is_secret() && matches!(&*object.key.kind.trim().to_lowercase(), "secret" | "secrets") {
+        return Err(Rejection::invalid(
+            "kind",
+            "it would be stored in plain text; only the kind `secret` is encrypted",
+        ));
+    }
     check_name("name", &object.name)?;
     labels(&mut object.labels)?;
     refs(&mut object.refs)?;

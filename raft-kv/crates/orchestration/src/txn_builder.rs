@@ -157,6 +157,11 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         self.writes.insert(key, None);
     }
 
+    /// Whether a write of the key is planned.
+    pub fn is_written(&self, key: &Bytes) -> bool {
+        self.writes.contains_key(key)
+    }
+
     /// Whether there are no planned writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()

@@ -13,7 +13,7 @@ use crate::index::IndexState;
 use crate::store::{Clock, KeyValueStore};
 use crate::task_records::draw_id;
 use crate::types::{Object, ObjectKey};
-use crate::{Change, Index, ObjectBy, Orchestrator, Page, Transaction, rules};
+use crate::{Change, Index, ObjectBy, Orchestrator, Page, Transaction, rules, unknown_fields};
 
 /// A type that is the spec of a kind of objects. It is stored as JSON.
 ///
@@ -70,7 +70,7 @@ impl<K: Kind> Typed<K> {
             let why = match unreadable {
                 Unreadable::Forbidden => "only managers can read it",
                 Unreadable::Lost => "a restore without the keys has lost its content; write it again",
-                Unreadable::Omitted => "a cache holds no secrets; read it with the orchestrator",
+                Unreadable::Omitted => "its content was left out; read it again",
             };
             return Err(Rejection::invalid(format!("{} {name}", K::NAME), why).into());
         }
@@ -84,7 +84,47 @@ impl<K: Kind> Typed<K> {
     }
 }
 
-/// Objects of a [`Kind`]. Reads fail with [`Rejection::Invalid`] if a spec can't be decoded.
+/// The objects of a list, ordered by ID. It dereferences to those whose specs can be decoded.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Listing<K> {
+    /// Those objects.
+    pub valid: Vec<Typed<K>>,
+    /// The others, with the reasons. They exist, so do not delete their tasks.
+    pub invalid: Vec<(Object, Error)>,
+}
+
+impl<K: Kind> FromIterator<Object> for Listing<K> {
+    fn from_iter<I: IntoIterator<Item = Object>>(objects: I) -> Self {
+        let mut listing = Self { valid: Vec::new(), invalid: Vec::new() };
+        for object in objects {
+            match Typed::decode(object.clone()) {
+                Ok(typed) => listing.valid.push(typed),
+                Err(error) => listing.invalid.push((object, error)),
+            }
+        }
+        listing
+    }
+}
+
+impl<K> std::ops::Deref for Listing<K> {
+    type Target = [Typed<K>];
+
+    fn deref(&self) -> &Self::Target {
+        &self.valid
+    }
+}
+
+impl<K> IntoIterator for Listing<K> {
+    type Item = Typed<K>;
+    type IntoIter = std::vec::IntoIter<Typed<K>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.valid.into_iter()
+    }
+}
+
+/// Objects of a [`Kind`]. The read of a single one fails with [`Rejection::Invalid`] if its spec can't be decoded.
 impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     /// Returns the object with this name.
     pub async fn named<K: Kind>(&mut self, name: &str) -> Result<Option<Typed<K>>, Error> {
@@ -92,16 +132,17 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     }
 
     /// Lists objects, ordered by ID.
-    pub async fn list<K: Kind>(&mut self, by: ObjectBy) -> Result<Vec<Typed<K>>, Error> {
+    pub async fn list<K: Kind>(&mut self, by: ObjectBy) -> Result<Listing<K>, Error> {
         self.indexes(K::NAME, K::INDEXES).await?;
-        self.objects(K::NAME, by).await?.into_iter().map(Typed::decode).collect()
+        self.objects(K::NAME, by).await.map(Listing::from_iter)
     }
 
     /// Creates the object with this name, or replaces its spec, and returns its ID. Writes nothing if the object
-    /// is unchanged.
+    /// is unchanged. Stored fields that the type lacks are kept.
     ///
     /// # Errors
-    /// [`Rejection::InUse`] if another object has one of its unique values, and those of [`Orchestrator::create`].
+    /// [`Rejection::InUse`] if another object has one of its unique values, [`Rejection::Invalid`] if a field can't be
+    /// kept, and those of [`Orchestrator::create`].
     pub async fn save<K: Kind>(&mut self, name: &str, spec: &K) -> Result<String, Error> {
         let saved = self.plan_save(name, spec).await;
         self.record(saved)
@@ -113,8 +154,8 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         let mut object = before.clone().unwrap_or_else(|| {
             Object::new(ObjectKey::new(K::NAME, draw_id(self.orchestrator.clock())), name, "")
         });
-        let json = serde_json::to_vec(spec).map_err(|error| Rejection::invalid("spec", error.to_string()))?;
-        object.spec = json.into();
+        object.spec = unknown_fields::encode(spec, &object.spec)
+            .map_err(|why| Rejection::invalid(format!("{} {name}", K::NAME), why))?;
         rules::object(&mut object)?;
         let id = object.key.id.clone();
         match before {
@@ -144,16 +185,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 
     /// Like [`Transaction::list`], for any number of objects.
-    pub async fn list<K: Kind>(&self, by: ObjectBy) -> Result<Vec<Typed<K>>, Error> {
-        self.select::<K>(by, Page::all()).await?.into_iter().map(Typed::decode).collect()
+    pub async fn list<K: Kind>(&self, by: ObjectBy) -> Result<Listing<K>, Error> {
+        self.select::<K>(by, Page::all()).await.map(Listing::from_iter)
     }
 
     /// Lists objects as they were at an earlier revision, for example that of a rollback point.
     ///
     /// # Errors
     /// [`Rejection::Compacted`], and errors of the store.
-    pub async fn list_at<K: Kind>(&self, by: ObjectBy, revision: Revision) -> Result<Vec<Typed<K>>, Error> {
-        self.select::<K>(by, Page::at(revision)).await?.into_iter().map(Typed::decode).collect()
+    pub async fn list_at<K: Kind>(&self, by: ObjectBy, revision: Revision) -> Result<Listing<K>, Error> {
+        self.select::<K>(by, Page::at(revision)).await.map(Listing::from_iter)
     }
 
     /// Scans the objects if the cluster lacks an index of the type at that revision.

@@ -201,8 +201,12 @@ async fn services(store: &Store) -> Result<Value, Error> {
         })
     };
     let mut services = store.list::<Service>(ObjectBy::All).await?;
-    services.sort_by_key(|service| service.name.clone());
-    Ok(services.into_iter().map(row).collect())
+    services.valid.sort_by_key(|service| service.name.clone());
+    let invalid = services
+        .invalid
+        .iter()
+        .map(|(object, error)| json!({ "service": object.name, "command": error.to_string() }));
+    Ok(services.valid.into_iter().map(row).chain(invalid).collect())
 }
 
 async fn ps(store: &Store) -> Result<Value, Error> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use raft_kv::history::{NewPoint, RollbackPoint};
-use raft_kv::orchestration::{Clock, Index, Kind, ObjectBy, Orchestrator, SystemClock, Typed};
+use raft_kv::orchestration::{Clock, Index, Kind, Listing, ObjectBy, Orchestrator, SystemClock};
 use raft_kv::{Client, Error, Rejection};
 
 use crate::compose::Service;
@@ -35,7 +35,9 @@ pub async fn deploy(
 ) -> Result<Option<String>, Error> {
     let now = store.clock().now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
     let point = format!("{}{now:013}-{:04x}", point_prefix(project), store.clock().random() & 0xffff);
-    let before = by_name(store.list(ObjectBy::index("project", project)).await?);
+    let listed = store.list(ObjectBy::index("project", project)).await?;
+    let is_valid = listed.invalid.is_empty();
+    let before = by_name(listed);
     let mut wanted = BTreeMap::new();
     for (name, service) in services {
         let name = format!("{project}_{name}");
@@ -45,7 +47,7 @@ pub async fn deploy(
             before.get(&name).filter(|old| Service { point: point.clone(), ..(*old).clone() } == new);
         wanted.insert(name, unchanged.cloned().unwrap_or(new));
     }
-    if wanted == before {
+    if is_valid && wanted == before {
         return Ok(None);
     }
     let new = NewPoint::default().comment("before a deployment of the example orchestrator");
@@ -104,9 +106,12 @@ async fn replace(
     wanted: &BTreeMap<String, Service>,
     last: Option<&str>,
 ) -> Result<usize, Error> {
-    let before = by_name(store.list(ObjectBy::index("project", project)).await?);
+    let listed = store.list(ObjectBy::index("project", project)).await?;
+    let invalid = Vec::from_iter(listed.invalid.iter().map(|(object, _)| object.name.clone()));
+    let before = by_name(listed);
     let mut changed: Vec<&String> = wanted.keys().chain(before.keys()).collect();
     changed.retain(|name| before.get(*name) != wanted.get(*name));
+    changed.extend(&invalid);
     changed.sort_by_key(|name| (Some(name.as_str()) == last, *name));
     changed.dedup();
     for names in changed.chunks(BATCH) {
@@ -124,7 +129,7 @@ async fn replace(
     Ok(changed.len())
 }
 
-fn by_name(services: Vec<Typed<Service>>) -> BTreeMap<String, Service> {
+fn by_name(services: Listing<Service>) -> BTreeMap<String, Service> {
     services.into_iter().map(|service| (service.name, service.spec)).collect()
 }
 

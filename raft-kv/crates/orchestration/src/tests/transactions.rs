@@ -88,6 +88,7 @@ fn an_item_that_is_deleted_from_a_list_is_a_conflict() {
 #[test]
 fn a_transaction_sees_its_changes_and_commits_them_at_one_revision() {
     let (world, orch) = orchestrator();
+    run(orch.add_indexes("service", <Service as crate::Kind>::INDEXES)).unwrap();
     let before = world.revision();
     let body = orch.transact(async |tx| {
         let web = tx.save("web", &service("a", &[80])).await?;
@@ -196,4 +197,32 @@ fn spawnable<S: KeyValueStore, C: Clock>(orch: Orchestrator<S, C>, names: Vec<St
 #[test]
 fn futures_are_send_in_generic_code() {
     run(spawnable(orchestrator().1, vec!["web".into()]));
+}
+
+#[test]
+fn an_equal_spec_or_status_writes_nothing() {
+    let (world, orch) = orchestrator();
+    for kind in ["service", "secret"] {
+        let object = run(orch.create(crate::Object::new(super::key(kind, "1"), "one", "spec"))).unwrap();
+        run(orch.set_status(&object.key, "up".into())).unwrap();
+        let before = world.revision();
+        run(orch.set_status(&object.key, "up".into())).unwrap();
+        assert_eq!(run(orch.update(object.clone())).unwrap().version, object.version);
+        assert_eq!(world.revision(), before);
+    }
+}
+
+#[test]
+fn a_bad_spec_affects_only_its_object_and_a_cache_has_secrets() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Password(String);
+    impl crate::Kind for Password {
+        const NAME: &str = "secret";
+    }
+    let (_, orch) = orchestrator();
+    let create = |kind| run(orch.create(crate::Object::new(super::key(kind, "1"), "bad", "no JSON")));
+    assert!(create("secret").is_ok() && create("Secret").is_err());
+    run(orch.save("good", &Password("hunter2".into()))).unwrap();
+    let listed = run(orch.cache()).unwrap().state().list::<Password>();
+    assert_eq!([&listed[0].spec.0, &listed.invalid[0].0.name], ["hunter2", "bad"]);
 }

@@ -1,0 +1,110 @@
+//! Keeps the fields of a stored spec that a manager's type lacks, because a newer manager has written them.
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// The spec to store for `new`, in the place of `stored`. That is `stored` itself if it means the same.
+///
+/// # Errors
+/// Why a field would be lost.
+pub(crate) fn encode<K: Serialize + DeserializeOwned>(new: &K, stored: &Bytes) -> Result<Bytes, String> {
+    let plain = serde_json::to_vec(new).map_err(|error| error.to_string())?;
+    let (Ok(old), Ok(new)) = (serde_json::from_slice::<Value>(stored), serde_json::from_slice(&plain)) else {
+        return Ok(plain.into());
+    };
+    let as_known = |json: &Value| {
+        serde_json::from_slice::<Value>(&serde_json::to_vec(&K::deserialize(json).ok()?).ok()?).ok()
+    };
+    let known = as_known(&old);
+    if known.as_ref() == Some(&new) {
+        return Ok(stored.clone());
+    }
+    let mut merged = new.clone();
+    let keeps_all = merge(&old, known.as_ref().unwrap_or(&new), &mut merged);
+    if keeps_all && merged == new {
+        return Ok(plain.into());
+    }
+    if keeps_all && as_known(&merged).is_some_and(|read| read == new) {
+        return Ok(merged.to_string().into());
+    }
+    // What seemed unknown may be another name of a field, or a default that the type does not write.
+    let mut ignored = Vec::new();
+    let is_read = serde_ignored::deserialize::<_, _, K>(&old, |path| ignored.push(path.to_string())).is_ok();
+    match ignored.first() {
+        None if is_read => Ok(plain.into()),
+        field => Err(format!(
+            "this manager does not know the stored {}, and can't keep it; use a newer manager, or `raft-kv state update`",
+            field.map_or("form".into(), |field| format!("field {field}"))
+        )),
+    }
+}
+
+/// Adds to `new` what `old` has beyond the `known` part of it. Returns `false` if some of that has no place.
+fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
+    match (old, known, new) {
+        (Value::Object(old), Value::Object(known), Value::Object(new)) => {
+            old.iter().all(|(name, old)| match (known.get(name), new.get_mut(name)) {
+                (Some(known), Some(new)) => merge(old, known, new),
+                (None, None) => new.insert(name.clone(), old.clone()).is_none(),
+                _ => true,
+            })
+        }
+        // An item is recognized only if it is unchanged.
+        (Value::Array(old), Value::Array(known), Value::Array(new)) => {
+            old.iter().zip(known).all(|(old, known)| match new.iter_mut().find(|new| *new == known) {
+                Some(new) => merge(old, known, new),
+                None => {
+                    let mut completed = known.clone();
+                    merge(old, known, &mut completed) && completed == *known
+                }
+            })
+        }
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[derive(Serialize, serde::Deserialize)]
+    struct Old {
+        #[serde(alias = "former")]
+        n: u8,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        list: Vec<Old>,
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        map: BTreeMap<String, u8>,
+    }
+
+    #[track_caller]
+    fn check(stored: &'static str, new: &str, expected: Option<&str>) {
+        let encoded = encode(&serde_json::from_str::<Old>(new).unwrap(), &stored.into()).ok();
+        let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap();
+        assert_eq!(encoded.map(|json| parse(&json)), expected.map(|json| parse(json.as_bytes())));
+    }
+
+    #[test]
+    fn an_unknown_field_is_kept_or_the_change_is_refused() {
+        check(r#"{"n":1,"x":7}"#, r#"{"n":2}"#, Some(r#"{"n":2,"x":7}"#));
+        let with_item = r#"{"n":1,"list":[{"n":1,"x":7}]}"#;
+        check(
+            with_item,
+            r#"{"n":1,"list":[{"n":2},{"n":1}]}"#,
+            Some(r#"{"n":1,"list":[{"n":2},{"n":1,"x":7}]}"#),
+        );
+        check(with_item, r#"{"n":1,"list":[{"n":2}]}"#, None);
+        check(r#"{"n":"wrong","x":7}"#, r#"{"n":2}"#, Some(r#"{"n":2,"x":7}"#));
+    }
+
+    #[test]
+    fn what_the_type_knows_can_be_removed() {
+        check(r#"{"n":1,"map":{"a":1,"b":2}}"#, r#"{"n":1,"map":{"a":1}}"#, Some(r#"{"n":1,"map":{"a":1}}"#));
+        check(r#"{"former":1}"#, r#"{"n":2}"#, Some(r#"{"n":2}"#));
+        check("no JSON", r#"{"n":2}"#, Some(r#"{"n":2}"#));
+    }
+}

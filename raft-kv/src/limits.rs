@@ -131,6 +131,10 @@ pub const DISK_SHARES: u64 = 8;
 pub const MAX_SEPARATE_NODE_ALERTS: usize = 32;
 /// How often the leader checks for conditions that need an alert.
 pub const ALERT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of failed tasks of one slot within [`CRASH_LOOP_WINDOW`] that make a crash loop.
+pub const CRASH_LOOP_FAILURES: usize = 3;
+/// How long a failed task counts towards a crash loop.
+pub const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(120);
 /// A member that is this many entries behind is reported as lagging.
 pub const MEMBER_LAG_ENTRIES: u64 = 10_000;
 /// Shortest and longest interval between two heartbeats of a worker.

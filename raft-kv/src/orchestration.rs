@@ -64,6 +64,7 @@
 //! ```
 
 mod alert_reconciler;
+mod crash_loops;
 mod leader_tasks;
 mod system_clock;
 
@@ -74,10 +75,10 @@ pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
-    ChangedItem, Clock, Controller, Fence, FollowTarget, Index, IndexConflict, KeyValueStore, Kind, Labels,
-    LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page,
-    Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker,
-    WorkerState, describe, is_index_key, run_while_leader, session,
+    ChangedItem, Clock, Controller, ControllerStatus, Fence, FollowTarget, Index, IndexConflict,
+    KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts,
+    ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed,
+    Unreadable, WatchStream, Worker, WorkerState, describe, is_index_key, run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
@@ -105,9 +106,12 @@ impl Node {
         Orchestrator::new(self.client(), SystemClock)
     }
 
-    /// A controller that runs while this member leads. Use the same `name` on all members.
+    /// A controller that runs while this member leads. Use the same `name` on all members. Its failures become
+    /// alerts and metrics.
     pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
-        Controller::new(name, self.orchestrator(), self.leadership())
+        let controller = Controller::new(name, self.orchestrator(), self.leadership());
+        self.service().member.controllers.lock().push(Box::new(controller.observer()));
+        controller
     }
 }
 

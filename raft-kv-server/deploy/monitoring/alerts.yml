@@ -198,6 +198,17 @@ groups:
             `raft-kv status` names the member of the cluster {{ $labels.job }}, and how to replace it.
           runbook: docs/src/operate/repair.md#members-are-compared
 
+      - alert: RaftKvServiceFailing
+        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"controller-failing|crash-loop"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The controller or the tasks of a service keep failing.
+          description: >-
+            `raft-kv alert ls` names the service of the cluster {{ $labels.job }}, and its last error.
+          runbook: docs/src/orchestrate/services.md#alerts
+
       - alert: RaftKvPointsNearLimit
         expr: max by (job, namespace) (raft_kv_alerts{cause="points-near-limit"}) > 0
         labels:

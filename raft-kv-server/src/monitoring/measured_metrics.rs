@@ -8,6 +8,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use raft_kv::NodeId;
 use raft_kv::monitoring::{MemberMetrics, PeerTraffic};
+use raft_kv::orchestration::ControllerStatus;
 use raft_kv::unix_time::to_seconds;
 
 use crate::telemetry::metrics::{Durations, Labeled, counter, gauge};
@@ -28,6 +29,7 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     let help = "Number of batches of log entries that took longer than 128 ms to apply";
     counter(registry, "etcd_server_slow_apply", help, slow.map(|(_, count)| count).sum());
     events(registry, metrics);
+    controllers(registry, &metrics.controllers);
     for (name, help, histogram) in [
         (
             "raft_kv_request_queue_duration_seconds",
@@ -100,6 +102,29 @@ fn events(registry: &mut Registry, MemberMetrics { stages, counts, .. }: &Member
     ] {
         counter(registry, name, help, count.load(Ordering::Relaxed));
     }
+}
+
+fn controllers(registry: &mut Registry, all: &[ControllerStatus]) {
+    fn each<M>(
+        all: &[ControllerStatus],
+        metric: impl Fn(&ControllerStatus) -> M,
+    ) -> Labeled<[(&'static str, String); 1], M> {
+        Labeled(all.iter().map(|one| ([("controller", one.name.clone())], metric(one))).collect())
+    }
+    let depths = each(all, |one| ConstGauge::new(one.queue_depth as i64));
+    registry.register("raft_kv_controller_queue_depth", "Number of keys that wait for a controller", depths);
+    let durations = each(all, |one| Durations(one.durations.clone()));
+    registry.register(
+        "raft_kv_controller_reconcile_duration_seconds",
+        "Time that a controller takes for a key",
+        durations,
+    );
+    let errors = each(all, |one| ConstCounter::new(one.errors));
+    registry.register(
+        "raft_kv_controller_reconcile_errors",
+        "Number of calls of a controller that have failed",
+        errors,
+    );
 }
 
 /// The traffic with each of the other members. The labels have the names that etcd uses.

@@ -342,6 +342,10 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
     }
 
+    pub(crate) fn controllers(&self) -> Result<Vec<raft_kv_orchestration::ControllerStatus>, Error> {
+        Ok(self.here.service()?.member.controller_statuses())
+    }
+
     /// On the leader: the members whose keys differ from those of others, with the text of the alert.
     pub(crate) fn differing_members(&self) -> std::collections::BTreeMap<NodeId, String> {
         self.here.service().map(|service| service.member.differing_members.lock().clone()).unwrap_or_default()

@@ -29,6 +29,8 @@ use crate::runtime::NodeRuntime;
 /// Pause before a member that can't reach a quorum tries again.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
+type ControllerObserver = Box<dyn Fn() -> Option<raft_kv_orchestration::ControllerStatus> + Send>;
+
 /// What the request handlers and background tasks of a running member share.
 pub(crate) struct MemberContext {
     pub(crate) runtime: Arc<NodeRuntime>,
@@ -64,6 +66,8 @@ pub(crate) struct MemberContext {
     pub(crate) points_near_limit: Mutex<Option<u64>>,
     /// On the leader: the members whose keys differed at their last comparison, with the text of the alert.
     pub(crate) differing_members: Mutex<BTreeMap<NodeId, String>>,
+    /// The controllers of the program that runs this member.
+    pub(crate) controllers: Mutex<Vec<ControllerObserver>>,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.

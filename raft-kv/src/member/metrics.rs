@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use raft_kv_net::{PeerTraffic, pki};
+use raft_kv_orchestration::ControllerStatus;
 use raft_kv_replica::pending_requests::ProposalCounts;
 use raft_kv_rocks::state::StateDurations;
 use raft_kv_store::read;
@@ -32,11 +33,17 @@ pub struct MemberMetrics {
     pub points: Vec<SystemTime>,
     /// Whether the data directory still contains damaged data that was replaced.
     pub damaged_data: bool,
+    /// The controllers that run in this process.
+    pub controllers: Vec<ControllerStatus>,
     /// The name of each background task, and whether it is failing.
     pub background_tasks: Vec<(&'static str, bool)>,
 }
 
 impl MemberContext {
+    pub(crate) fn controller_statuses(&self) -> Vec<ControllerStatus> {
+        self.controllers.lock().iter().filter_map(|observe| observe()).collect()
+    }
+
     /// What this member has measured.
     pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
         let (_, proposals) = self.runtime.status().await?;
@@ -56,6 +63,7 @@ impl MemberContext {
             ca_expires,
             points: points.into_iter().map(|point| point.created).collect(),
             damaged_data,
+            controllers: self.controller_statuses(),
             background_tasks: self.tasks.health().iter().map(|(name, it)| (*name, it.is_some())).collect(),
         })
     }

@@ -13,11 +13,13 @@ use futures_util::future::join_all;
 use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Page, WorkerState};
 
 use super::SystemClock;
+use super::crash_loops::CrashLoops;
 use crate::certificates::CaStatus;
 use crate::cluster::Member;
 use crate::feeds::FeedState;
 use crate::limits::{
-    MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
+    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
+    TASK_ROUND_TIMEOUT,
 };
 use crate::member::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
@@ -25,7 +27,7 @@ use crate::quota::Usage;
 use crate::{Client, Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 12] = [
+const KINDS: [AlertKind; 14] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -38,6 +40,8 @@ const KINDS: [AlertKind; 12] = [
     AlertKind::FeedHoldsHistory,
     AlertKind::PointsNearLimit,
     AlertKind::DataDiffers,
+    AlertKind::ControllerFailing,
+    AlertKind::CrashLoop,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -55,16 +59,18 @@ pub struct AlertReconciler {
     leader: LocalMember,
     /// When each follower last said which of its background tasks are failing, and what it said.
     reports: BTreeMap<NodeId, (Instant, Vec<BackgroundFailure>)>,
+    crash_loops: CrashLoops,
 }
 
 impl AlertReconciler {
     pub fn new(leader: LocalMember) -> Self {
-        Self { leader, reports: BTreeMap::new() }
+        Self { leader, reports: BTreeMap::new(), crash_loops: Default::default() }
     }
 
     /// Discards what this member knew as the leader.
     pub fn forget(&mut self) {
         self.reports.clear();
+        self.crash_loops = Default::default();
         self.leader.change_unstored_alerts(Vec::clear);
     }
 
@@ -77,7 +83,9 @@ impl AlertReconciler {
 
     /// Updates the stored alerts. After an error, those that are missing there are kept in memory.
     pub async fn store(&mut self, fence: impl Future<Output = Result<Fence, Error>>) -> Result<(), Error> {
-        let mut active = down_nodes(&Orchestrator::new(self.leader.client(), SystemClock)).await?;
+        let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
+        let mut active = down_nodes(&orchestrator).await?;
+        active.extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);
         let alerts = Alerts::new(self.leader.client(), SystemClock);
         let stored = async { alerts.clone().fenced(fence.await?).settle(&KINDS, &active).await }.await;
@@ -111,6 +119,9 @@ impl AlertReconciler {
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
         active.extend(self.feed_alerts().await?);
+        let failing =
+            self.leader.controllers()?.into_iter().flat_map(|controller| controller.failing).collect();
+        active.extend(first_few(AlertKind::ControllerFailing, failing));
         let mut differing = self.leader.differing_members();
         differing.retain(|id, _| members.iter().any(|member| member.record.id == *id));
         active
@@ -213,6 +224,16 @@ fn combine(kind: AlertKind, each: Vec<(String, String)>, all: &str, see: &str) -
         return ActiveAlerts::from([((kind, all.to_owned()), format!("{} {see}", each.len()))]);
     }
     each.into_iter().map(|(subject, text)| ((kind, subject), text)).collect()
+}
+
+/// Alerts for the first subjects, whose texts come from other programs, and one for all others.
+fn first_few(kind: AlertKind, mut each: Vec<(String, String)>) -> ActiveAlerts {
+    if each.len() > MAX_SEPARATE_NODE_ALERTS {
+        each.truncate(MAX_SEPARATE_NODE_ALERTS);
+        each.push(("others".into(), "more objects have this problem".into()));
+    }
+    let shorten = |text: &str| crate::text::shortened(text, MAX_ALERT_TEXT_BYTES).to_owned();
+    each.into_iter().map(|(subject, text)| ((kind, subject), shorten(&text))).collect()
 }
 
 async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, Error> {

@@ -366,6 +366,7 @@ impl Node {
             renewing: Mutex::default(),
             points_near_limit: Mutex::default(),
             differing_members: Mutex::default(),
+            controllers: Mutex::default(),
         });
         let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
         let ca = &service.ca;

@@ -344,6 +344,8 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertFeedHoldsHistory) => AlertKind::FeedHoldsHistory,
         Ok(AlertCause::AlertPointsNearLimit) => AlertKind::PointsNearLimit,
         Ok(AlertCause::AlertDataDiffers) => AlertKind::DataDiffers,
+        Ok(AlertCause::AlertControllerFailing) => AlertKind::ControllerFailing,
+        Ok(AlertCause::AlertCrashLoop) => AlertKind::CrashLoop,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -364,6 +366,8 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::FeedHoldsHistory => AlertCause::AlertFeedHoldsHistory,
         AlertKind::PointsNearLimit => AlertCause::AlertPointsNearLimit,
         AlertKind::DataDiffers => AlertCause::AlertDataDiffers,
+        AlertKind::ControllerFailing => AlertCause::AlertControllerFailing,
+        AlertKind::CrashLoop => AlertCause::AlertCrashLoop,
     }
 }
 

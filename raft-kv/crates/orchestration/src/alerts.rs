@@ -91,7 +91,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
 
     /// Makes the active alerts of these kinds equal to `wanted`, which maps kinds and subjects to
     /// texts. New alerts are raised and missing ones are resolved. Alerts that stay active are not
-    /// raised again.
+    /// raised again, except for a controller's new error.
     ///
     /// # Errors
     /// As [`raise`](Self::raise).
@@ -103,7 +103,9 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         let mut open = self.all().await?;
         open.retain(|alert| alert.ended.is_none() && kinds.contains(&alert.kind));
         for ((kind, subject), text) in wanted {
-            if !open.iter().any(|alert| alert.kind == *kind && alert.subject == *subject) {
+            let is_current = |alert: &Alert| *kind != AlertKind::ControllerFailing || alert.text == *text;
+            if !open.iter().any(|alert| alert.kind == *kind && alert.subject == *subject && is_current(alert))
+            {
                 self.raise(*kind, subject, text).await?;
             }
         }

@@ -70,7 +70,7 @@ pub use alerts::Alerts;
 pub use cache::Cache;
 pub use cached_state::{CachedState, ChangedItem};
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
-pub use controller::{Controller, Leader, Next};
+pub use controller::{Controller, ControllerStatus, Leader, Next};
 pub use counts::ObjectCounts;
 pub use describe::{describe, is_index_key};
 pub use fence::{Fence, acquire_store_fence};
@@ -86,6 +86,7 @@ pub use store::{Clock, KeyValueStore, WatchStream};
 #[cfg(feature = "test-hooks")]
 pub use stored::node_of;
 pub use stored::{object_of, secret_keys};
+pub use task_records::task_with_status;
 pub use tasks::Reported;
 pub use transaction::Transaction;
 pub use typed::{Kind, Listing, Typed};

@@ -157,3 +157,18 @@ pub async fn trim<S: KeyValueStore>(
     }
     Ok(beyond)
 }
+
+/// The task that a stored status belongs to, as it was then. `None` if that revision is compacted.
+///
+/// # Errors
+/// Errors of the store.
+pub async fn task_with_status(
+    store: &impl KeyValueStore,
+    status: &raft_kv_types::KeyValue,
+) -> Result<Option<Task>, Error> {
+    let Some(id) = layout::last_part(&status.key) else { return Ok(None) };
+    match crate::txn_builder::read_keys(store, &[layout::task(&id)], status.mod_revision, true).await {
+        Err(Error::Rejected(Rejection::Compacted { .. })) => Ok(None),
+        found => found?.1.remove(0).map(|kv| task_of(&kv, Some(status))).transpose(),
+    }
+}

@@ -217,6 +217,16 @@ setters!(TaskStatus {
 });
 
 impl TaskStatus {
+    /// What says most about it: the error, the exit code, the message, or the state.
+    pub fn summary(&self) -> String {
+        match self.exit_code {
+            _ if !self.error.is_empty() => self.error.clone(),
+            Some(code) => format!("exit code {code}"),
+            None if !self.message.is_empty() => self.message.clone(),
+            None => self.state.as_str().into(),
+        }
+    }
+
     /// A status without message, error and exit code, observed at the time `at`.
     pub fn new(state: TaskState, at: SystemTime) -> Self {
         Self { state, message: String::new(), error: String::new(), exit_code: None, at }

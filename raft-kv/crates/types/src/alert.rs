@@ -33,16 +33,21 @@ pub enum AlertKind {
     PointsNearLimit,
     /// A member has other keys than the others at the same revision.
     DataDiffers,
+    /// A controller fails again and again for an object.
+    ControllerFailing,
+    /// The tasks of a slot fail again and again.
+    CrashLoop,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
     9 => FeedExpired, 10 => FeedHoldsHistory, 11 => PointsNearLimit, 12 => DataDiffers,
+    13 => ControllerFailing, 14 => CrashLoop,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -56,6 +61,8 @@ impl AlertKind {
         Self::FeedHoldsHistory,
         Self::PointsNearLimit,
         Self::DataDiffers,
+        Self::ControllerFailing,
+        Self::CrashLoop,
     ];
 
     /// The name on command lines.
@@ -74,6 +81,8 @@ impl AlertKind {
             Self::FeedHoldsHistory => "feed-holds-history",
             Self::PointsNearLimit => "points-near-limit",
             Self::DataDiffers => "data-differs",
+            Self::ControllerFailing => "controller-failing",
+            Self::CrashLoop => "crash-loop",
         }
     }
 }

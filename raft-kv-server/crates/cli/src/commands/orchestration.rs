@@ -493,12 +493,30 @@ pub async fn all_alerts(client: &Client) -> Result<Vec<Alert>, Error> {
     Ok(alerts)
 }
 
+/// Replaces the IDs of services and workers by their names.
+pub async fn name_subjects(client: &Client, alerts: &mut [Alert]) -> Result<(), Error> {
+    if alerts.is_empty() {
+        return Ok(());
+    }
+    let names = Names::read(&Orchestrator::new(client.clone(), SystemClock)).await?;
+    for Alert { subject, .. } in alerts {
+        *subject = match names.workers.keys().find(|id| id.to_string() == *subject) {
+            Some(id) => names.worker(*id),
+            None => names.service(subject).to_owned(),
+        };
+    }
+    Ok(())
+}
+
 pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     match &args.command {
         AlertCommand::Ls { all } => {
             let mut alerts = all_alerts(&client).await?;
             alerts.retain(|alert| *all || alert.ended.is_none());
+            if !output.json() {
+                name_subjects(&client, &mut alerts).await?;
+            }
             output.print(
                 || json::list("alerts", alerts.iter().map(alert_json)),
                 || alerts_text(&alerts, SystemClock.now()),

@@ -11,7 +11,7 @@ use raft_kv::certificates::{CaStatus, CertifiedNode};
 use raft_kv::cluster::{ClusterVersion, Member};
 use raft_kv::history::HistoryUsage;
 use raft_kv::monitoring::{BackgroundFailure, Follower, Info};
-use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
+use raft_kv::orchestration::{Alert, AlertKind, ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, Error, NodeId, Role};
 use serde::Serialize;
@@ -38,6 +38,8 @@ pub struct Overview {
     points: Option<usize>,
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
+    /// The texts of the active alerts about objects.
+    failing_objects: Vec<String>,
     /// Whether the alerts can't be read, although there is a leader and the caller may read them.
     are_alerts_missing: bool,
     /// The name and the failing background tasks of each member that has responded.
@@ -123,7 +125,18 @@ impl Overview {
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
         let failures = |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
+        let is_about_object = |alert: &&Alert| {
+            alert.ended.is_none() && matches!(alert.kind, AlertKind::ControllerFailing | AlertKind::CrashLoop)
+        };
         Self {
+            failing_objects: alerts
+                .iter()
+                .flatten()
+                .flatten()
+                .flatten()
+                .filter(is_about_object)
+                .map(|alert| alert.text.clone())
+                .collect(),
             failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus {
                 leader: info.leader,
@@ -212,6 +225,7 @@ impl Overview {
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
         }
+        rows.extend(self.failing_objects.iter().map(|text| ("objects", text.clone())));
         if self.are_alerts_missing {
             rows.push(("alerts", "unknown; `raft-kv alert ls` says why".to_owned()));
         }

@@ -11,7 +11,7 @@ use raft_kv::orchestration::Alert;
 
 use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};
-use crate::commands::orchestration::all_alerts;
+use crate::commands::orchestration::{all_alerts, name_subjects};
 use crate::commands::{limit, member};
 use crate::failure::Failure;
 use crate::output::MembersStatus;
@@ -35,7 +35,12 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
     };
     let alerts = async {
         info.leader?;
-        tokio::time::timeout(PART_TIMEOUT, all_alerts(client)).await.ok()
+        let named = async {
+            let mut alerts = all_alerts(client).await?;
+            alerts.retain(|alert| alert.ended.is_none());
+            name_subjects(client, &mut alerts).await.map(|()| alerts)
+        };
+        tokio::time::timeout(PART_TIMEOUT, named).await.ok()
     };
     let (members, tenants, alerts) = tokio::join!(members, tenants, alerts);
     let (mut members, states) = members?;
@@ -116,8 +121,7 @@ fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
         None => html! { p.dim { "The alerts can't be read at the moment." } },
         Some(Err(failed)) => error(&failed.into()),
         Some(Ok(alerts)) => {
-            let active = alerts.iter().filter(|alert| alert.ended.is_none());
-            table(["Cause", "Subject", "Since", "Details"], active.map(row), "No active alerts.")
+            table(["Cause", "Subject", "Since", "Details"], alerts.iter().map(row), "No active alerts.")
         }
     }
 }

@@ -16,6 +16,7 @@ mod bad_tokens;
 mod basic_cluster;
 mod ca_rotation;
 mod ca_rotation_cli;
+mod changed_types;
 mod cli_orchestration;
 mod client_files;
 mod client_listener;

@@ -1,20 +1,24 @@
 //! A control loop that runs on the leader: a cache, a queue of keys, and the manager's function for one key.
 
 mod retry_queue;
+mod status;
 #[cfg(test)]
 mod tests;
 mod watchdog;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raft_kv_types::Leadership;
 use raft_kv_types::error::Error;
 use retry_queue::RetryQueue;
+pub use status::ControllerStatus;
+use status::Reporter;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -23,7 +27,12 @@ use watchdog::{Activity, Watchdog};
 use crate::leadership::catch_panic;
 use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
-use crate::{CachedState, ChangedItem, Fence, Kind, Orchestrator, run_while_leader};
+use crate::{
+    CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator, run_while_leader,
+};
+
+/// Interval between checks of the indexes, which a rollback can remove.
+const INDEX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Calls a function for each key whose state has changed, on the leader only. A key is the ID of an object.
 ///
@@ -31,6 +40,7 @@ use crate::{CachedState, ChangedItem, Fence, Kind, Orchestrator, run_while_leade
 /// - The function gets a [`Leader`]. Its state shows all earlier writes of the controller, and its writes are
 ///   rejected after another member has taken over. A call is dropped when the member learns of that.
 /// - After an error or a panic, which are logged, the key is repeated after 100 ms. The pause doubles up to 30 s.
+///   Only a new version of its object ends it early.
 /// - If a call [stalls](Self::stalled_after), it is dropped and the leadership moves to another member.
 ///
 /// ```no_run
@@ -56,11 +66,12 @@ pub struct Controller<S, C> {
     name: String,
     orchestrator: Orchestrator<S, C>,
     leadership: watch::Receiver<Leadership>,
-    kinds: Vec<&'static str>,
+    kinds: BTreeMap<&'static str, &'static [Index]>,
     follows_tasks: bool,
     follows_workers: bool,
     stall_timeout: Duration,
     activity: Arc<Activity>,
+    status: Arc<Mutex<ControllerStatus>>,
 }
 
 /// When a key is processed again.
@@ -112,17 +123,21 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             name: name.into(),
             orchestrator,
             leadership,
-            kinds: Vec::new(),
+            kinds: BTreeMap::new(),
             follows_tasks: false,
             follows_workers: false,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             activity: Arc::default(),
+            status: Arc::new(Mutex::new(ControllerStatus {
+                name: name.into(),
+                ..ControllerStatus::default()
+            })),
         }
     }
 
     /// Queues the ID of each object of this kind that is created, changed or deleted.
     pub fn objects<K: Kind>(mut self) -> Self {
-        self.kinds.push(K::NAME);
+        self.kinds.insert(K::NAME, K::INDEXES);
         self
     }
 
@@ -139,6 +154,12 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     /// Sets how long one call may take. The default is 30 seconds.
     pub fn stalled_after(self, stall_timeout: Duration) -> Self {
         Self { stall_timeout, ..self }
+    }
+
+    /// Returns a function that tells what the controller has measured, or `None` once it has ended.
+    pub fn observer(&self) -> impl Fn() -> Option<ControllerStatus> + Send + Sync + use<S, C> {
+        let status = Arc::downgrade(&self.status);
+        move || Some(status.upgrade()?.lock().clone())
     }
 
     /// Runs the controller until the member stops, or the returned task is aborted. Call it within a Tokio runtime.
@@ -202,13 +223,50 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     {
         let Orchestrator { store, clock, .. } = self.orchestrator.clone();
         let lead = async |context: crate::LeaderContext| {
-            let Err(error) = self.lead(context.fence, &reconcile).await;
+            let reporter = Reporter(self.status.clone());
+            let Err(error) = tokio::select! {
+                biased;
+                never = self.keep_indexes(&reporter) => match never {},
+                ended = self.lead(context.fence, &reporter, &reconcile) => ended,
+            };
             tracing::warn!(controller = self.name, %error, "a controller can't read the state and is restarted");
         };
         run_while_leader(self.leadership.clone(), store, clock, &self.name, lead).await;
     }
 
-    async fn lead<F, Fut, E>(&self, fence: Fence, reconcile: &F) -> Result<Infallible, Error>
+    /// Adds the indexes of the kinds, and reports their conflicts for as long as there are any.
+    async fn keep_indexes(&self, reporter: &Reporter) -> Infallible {
+        let mut kinds = self.kinds.clone();
+        kinds.retain(|_, indexes| !indexes.is_empty());
+        let mut unchecked = BTreeSet::from_iter(kinds.keys().copied());
+        while !kinds.is_empty() {
+            for (kind, indexes) in &kinds {
+                if !unchecked.remove(kind)
+                    && self.orchestrator.ensure_indexes(kind, indexes).await == Ok(false)
+                {
+                    continue;
+                }
+                let problem = match self.orchestrator.add_indexes(kind, indexes).await {
+                    Ok(conflicts) if conflicts.is_empty() => None,
+                    Ok(conflicts) => {
+                        Some(Vec::from_iter(conflicts.iter().map(ToString::to_string)).join("; "))
+                    }
+                    Err(error) => Some(error.to_string()),
+                };
+                unchecked.extend(problem.is_some().then_some(*kind));
+                reporter.set_problem(kind, problem.map(|why| format!("to index the kind {kind}: {why}")));
+            }
+            self.orchestrator.clock().sleep(INDEX_CHECK_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    async fn lead<F, Fut, E>(
+        &self,
+        fence: Fence,
+        reporter: &Reporter,
+        reconcile: &F,
+    ) -> Result<Infallible, Error>
     where
         F: Fn(Leader<S, C>, String) -> Fut,
         Fut: Future<Output = Result<Next, E>>,
@@ -220,52 +278,68 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         queue.extend(self.all_keys(cache.state()));
         loop {
             let changed = cache.catch_up().await?;
-            queue.extend(self.keys_of(changed, cache.state()));
+            self.enqueue(&mut queue, changed, cache.state());
+            reporter.0.lock().queue_depth = queue.depth();
             let Some(key) = queue.pop() else {
                 tokio::select! {
                     biased;
-                    changed = cache.changed() => queue.extend(self.keys_of(changed?, cache.state())),
+                    changed = cache.changed() => self.enqueue(&mut queue, changed?, cache.state()),
                     () = queue.wait() => {}
                 }
                 continue;
             };
             let state = cache.state().clone();
             let leader = Leader { orchestrator: orchestrator.clone(), fence: fence.clone(), state };
+            let began = orchestrator.clock().now();
             let call = async { reconcile(leader, key.clone()).await.map_err(|error| error.to_string()) };
             let result = match self.activity.supervise(&key, catch_panic(call)).await {
                 Some(Ok(result)) => result,
                 Some(Err(panic)) => Err(format!("panic: {panic}")),
                 None => Err("the call has stalled".into()),
             };
+            reporter
+                .0
+                .lock()
+                .durations
+                .record(orchestrator.clock().now().duration_since(began).unwrap_or_default());
             match result {
-                Ok(Next::Idle) => queue.succeeded(key, None),
-                Ok(Next::After(pause)) => queue.succeeded(key, Some(pause)),
+                Ok(next) => {
+                    reporter.set_problem(&key, None);
+                    queue.succeeded(key, if let Next::After(pause) = next { Some(pause) } else { None });
+                }
                 Err(error) => {
-                    let pause = queue.failed(key.clone());
-                    tracing::warn!(
-                        controller = self.name,
-                        key,
-                        error,
-                        ?pause,
-                        "a key has failed and is repeated"
-                    );
+                    tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
+                    // The call may have written the object.
+                    let changed = cache.catch_up().await?;
+                    let object = self.object_of(&key, cache.state());
+                    let times = queue.failed(key.clone(), object.map(|object| object.version));
+                    let what =
+                        object.map_or(key.clone(), |object| format!("{} {}", object.key.kind, object.name));
+                    reporter.failed(&key, &what, &error, times);
+                    self.enqueue(&mut queue, changed, cache.state());
                 }
             }
         }
     }
 
     fn all_keys(&self, state: &CachedState) -> BTreeSet<String> {
-        let objects = self.kinds.iter().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
+        let objects = self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
         let services = state.tasks().filter(|_| self.follows_tasks).map(|task| &task.service);
         objects.chain(services).cloned().collect()
     }
 
-    fn keys_of(&self, changed: BTreeSet<ChangedItem>, state: &CachedState) -> BTreeSet<String> {
+    fn object_of<'a>(&self, key: &str, state: &'a CachedState) -> Option<&'a Object> {
+        self.kinds.keys().find_map(|kind| state.object(&ObjectKey::new(*kind, key)))
+    }
+
+    fn enqueue(&self, queue: &mut RetryQueue<C>, changed: BTreeSet<ChangedItem>, state: &CachedState) {
         let mut keys = BTreeSet::new();
         let mut has_worker = false;
         for item in changed {
             match item {
-                ChangedItem::Object(key) if self.kinds.contains(&key.kind.as_str()) => keys.extend([key.id]),
+                ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
+                    keys.extend([key.id])
+                }
                 ChangedItem::Task { service, .. } if self.follows_tasks => keys.extend([service]),
                 ChangedItem::Worker(_) => has_worker = true,
                 ChangedItem::Object(_) | ChangedItem::Task { .. } => {}
@@ -274,6 +348,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         if has_worker && self.follows_workers {
             keys.extend(self.all_keys(state));
         }
-        keys
+        for key in keys {
+            queue.changed(key, |key| Some(self.object_of(key, state)?.version));
+        }
     }
 }

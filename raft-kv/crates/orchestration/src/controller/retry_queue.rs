@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use raft_kv_types::Revision;
 
 use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
 use crate::store::Clock;
@@ -18,8 +19,8 @@ pub struct RetryQueue<C> {
     /// Each returns its key when it is due. Unlike deadlines, they don't depend on the time of day.
     timers: FuturesUnordered<Abortable<BoxFuture<'static, String>>>,
     timer_of: BTreeMap<String, AbortHandle>,
-    /// The last pause of each key that has failed since its last success.
-    pauses: BTreeMap<String, Duration>,
+    /// How often each key has failed since its last success, and the version of its object afterwards.
+    failures: BTreeMap<String, (u32, Option<Revision>)>,
 }
 
 impl<C: Clock> RetryQueue<C> {
@@ -30,7 +31,7 @@ impl<C: Clock> RetryQueue<C> {
             queued: BTreeSet::new(),
             timers: FuturesUnordered::new(),
             timer_of: BTreeMap::new(),
-            pauses: BTreeMap::new(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -44,6 +45,17 @@ impl<C: Clock> RetryQueue<C> {
                 self.order.push_back(key);
             }
         }
+    }
+
+    /// Makes a changed key due. One that has failed may have caused the change, so only a new `version` ends its pause.
+    pub fn changed(&mut self, key: String, version: impl FnOnce(&str) -> Option<Revision>) {
+        if self.failures.get(&key).is_none_or(|(_, failed)| *failed != version(&key)) {
+            self.extend([key]);
+        }
+    }
+
+    pub fn depth(&self) -> usize {
+        self.order.len()
     }
 
     /// Takes the next key that is due.
@@ -65,19 +77,21 @@ impl<C: Clock> RetryQueue<C> {
     }
 
     pub fn succeeded(&mut self, key: String, again_after: Option<Duration>) {
-        self.pauses.remove(&key);
+        self.failures.remove(&key);
         if let Some(pause) = again_after {
             self.start_timer(key, pause);
         }
     }
 
-    /// Returns the pause after which the key is due again.
-    pub fn failed(&mut self, key: String) -> Duration {
-        let doubled = self.pauses.get(&key).map(|last| MAX_RECONCILE_PAUSE.min(*last * 2));
-        let pause = doubled.unwrap_or(FIRST_RECONCILE_PAUSE);
-        self.pauses.insert(key.clone(), pause);
-        self.start_timer(key, pause);
-        pause
+    /// Returns how often the key has failed in a row.
+    pub fn failed(&mut self, key: String, version: Option<Revision>) -> u32 {
+        let before = self.failures.get(&key).map_or(0, |(times, _)| *times);
+        self.failures.insert(key.clone(), (before + 1, version));
+        self.start_timer(
+            key,
+            MAX_RECONCILE_PAUSE.min(FIRST_RECONCILE_PAUSE.saturating_mul(2_u32.saturating_pow(before))),
+        );
+        before + 1
     }
 
     fn start_timer(&mut self, key: String, pause: Duration) {

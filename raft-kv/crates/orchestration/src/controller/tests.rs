@@ -1,6 +1,5 @@
 //! Controllers and their cache, on a store in memory and with simulated time.
 
-use parking_lot::Mutex;
 use raft_kv_types::{NodeId, RaftRole};
 use tokio::time::{Instant, sleep};
 
@@ -8,7 +7,7 @@ use super::*;
 use crate::session::tests::run;
 use crate::session::tests::test_store::{TestClock, TestStore};
 use crate::tests::Service;
-use crate::{Object, ObjectKey, Page, Task, TaskBy, TaskState, TaskStatus, mutation};
+use crate::{Page, Task, TaskBy, TaskState, TaskStatus, mutation};
 
 type TestLeader = Leader<TestStore, TestClock>;
 
@@ -83,6 +82,11 @@ async fn a_failing_key_is_repeated_with_growing_pauses_and_delays_no_other() {
     let panics = manager.deploy("panics").await;
     let ticks = manager.deploy("ticks").await;
     manager.start(async |leader, id| {
+        if id == "bad" {
+            leader
+                .set_status(&ObjectKey::new("service", &id), format!("{:?}", Instant::now()).into())
+                .await?;
+        }
         assert_ne!(leader.state().get::<Service>(&id)?.unwrap().name, "panics");
         Ok(Next::After(Duration::from_secs(25)))
     });
@@ -151,7 +155,7 @@ async fn a_cache_reports_what_a_compaction_has_hidden() {
     ];
     assert_eq!(cache.changed().await.unwrap(), expected.into());
     assert_eq!(cache.state().tasks_of("job"), [&task]);
-    assert_eq!(cache.state().list::<Service>().unwrap().len(), 1);
+    assert_eq!(cache.state().list::<Service>().len(), 1);
     assert_eq!(cache.state().revision(), orchestrator.store().revision());
 }
 

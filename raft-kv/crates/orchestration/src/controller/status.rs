@@ -1,0 +1,56 @@
+//! What a controller tells its member, for alerts and metrics.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use raft_kv_types::histogram::Histogram;
+
+/// A key counts as failing after this many failures in a row, which take 3 seconds.
+const LASTING_FAILURES: u32 = 6;
+
+/// What a [`Controller`](crate::Controller) has measured on this member.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ControllerStatus {
+    /// The name of the controller.
+    pub name: String,
+    /// The number of keys that are due.
+    pub queue_depth: usize,
+    /// How long the calls took.
+    pub durations: Histogram,
+    /// The number of calls that have failed.
+    pub errors: u64,
+    /// The keys that keep failing and the kinds whose indexes have a problem, each with a text that names it and its
+    /// last error.
+    pub failing: BTreeMap<String, String>,
+}
+
+/// The status for one time as the leader. What is pending then ends with it.
+pub(super) struct Reporter(pub Arc<Mutex<ControllerStatus>>);
+
+impl Reporter {
+    /// `what` is the name of the key for people.
+    pub fn failed(&self, key: &str, what: &str, error: &str, times: u32) {
+        self.0.lock().errors += 1;
+        if times >= LASTING_FAILURES {
+            self.set_problem(key, Some(format!("for {what}: {error}")));
+        }
+    }
+
+    pub fn set_problem(&self, subject: &str, problem: Option<String>) {
+        let ControllerStatus { name, failing, .. } = &mut *self.0.lock();
+        match problem {
+            Some(problem) => failing.insert(subject.into(), format!("the controller {name} fails {problem}")),
+            None => failing.remove(subject),
+        };
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        let mut status = self.0.lock();
+        status.queue_depth = 0;
+        status.failing.clear();
+    }
+}

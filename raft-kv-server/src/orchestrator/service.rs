@@ -91,7 +91,10 @@ pub async fn alerting<T: Fenced>(
 pub async fn allowed<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<Client, Status> {
     let caller = etcd.client_of(request)?;
     caller.may_orchestrate().await.map_err(status)?;
-    Ok(caller.unrestricted())
+    Ok(match request.metadata().get("raft-kv-on-behalf-of") {
+        Some(user) => caller.on_behalf_of(String::from_utf8_lossy(user.as_encoded_bytes())),
+        None => caller.unrestricted(),
+    })
 }
 
 /// The name of a fence, for which a message has the empty text if it names none.

@@ -128,6 +128,14 @@ impl LocalMember {
         self
     }
 
+    /// Like [`unrestricted`](Self::unrestricted), and the history names `user` together with the caller. It is
+    /// any name of up to 256 bytes. If the caller has logged in, its own user is named instead.
+    pub fn on_behalf_of(&self, user: impl Into<String>) -> Client {
+        let mut own = self.clone();
+        Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).user = user.into();
+        own.unrestricted()
+    }
+
     /// A client with all permissions of this member, whose changes still have the caller as their author.
     /// Use it after you have checked the caller's permissions yourself.
     pub fn unrestricted(&self) -> Client {

@@ -210,6 +210,18 @@ def show_tasks(page):
     look(page, "points")
     click(page, "Preview the rollback")
     shows(page, "_rk/o/service/")
+    visit(page, "Tasks and state")
+    click(page, "web")
+    cli("state", "create", "service", "later")
+    click(page, "Revert this service from here")
+    shows(page, re.compile("back.*front", re.S))
+    look(page, "revert")
+    click(page, "Revert")
+    shows(page, "tier=front")
+    cli("state", "show", "service", "later")
+    visit(page, "History")
+    shows(page, "_rk/o/service/")
+    expect(page.get_by_role("main")).not_to_contain_text("_rk/t/")
 
 
 def rotate_root(page):

@@ -111,6 +111,18 @@ tests:
           - labels: ALERTS{alertname="RaftKvFeedStalled", alertstate="firing", job="x", cause="feed-expired", severity="warning"}
             value: 1
 
+  - name: a service keeps failing
+    interval: 5m
+    input_series:
+      - {series: 'raft_kv_alerts{job="x", instance="a", cause="crash-loop"}', values: 0 1 1}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 0m}
+      - expr: ALERTS
+        eval_time: 10m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvServiceFailing", alertstate="firing", job="x", cause="crash-loop", severity="warning"}
+            value: 1
+
   - name: a member differs, and rollback points are near their limit
     interval: 5m
     input_series:

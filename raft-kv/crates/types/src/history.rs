@@ -128,10 +128,13 @@ pub struct HistoryRequest {
     pub limit: u64,
     /// [`HistoryPage::next`] of the previous page; `None` for the first page.
     pub page: Option<Bytes>,
+    /// Whether a range of several keys has, of the reserved ones, only the objects: no tasks, workers or status.
+    pub without_tasks: bool,
 }
-wire_struct!(HistoryRequest { range, revision, since as optional_millis, by, limit, page });
+wire_struct!(HistoryRequest { range, revision, since as optional_millis, by, limit, page, without_tasks });
 
 setters!(HistoryRequest {
+    without_tasks: bool,
     revision: Revision,
     since: impl Into<Option<SystemTime>>,
     by: impl Into<String>,

@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use raft_kv::orchestration::{
-    Alert, Availability, Clock, ObjectBy, Page, Task, TaskBy, TaskState, Typed, Worker, WorkerState,
+    Alert, Availability, Clock, ObjectBy, Page, SystemClock, Task, TaskBy, TaskState, Typed, Worker,
+    WorkerState,
 };
-use raft_kv::{Error, NodeId, Rejection, Role};
+use raft_kv::{Error, LocalMember, NodeId, Rejection, Role};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
@@ -104,24 +105,27 @@ pub fn listen(dir: &Path) -> io::Result<tokio::net::UnixListener> {
 }
 
 /// Serves commands until the future is dropped.
-pub async fn serve(listener: tokio::net::UnixListener, store: Store) -> io::Result<()> {
+pub async fn serve(listener: tokio::net::UnixListener, member: LocalMember) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let store = store.clone();
+        let member = member.clone();
         tokio::spawn(async move {
-            if let Err(error) = handle_connection(stream, &store).await {
+            if let Err(error) = handle_connection(stream, &member).await {
                 tracing::debug!(%error, "a command was interrupted");
             }
         });
     }
 }
 
-async fn handle_connection(stream: tokio::net::UnixStream, store: &Store) -> io::Result<()> {
+async fn handle_connection(stream: tokio::net::UnixStream, member: &LocalMember) -> io::Result<()> {
     let (reads, mut writes) = stream.into_split();
     let mut line = String::new();
     tokio::io::BufReader::new(reads.take(MAX_COMMAND)).read_line(&mut line).await?;
-    let answer = match serde_json::from_str(&line) {
-        Ok(command) => execute(store, command).await.map_err(|error| error.to_string()),
+    let answer = match serde_json::from_str::<(String, _)>(&line) {
+        Ok((user, command)) => {
+            let store = Store::new(member.on_behalf_of(user), SystemClock);
+            execute(&store, command).await.map_err(|error| error.to_string())
+        }
         Err(error) => Err(error.to_string()),
     };
     writes.write_all(format!("{}\n", json!(answer)).as_bytes()).await
@@ -266,7 +270,8 @@ pub fn send(dir: &Path, command: &ManagerCommand) -> Result<Value, String> {
     let asked = || {
         let (_folder, path) = socket_path(dir)?;
         let mut stream = UnixStream::connect(path)?;
-        writeln!(stream, "{}", serde_json::to_string(command)?)?;
+        let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
+        writeln!(stream, "{}", serde_json::to_string(&(user, command))?)?;
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line)?;
         Ok::<Result<Value, String>, io::Error>(serde_json::from_str(&line)?)

@@ -52,7 +52,7 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     }
     let node = Node::start(config).await?;
     let listener = ClientListener::builder(&node).workers(workers).open()?;
-    let commands = tokio::spawn(control::serve(control::listen(&data_dir)?, node.orchestrator()));
+    let commands = tokio::spawn(control::serve(control::listen(&data_dir)?, node.local()));
     node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
     // The same line that `raft-kv start --json` prints, because programs that start members read it.
     let line = json!({

@@ -25,8 +25,8 @@ use raft_kv_grpc::raftkv::{
 use serde::Serialize;
 
 use crate::args::{
-    AlertArgs, AlertCommand, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand, TaskFilterArgs,
-    WorkerArgs, WorkerCommand,
+    AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand,
+    TaskFilterArgs, WorkerArgs, WorkerCommand,
 };
 use crate::bytes_arg::escape;
 use crate::commands::moment::given_revision;
@@ -45,10 +45,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
     let services = async || Ok::<_, Failure>(StateClient::new(grpc_channel(&args.connect, &client).await?));
-    let update = async |object| {
-        let request = UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
-        Ok::<_, Failure>(services().await?.update(request).await.map_err(service_error)?.into_inner().object)
-    };
+    let update = |object| update_object(&args.connect, &client, object);
     match &args.command {
         StateCommand::Ls { kind, label } => {
             let by = match label.clone() {
@@ -90,20 +87,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let current = find(&orchestrator, kind, name).await?;
             let key = KeyRange::key(current.key.stored_key());
             let revision = given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
-            // The store takes revision 0 as the newest one.
-            let earlier = orchestrator.object_at(&current.key, revision).await?.filter(|_| revision > 0);
-            let Some(Object { spec, labels, refs, .. }) = earlier else {
-                return Err(Failure::not_found(format!(
-                    "{kind} {name} did not exist at revision {revision}"
-                )));
-            };
-            // An update without content keeps the current secret.
-            if current.key.is_secret() && spec.is_empty() {
-                return Err(Failure::not_found(format!(
-                    "the content of {kind} {name} at revision {revision} can't be read; set it with `raft-kv state update`"
-                )));
-            }
-            let object = Object { spec, labels, refs, ..current };
+            let object = rolled_back(&orchestrator, current, revision).await?;
             print_object(update(object).await?, "rolled back", output)
         }
         StateCommand::Rm { kind, name, version } => {
@@ -118,6 +102,38 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             )
         }
     }
+}
+
+/// Only the member's services can write an object.
+pub async fn update_object(
+    connect: &ConnectArgs,
+    client: &Client,
+    object: Object,
+) -> Result<Option<raft_kv_grpc::raftkv::StateObject>, Failure> {
+    let request = UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+    let mut services = StateClient::new(grpc_channel(connect, client).await?);
+    Ok(services.update(request).await.map_err(service_error)?.into_inner().object)
+}
+
+/// An object with the spec, labels and references that it had at `revision`.
+pub async fn rolled_back(
+    orchestrator: &ClusterOrchestrator,
+    current: Object,
+    revision: Revision,
+) -> Result<Object, Failure> {
+    let what = format!("{} {}", current.key.kind, current.name);
+    // The store takes revision 0 as the newest one.
+    let earlier = orchestrator.object_at(&current.key, revision).await?.filter(|_| revision > 0);
+    let Some(Object { spec, labels, refs, .. }) = earlier else {
+        return Err(Failure::not_found(format!("{what} did not exist at revision {revision}")));
+    };
+    // An update without content keeps the current secret.
+    if current.key.is_secret() && spec.is_empty() {
+        return Err(Failure::not_found(format!(
+            "the content of {what} at revision {revision} can't be read; set it with `raft-kv state update`"
+        )));
+    }
+    Ok(Object { spec, labels, refs, ..current })
 }
 
 /// Converts the error of a service to the message and exit code that other commands use for it.

@@ -102,7 +102,9 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
         Some(since).filter(|since| !since.is_empty()).map(parse_past).transpose().map_err(Failure::usage)?;
     let start = PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
     let start = Some(Bytes::from(start)).filter(|start| !start.is_empty());
-    let request = HistoryRequest::new(scope.range.clone()).by(by).since(after).page(start);
+    let without_tasks = scope.key.is_empty() && scope.prefix.is_empty();
+    let request =
+        HistoryRequest::new(scope.range.clone()).by(by).since(after).page(start).without_tasks(without_tasks);
     let range = request.range.clone();
     let page = read(console, request, |page| page.changes.len() >= MAX_CHANGES / 5).await?;
     let older = page.next.map(|next| {
@@ -115,6 +117,9 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
     Ok(html! {
         h1 { "History of " (scope.name()) }
         (filter_form(fields))
+        @if without_tasks {
+            p.dim { "Without the changes of " a href=(link("history", &[("prefix", ORCHESTRATION_PREFIX)])) { "tasks and workers" } "." }
+        }
         ol.timeline {
             @for changes in page.changes.chunk_by(|one, next| one.revision == next.revision) {
                 li {

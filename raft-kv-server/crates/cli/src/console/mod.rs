@@ -12,6 +12,7 @@ mod html;
 mod keys;
 mod performance;
 mod points;
+mod revert;
 mod task_cache;
 mod task_list;
 mod tasks;
@@ -57,6 +58,7 @@ fn pages(console: Console) -> Router {
         .route("/points", get(points::page))
         .route("/tasks", get(tasks::overview))
         .route("/service", get(tasks::service))
+        .route("/revert", get(revert::preview).post(revert::revert))
         .route("/task", get(tasks::task))
         .route("/worker", get(tasks::worker))
         .route("/trust", get(trust::page))

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::orchestration::{
-    Alert, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker,
+    Alert, AlertKind, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker,
 };
 use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
@@ -38,6 +38,11 @@ pub struct Orchestration {
 impl Orchestration {
     pub fn worker_of(&self, task: &Task) -> Option<&Worker> {
         self.workers.get(&task.node?)
+    }
+
+    /// The cause of an active alert of a service.
+    pub fn problem_of(&self, id: &str) -> Option<AlertKind> {
+        self.alerts.iter().find(|alert| alert.subject == id).map(|alert| alert.kind)
     }
 
     /// The name of a service; its ID if it was deleted.

@@ -1,9 +1,9 @@
 //! What the pages about tasks share: how a task's state is shown and counted, and the tables of tasks and alerts.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
-use raft_kv::orchestration::{Alert, Availability, Task, TaskState, Worker, WorkerState};
+use raft_kv::orchestration::{Alert, AlertKind, Availability, Task, TaskState, Worker, WorkerState};
 
 use super::context::Fields;
 use super::html::{link, status, table, text, time};
@@ -67,8 +67,9 @@ impl Replicas {
         self.running >= self.slots
     }
 
-    pub fn show(self) -> Markup {
-        html! { span.status.good[self.is_complete()].bad[!self.is_complete()] { (self) } }
+    pub fn show(self, problem: Option<AlertKind>) -> Markup {
+        let is_good = self.is_complete() && problem.is_none();
+        html! { span.status.good[is_good].bad[!is_good] { (self) @if let Some(kind) = problem { ", " (kind.as_str()) } } }
     }
 }
 
@@ -103,9 +104,29 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
     }
 }
 
-/// The table of `tasks` on `page`, with tabs for their states. `fields` selects a state and the order.
+/// Removes the tasks that have ended and have a successor, and returns those that failed, by service and slot.
+fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<&'a Task>> {
+    let mut failed = BTreeMap::<_, Vec<&Task>>::new();
+    let mut shown = BTreeSet::new();
+    tasks.sort_by_key(|task| std::cmp::Reverse(task.created));
+    tasks.retain(|&task| {
+        let slot = (task.service.as_str(), task.slot);
+        let is_replaced = !shown.insert(slot) && task.has_ended();
+        if is_replaced && matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
+            failed.entry(slot).or_default().push(task);
+        }
+        !is_replaced
+    });
+    failed
+}
+
+/// The table of the slots of `tasks` on `page`, with tabs for their states. `fields` selects a state and the order.
 pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fields: &Fields) -> Markup {
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
+    let failed = take_replaced(&mut tasks);
+    let restarts = |task: &Task| {
+        failed.get(&(task.service.as_str(), task.slot)).map(|all| (all.len(), all[0].status.summary()))
+    };
     let wanted = fields.text("state");
     let order = fields.text("sort");
     let address = |wanted: &str, order: &str| {
@@ -119,7 +140,7 @@ pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fiel
             ],
         )
     };
-    let mut counts = std::collections::BTreeMap::<_, usize>::new();
+    let mut counts = BTreeMap::<_, usize>::new();
     tasks.iter().for_each(|task| *counts.entry(state_of(task)).or_default() += 1);
     tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
     tasks.sort_by_key(|task| (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created)));
@@ -128,16 +149,21 @@ pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fiel
         "worker" => tasks.sort_by_key(|task| state.worker_of(task).map(|worker| &worker.name)),
         "state" => tasks.sort_by_key(|task| state_of(task)),
         "changed" => tasks.sort_by_key(|task| std::cmp::Reverse(task.status.at.max(task.updated))),
-        _ => tasks.sort_by_key(|task| state_of(task) == "running" || task.desired != TaskState::Running),
+        _ => tasks.sort_by_key(|task| {
+            (state_of(task) == "running" && restarts(task).is_none()) || task.desired != TaskState::Running
+        }),
     }
     let row = |task: &&Task| {
+        let (count, last_error) = restarts(task).unwrap_or_default();
+        let is_looping = count > 0 && state.problem_of(&task.service) == Some(AlertKind::CrashLoop);
         [
             html! { a.key href=(link("task", &[("id", &task.id)])) { (text(&task.id)) } },
             html! { (service_link(state, &task.service)) " #" (task.slot) },
             worker_link(state.worker_of(task)),
             status(state_of(task)),
+            html! { span.status[is_looping].bad[is_looping] { (count) } },
             time(task.status.at.max(task.updated)),
-            text(why_not_running(task, state.worker_of(task)).unwrap_or_default()),
+            text(why_not_running(task, state.worker_of(task)).unwrap_or(last_error)),
         ]
     };
     html! {
@@ -154,7 +180,7 @@ pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fiel
                 a href=(address(wanted, name)) aria-current=[(name == order).then_some("true")] { (name) }
             }
         }
-        (first_rows(["ID", "Service", "Worker", "State", "Changed", "Why it is not running"], &tasks, row, "No tasks."))
+        (first_rows(["ID", "Service", "Worker", "State", "Restarts", "Changed", "Last problem"], &tasks, row, "No tasks."))
     }
 }
 
@@ -198,6 +224,9 @@ mod tests {
         let shown: Vec<_> = state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
         assert_eq!(shown, ["failed", "running", "lost"]);
         assert_eq!(Replicas::of(&state, &state.tasks), Replicas { running: 1, slots: 2 });
+        let mut rows = Vec::from_iter(state.tasks.iter().rev());
+        assert_eq!(take_replaced(&mut rows), [(("web", 1), vec![&state.tasks[0]])].into());
+        assert_eq!(rows.len(), 2);
     }
 
     #[test]

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, SystemClock, Task, Worker, WorkerState};
-use raft_kv::{KeyRange, Revision};
+use raft_kv::orchestration::{Object, Orchestrator, SystemClock, Task, Worker, WorkerState};
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};
@@ -17,7 +17,6 @@ use super::task_list::{
     Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running, worker_link,
 };
 use crate::failure::Failure;
-use crate::output::printed_commands::shell_word;
 use crate::output::text::labels_text;
 
 /// The number of changes on the page of a service.
@@ -45,7 +44,9 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     // What needs attention comes first in each table.
     let mut services: Vec<_> =
         of_service.into_iter().map(|(id, tasks)| (id, Replicas::of(state, tasks))).collect();
-    services.sort_by_key(|(id, replicas)| (replicas.is_complete(), state.service_name(id)));
+    services.sort_by_key(|(id, replicas)| {
+        (replicas.is_complete() && state.problem_of(id).is_none(), state.service_name(id))
+    });
     let mut workers: Vec<_> = state.workers.values().filter(|worker| matches(&worker.name)).collect();
     workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
     let is_found = |task: &&Task| {
@@ -55,7 +56,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     };
     let service_row = |(id, replicas): &(&str, Replicas)| {
         let changed = state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
-        [service_link(state, id), replicas.show(), changed]
+        [service_link(state, id), replicas.show(state.problem_of(id)), changed]
     };
     let worker_row = |worker: &&Worker| {
         let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
@@ -118,7 +119,6 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
         let key = KeyRange::key(object.key.stored_key());
         changes = console.client.history(HistoryRequest::new(key).limit(SERVICE_CHANGES)).await?.1.changes;
     }
-    let objects = format!("{ORCHESTRATION_PREFIX}o");
     Ok(html! {
         h1 { "Service " (text(state.service_name(id))) }
         #service data-live="5" {
@@ -136,15 +136,9 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
                     p { (revision_link(change.revision, change.by.as_ref(), b"")) }
                     @if change.old.is_some() {
                         (parts(change))
-                        @if let Some(Object { key, .. }) = object {
-                            p.dim {
-                                "To roll back only this service: "
-                                span.key { (text(rollback_command(key, change.revision - 1))) }
-                            }
-                        }
-                        @if !console.read_only {
-                            @let address = link("rollback", &[("revision", &change.revision.to_string()), ("prefix", &objects)]);
-                            p { a href=(address) { "Roll back all objects from here" } }
+                        @if let Some(Object { key, .. }) = object.filter(|_| !console.read_only) {
+                            @let address = link("revert", &[("kind", &key.kind), ("id", id), ("revision", &change.revision.to_string())]);
+                            p { a href=(address) { "Revert this service from here" } }
                         }
                     } @else { p.dim { "It was created, or its earlier changes were compacted." } }
                 }
@@ -221,21 +215,9 @@ fn labels(labels: &[(String, String)]) -> Markup {
 
 /// Bytes in the orchestrator's own format, unless there are none.
 fn content(title: &str, bytes: &[u8]) -> Markup {
-    html! { @if !bytes.is_empty() { h2 { (title) } pre { (text(String::from_utf8_lossy(bytes))) } } }
-}
-
-/// For an administrator's shell. The client that created the object has chosen its kind and ID.
-fn rollback_command(key: &ObjectKey, to: Revision) -> String {
-    format!("raft-kv state rollback --to {to} -- {} {}", shell_word(&key.kind), shell_word(&key.id))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_id_can_add_neither_a_command_nor_an_option() {
-        let command = rollback_command(&ObjectKey::new("service", "--json;reboot"), 7);
-        assert_eq!(command, "raft-kv state rollback --to 7 -- service '--json;reboot'");
-    }
+    let shown = match serde_json::from_slice::<serde_json::Value>(bytes) {
+        Ok(json) => format!("{json:#}"),
+        Err(_) => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    html! { @if !bytes.is_empty() { h2 { (title) } pre { (text(shown)) } } }
 }

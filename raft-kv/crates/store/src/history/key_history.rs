@@ -9,7 +9,8 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyRange, KeyValue, Revision, wire_struct,
+    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyRange, KeyValue, Revision,
+    wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
@@ -293,7 +294,9 @@ fn changes_of_range(
         if !page.take_step() {
             return Ok(Some(position));
         }
-        if request.range.contains(&key) {
+        let is_left_out =
+            request.without_tasks && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
+        if request.range.contains(&key) && !is_left_out {
             let by = keys.attribution();
             if is_wanted(request, by.as_ref()) {
                 page.push(change(view, key, revision, by)?);

@@ -117,8 +117,8 @@ pub mod backups {
     pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
-    pub use crate::service::convert::{convert_etcd_directory, members_of_converted};
-    pub use crate::service::etcd_folders::holds_etcd;
+    pub use crate::service::convert::convert_etcd_directory;
+    pub use crate::service::etcd_folders::{holds_etcd, members_of_converted};
     pub use crate::service::from_etcd::{ClusterFromEtcd, restore_etcd_snapshot};
     pub use crate::service::snapshot::{Snapshot, SnapshotBlock};
     #[cfg(feature = "cloud-storage")]

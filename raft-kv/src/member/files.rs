@@ -25,3 +25,8 @@ pub(crate) fn make_folder(path: &Path) -> Result<(), StorageFailure> {
 pub(crate) fn remove_folder(path: &Path) -> Result<(), StorageFailure> {
     unless_missing(fs::remove_dir_all(path)).map_err(failed(path, "removing it"))
 }
+
+/// Removes a file if it exists.
+pub(crate) fn remove_file(path: &Path) -> Result<(), StorageFailure> {
+    unless_missing(fs::remove_file(path)).map_err(failed(path, "removing it"))
+}

@@ -8,7 +8,6 @@
 //! **Property:** a member puts its data aside only if the chosen one has all its acknowledged writes.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of
 use crate::backup::location::blocking;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, validate_config};
-use crate::member::data_dir::read_config_from;
+use crate::member::data_dir::holds_member;
 use crate::member::start_error::StartError;
 
 /// How long a member still responds after it has refused, so that the others can say why, too.
@@ -38,15 +37,18 @@ const LINGER: Duration = Duration::from_secs(10);
 /// for all of them, without a time limit. With `is_alone`, they are ignored, as with etcd's `--force-new-cluster`.
 ///
 /// Afterwards the directory [holds a member](crate::config::holds_member), or must only join. Either needs the list of
-/// [`members_of_converted`]. If the future is dropped, another call continues.
+/// [`members_of_converted`](crate::backups::members_of_converted). If the future is dropped, another call continues.
 ///
 /// # Errors
 /// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and those of
 /// [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
 pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Result<(), StartError> {
     let folders = EtcdFolders::lock(&config.data_dir)?;
-    if folders.is_decided() && folders.building().exists() {
-        return folders.decide();
+    if folders.is_decided() {
+        folders.complete()?;
+        if holds_member(&config.data_dir) {
+            return Ok(());
+        }
     }
     tracing::info!("found the data of etcd in {}; checking and converting it", config.data_dir.display());
     if config.advertise_addr.is_none() {
@@ -67,27 +69,13 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
         converting: Some(own).into(),
     });
     let listener = FormingListener::open(conversion.config.listen_addr, formation.clone())?;
-    let converted = conversion.run(&formation, database).await;
+    let converted = conversion.run(&formation, &listener, database).await;
     if let Some(error) = converted.as_ref().err().filter(|_| formation.endpoints.len() > 1) {
         tracing::error!("{}", error.to_string().lines().next().unwrap_or_default());
         tokio::time::sleep(LINGER).await;
     }
     listener.close().await;
     converted
-}
-
-/// The addresses of etcd's members, if it had several and the converted directory knows no other member yet. They
-/// replace the list in its settings, which etcd needs only at its first start.
-///
-/// # Errors
-/// [`StartError::Storage`] if the kept database of etcd is damaged.
-pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, StartError> {
-    let database = data_dir.join(KEPT).join(DATABASE);
-    if !database.exists() || read_config_from(data_dir).is_ok_and(|node| node.members.len() > 1) {
-        return Ok(None);
-    }
-    let members: BTreeSet<String> = members_of(&database)?.iter().filter_map(EtcdMember::addr).collect();
-    Ok((members.len() > 1).then(|| members.into_iter().collect()))
 }
 
 fn listed(config: &Config) -> &[String] {
@@ -160,15 +148,25 @@ impl Conversion {
         })
     }
 
-    async fn run(&self, formation: &Formation, database: EtcdSnapshot) -> Result<(), StartError> {
-        let set_ready = || formation.converting.lock().iter_mut().for_each(|own| own.is_ready = true);
+    async fn run(
+        &self,
+        formation: &Formation,
+        listener: &FormingListener,
+        database: EtcdSnapshot,
+    ) -> Result<(), StartError> {
+        let set_ready =
+            |is_ready| formation.converting.lock().iter_mut().for_each(|own| own.is_ready = is_ready);
         let mut database = Some(database);
         let mut log = WaitLog::new();
         loop {
             let Round { directories, running, missing } = self.ask_all(formation).await;
             match running {
                 Some(_) if self.folders.is_decided() => return Ok(()),
-                Some(addr) => return Err(self.other_cluster(addr)),
+                Some(addr) => {
+                    // It may have lost its disk, and begun an empty cluster.
+                    listener.call(addr).await;
+                    return Err(self.other_cluster(addr));
+                }
                 None if missing.is_empty() => {}
                 None => {
                     log.write(|| self.describe_wait(&missing));
@@ -179,10 +177,16 @@ impl Conversion {
             let all = Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
             let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
             let unready = Vec::from_iter(all.iter().filter(|(_, it)| !it.is_ready).map(|(addr, _)| *addr));
-            if chosen != self.addr {
+            if chosen != self.addr && database.is_none() {
+                set_ready(false);
+                let why = format!(
+                    "{chosen} has got other data during the conversion. Nothing was changed; start again"
+                );
+                return Err(StartError::data_dir(&self.config.data_dir, why));
+            } else if chosen != self.addr {
                 if !unready.contains(&chosen) && !self.folders.is_decided() {
-                    self.folders.decide()?;
-                    set_ready();
+                    self.folders.decide(&formation.endpoints)?;
+                    set_ready(true);
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
             } else if self.folders.is_decided() {
@@ -194,10 +198,10 @@ impl Conversion {
                 continue_from_etcd(&config, database, voters_of_new_cluster(formation.endpoints.len()))
                     .await?;
                 self.folders.new_files()?;
-                set_ready();
+                set_ready(true);
                 continue;
             } else if unready.is_empty() {
-                return self.folders.decide();
+                return self.folders.decide(&formation.endpoints);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -228,7 +232,7 @@ impl Conversion {
     fn describe_wait(&self, missing: &[String]) -> String {
         format!(
             "all members of etcd to run raft-kv, to compare their data. Start one that has lost its data with an empty \
-             directory. If one no longer exists, remove it in etcd and from {} ({})",
+             directory and all members in {0}. If one no longer exists, remove it in etcd and from {0} ({1})",
             self.config.tuning.list_option,
             missing.join("; ")
         )
@@ -236,9 +240,9 @@ impl Conversion {
 
     fn other_cluster(&self, addr: &str) -> StartError {
         let why = format!(
-            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. Nothing was changed. To \
-             use this data, stop all members, and restore it on each with the list of all. To join that cluster \
-             instead, move the data away"
+            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. Nothing was changed. If \
+             that one is empty or outdated, stop it, move its data away, and start all members with the list of all. Only \
+             if it has your data, move this directory away to join it"
         );
         StartError::data_dir(&self.config.data_dir, why)
     }

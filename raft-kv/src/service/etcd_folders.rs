@@ -21,12 +21,29 @@ pub(super) const ETCD: &str = "member";
 pub(super) const KEPT: &str = "member.etcd";
 /// The database in it.
 pub(super) const DATABASE: &str = "snap/db";
+/// The addresses of all members, one in each line. It exists until the member has started with them.
+pub(super) const MEMBERS_FILE: &str = "etcd-members";
 const BUILDING: &str = "converting";
 
 /// Whether the directory contains the data of etcd, or an interrupted conversion of it.
 pub fn holds_etcd(data_dir: &Path) -> bool {
     let has = |folder: &str| data_dir.join(folder).is_dir();
     has(ETCD) || (has(KEPT) && (has(BUILDING) || !holds_member(data_dir)))
+}
+
+/// The addresses of etcd's members, if it had several and their conversion is not complete. They replace the list in the
+/// member's settings, which etcd needs only at its first start.
+///
+/// # Errors
+/// [`StartError::DataDir`] if they can't be read.
+pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, StartError> {
+    let file = data_dir.join(MEMBERS_FILE);
+    if !file.exists() {
+        return Ok(None);
+    }
+    let members =
+        Vec::from_iter(fs::read_to_string(file).map_err(failed(data_dir))?.lines().map(String::from));
+    Ok((members.len() > 1).then_some(members))
 }
 
 /// A data directory that neither etcd nor another conversion can use.
@@ -90,8 +107,14 @@ impl EtcdFolders {
         Ok(files)
     }
 
-    /// Puts the data of etcd aside, and the new member in its place if there is one. It can be repeated.
-    pub(super) fn decide(&self) -> Result<(), StartError> {
+    /// Puts the data of etcd aside, and the new member in its place if there is one.
+    pub(super) fn decide(&self, members: &[String]) -> Result<(), StartError> {
+        write_private(&self.path.join(MEMBERS_FILE), members.join("\n").as_bytes())?;
+        self.complete()
+    }
+
+    /// Does what is left of that. It can be repeated.
+    pub(super) fn complete(&self) -> Result<(), StartError> {
         let failed = &failed(&self.path);
         self.directory.set_permissions(fs::Permissions::from_mode(0o700)).map_err(failed)?;
         self.directory.sync_all().map_err(failed)?;

@@ -123,6 +123,11 @@ impl FormingListener {
         }
     }
 
+    /// Lets the member at `addr` know that this one counts on it.
+    pub(super) async fn call(&self, addr: &str) {
+        self.endpoint.call_as_peer(addr).await;
+    }
+
     /// Closes the listener and waits until its port is free.
     pub(super) async fn close(mut self) {
         let listen = self.endpoint.local_addr();

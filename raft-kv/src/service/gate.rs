@@ -24,18 +24,22 @@ use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
+use super::etcd_folders::MEMBERS_FILE;
 use super::form_cluster::PAUSE;
 use super::node::Node;
 use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
+use crate::member::files::remove_file;
 use crate::member::start_error::StartError;
 use crate::mutation;
 use crate::runtime::RuntimeParts;
 
 /// How long rule 3 holds.
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
+/// Exists until the member has run that long at a time, or is no longer alone.
+const FIRST_MINUTE_FILE: &str = "first-minute";
 /// Says why rule 3 has stopped the member.
 const SECOND_CLUSTER_FILE: &str = "second-cluster";
 
@@ -72,6 +76,7 @@ impl Gate {
         }
         let mut gate = Self { list, token: ClusterToken::generate(), heeds_callers: false };
         if !state.view(is_alone)? {
+            remove_file(&folder.join(FIRST_MINUTE_FILE))?;
             return Ok(gate);
         }
         let others = gate.list.others.len();
@@ -104,7 +109,12 @@ impl Gate {
             gate.token = token;
         }
         let follows_theft = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
-        gate.heeds_callers = log.is_first_run() && !follows_theft && state.view(read::forming)?.is_none();
+        if !follows_theft && state.view(read::forming)?.is_none() {
+            if log.is_first_run() {
+                write_private(&folder.join(FIRST_MINUTE_FILE), b"")?;
+            }
+            gate.heeds_callers = folder.join(FIRST_MINUTE_FILE).exists();
+        }
         Ok(gate)
     }
 
@@ -113,13 +123,20 @@ impl Gate {
         if self.heeds_callers && !mutation!(IgnoreCallers) {
             let watch =
                 watch_callers(node.service.member.clone(), node.endpoint.clone(), node.data_dir().into());
-            node.tasks.once("second-cluster", async { _ = tokio::time::timeout(FIRST_MINUTE, watch).await });
+            let file = node.data_dir().join(FIRST_MINUTE_FILE);
+            node.tasks.once("second-cluster", async move {
+                _ = tokio::time::timeout(FIRST_MINUTE, watch).await;
+                if let Err(error) = remove_file(&file) {
+                    tracing::warn!(%error, "the next start will take this cluster for a new one");
+                }
+            });
         }
         tokio::select! {
             biased;
-            formed = wait_until_formed(node) => formed,
-            rival = self.find_rival(node) => Err(rival),
+            formed = wait_until_formed(node) => formed?,
+            rival = self.find_rival(node) => return Err(rival),
         }
+        Ok(remove_file(&node.data_dir().join(MEMBERS_FILE))?)
     }
 
     /// Rule 2. Completes only if it applies.
@@ -192,7 +209,7 @@ async fn watch_callers(member: Arc<MemberContext>, endpoint: Endpoint, data_dir:
             .into_iter()
             .flatten()
             .next();
-        if member.read(is_alone) != Ok(true) {
+        if member.read(is_alone) == Ok(false) {
             return;
         }
         if let Some(addr) = rival {

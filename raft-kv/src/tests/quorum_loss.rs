@@ -126,8 +126,9 @@ async fn one_survivor_recovers_the_cluster() {
     stop.store(true, Ordering::Relaxed);
     let recovery = recovered(&at("a")).await;
     assert_eq!((recovery.others.len(), recovery.epoch, recovery.old_id), (2, 1, old_id));
-    // In its first run, the old members below would stop it.
+    // In its first minute, the old members below would stop it.
     end([opened(&at("a")).await]).await;
+    std::fs::remove_file(at("a").join("first-minute")).unwrap();
     let survivor = opened(&at("a")).await;
     assert_eq!(survivor.id(), recovery.new_id);
     let client = survivor.client().with_timeout(TIMEOUT);

@@ -114,7 +114,7 @@ async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Re
         convert_etcd_directory(new_member(settings)?, is_alone).await?;
         settings.no_create = true;
     }
-    if !is_alone && let Some(members) = members_of_converted(&settings.data_dir)? {
+    if let Some(members) = members_of_converted(&settings.data_dir)? {
         settings.join = members;
     }
     Ok(())

@@ -181,6 +181,11 @@ impl Endpoint {
         Ok(peer.key())
     }
 
+    /// Becomes one of the [callers](Self::peer_callers) of the server at `addr`, whether it is admitted or not.
+    pub async fn call_as_peer(&self, addr: &str) {
+        let _ = self.dial_any_key(ConnectionPurpose::Peer, addr, None).await;
+    }
+
     async fn dial_any_key(
         &self,
         purpose: ConnectionPurpose,

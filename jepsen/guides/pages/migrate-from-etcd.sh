@@ -67,8 +67,9 @@ has_primary first
 stop_all
 start_all 'raft-kv etcd'
 has_primary converted
-on 1 "$ctl put /registry/pods/web v"
-follow 1 'rollback point' "s|^kubectl delete.*|$ctl del /registry/pods/web|; s|^kubectl get.*|$ctl get /registry/pods/web \| grep v|"
+web=/registry/deployments/default/web
+on 1 "$ctl put $web v"
+follow 1 'rollback point' "s|^kubectl delete.*|$ctl del $web|; s|^kubectl get.*|$ctl get $web \| grep v|"
 
 save_and_restore 'raft-kv etcd'
 has_primary restored

@@ -115,7 +115,10 @@ impl Conversion {
         let known = members_of(&original.join(DATABASE))?;
         let Some(known_as) = known.iter().find(|member| member.id == end.member).and_then(EtcdMember::addr)
         else {
-            return Err(self.refusal("its member is not part of the cluster"));
+            return Err(self.refusal(
+                "its database does not list its member, which was removed or not stopped cleanly; \
+                 after a crash, start etcd once, and stop it with SIGTERM",
+            ));
         };
         let is_shared = known.len() > 1 && !is_alone;
         let mut members = BTreeSet::from([self.addr.clone()]);
@@ -255,7 +258,7 @@ impl Conversion {
         };
         let why = format!(
             "it contains the data of etcd, which can't be converted in place: {why}.\n\
-             {state} To move the data with a snapshot:\n  \
+             {state} If that does not help, use a snapshot:\n  \
              1. While etcd runs and no client writes: etcdctl snapshot save etcd.db\n  \
              2. Stop all members, and move their data directories away.\n  \
              3. On each, with the same file: etcdutl snapshot restore etcd.db --data-dir DIR --name NAME \

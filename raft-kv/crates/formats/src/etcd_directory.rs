@@ -48,7 +48,7 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
             newest.cluster.is_some() && other.applied < newest.applied && other.revision <= newest.revision;
         if !is_behind && (other.revision, &other.digest) != (newest.revision, &newest.digest) {
             return Err(format!(
-                "the data of {chosen} at revision {} differs from that of {addr} at revision {}",
+                "the data of {chosen} at revision {} differs from that of {addr} at revision {}; a restore needs the same file on every member",
                 newest.revision, other.revision
             ));
         }
@@ -61,10 +61,15 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
         None => found.iter().all(|(_, other)| other.last_write <= other.applied),
     };
     if !is_complete {
-        return Err("etcd was not stopped cleanly, or too many directories are empty, so acknowledged writes may be in no \
-                    database. Start etcd once, and stop it with SIGTERM while no client writes. With etcd 3.4, put any \
-                    key just before you stop it"
-            .into());
+        let cause = if found.len() < newest.members.len() {
+            "a directory is empty"
+        } else {
+            "etcd was not stopped cleanly"
+        };
+        return Err(format!(
+            "{cause}, so acknowledged writes may be in no database. Start etcd on all members, and stop it with SIGTERM \
+             while no client writes. With etcd 3.4, put any key just before you stop it"
+        ));
     }
     Ok(chosen)
 }
@@ -104,7 +109,7 @@ mod tests {
         check(&[stopped(5, 5), stopped(7, 7), stopped(7, 9)], Ok("b"));
         check(&[stopped(5, 5), stopped(7, 8), stopped(7, 9)], Err("not stopped cleanly"));
         check(&[stopped(5, 7), stopped(7, 7)], Ok("b"));
-        check(&[stopped(5, 8), stopped(7, 7)], Err("not stopped cleanly"));
+        check(&[stopped(5, 8), stopped(7, 7)], Err("empty"));
         check(&[stopped(7, 7)], Err("empty"));
     }
 

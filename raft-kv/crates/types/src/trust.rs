@@ -106,7 +106,7 @@ pub enum Unreadable {
     Forbidden,
     /// The cluster can't decrypt it, because it was restored without its keys. Write it again.
     Lost,
-    /// It was not read: a cache holds no secrets, and an update without a spec returns none.
+    /// It was not read: an update without a spec returns none.
     Omitted,
 }
 wire_enum!(Unreadable { 1 => Forbidden, 2 => Lost, 3 => Omitted });

@@ -105,8 +105,14 @@ async fn print_change(
 ) -> Result<(), Failure> {
     let leader =
         if output.json() { client.info().await.ok().and_then(|(_, info)| info.leader) } else { None };
-    let placements =
-        if output.json() { client.placements().await.unwrap_or_default() } else { Placements::new() };
+    let mut placements = Placements::new();
+    if output.json() {
+        match client.placements().await {
+            Ok(found) => placements = found,
+            // The change is made, so the command must not fail.
+            Err(error) => tracing::warn!(%error, "the list lacks the kinds and labels of the members"),
+        }
+    }
     let status = MembersStatus { leader, placements, ..MembersStatus::default() };
     output.print(|| members_json(members, &status), || format!("member {id} {what}"))
 }

@@ -49,7 +49,7 @@ rk feed create audit --prefix app/
 expect "feed ls" audit
 rk quota tenant set --prefix app/ --keys 777
 expect "quota tenant ls" 777
-rk token create worker --label rack --expires never
+rk token create worker --label rack --expires never >/dev/null
 expect "token ls" rack
 last=$(rk put app/last done --json | jq .revision)
 expect "get app/last" done

@@ -82,7 +82,7 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
     };
     let move_data = format!("`mv {0} {0}.old`", data_dir.display());
     let (token, other) = (ClusterToken::generate().to_string(), ClusterToken::generate().to_string());
-    let advice = ["has a cluster of its own", &*move_data, "start it without `join`"];
+    let advice = ["has a cluster of its own", &*move_data, "start it without --join"];
     start(&token).unwrap_err().assert_fails(1, &advice);
     // Without a token, the others could belong to the same cluster.
     let mut one = Member::start(&["start", "--join", "127.0.0.1:1"], &data_dir).unwrap();

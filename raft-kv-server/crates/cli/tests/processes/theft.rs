@@ -138,7 +138,7 @@ async fn reads_as_root(member: &Member, files: &ClientFiles, token: &str) -> boo
 /// Whether a new unencrypted backup has secrets that are sealed with this data key.
 fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
     let file = tempfile::tempdir_in(folder).unwrap().keep().join("backup");
-    member.cli(&["backup", "create", path_str(&file)]).assert_success();
+    member.cli(&["backup", "create", "--allow-loss", path_str(&file)]).assert_success();
     let mut content = Vec::new();
     BackupReader::new(std::fs::File::open(file).unwrap(), None).unwrap().read_to_end(&mut content).unwrap();
     // RocksDB compresses some of its blocks.

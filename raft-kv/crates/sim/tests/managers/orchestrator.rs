@@ -98,7 +98,9 @@ async fn sign(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Resu
     }
     loop {
         still_leads();
-        orch.set_status(&leader, duty.term.to_string().into()).await?;
+        // An equal status would not be written.
+        let zeros = "0".repeat(orch.clock().random() as usize % 16);
+        orch.set_status(&leader, format!("{zeros}{}", duty.term).into()).await?;
         orch.clock().sleep(Duration::from_millis(20)).await;
     }
 }

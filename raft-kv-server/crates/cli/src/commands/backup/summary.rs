@@ -23,7 +23,7 @@ pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
         "start one member on {dir} with its usual command line, and the others with empty data directories\n"
     );
     if plan.new_secrets {
-        text += "if they use a cluster token, first start that member without `join`, and replace the token with \
+        text += "if they use a cluster token, first start that member without its list of members, and replace the token with \
                  `raft-kv token rotate cluster --out FILE`\n";
     }
     text

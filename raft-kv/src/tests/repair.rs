@@ -290,9 +290,9 @@ async fn a_backup_with_damaged_data_is_not_restored() {
     wait_for_leader(&node).await;
     let (sound, rotten) = (folder.path().join("sound"), folder.path().join("rotten"));
     node.client().backup(&sound, None, false).await.unwrap();
-    // The first block contains values. With `allow_loss`, a backup copies the files without reading the values.
-    flip(&named(&dir, ".sst"), 10, 4);
-    node.client().backup(&rotten, None, true).await.unwrap();
+    // The second block contains values. A backup copies the files without reading the values.
+    flip(&named(&dir, ".sst"), 5000, 4);
+    node.client().backup(&rotten, None, false).await.unwrap();
     let place = config(folder.path(), "new");
     let refused =
         restore_backup(place.clone(), &rotten, &RestorePlan::default()).await.unwrap_err().to_string();

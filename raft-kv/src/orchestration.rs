@@ -75,10 +75,10 @@ pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
-    ChangedItem, Clock, Controller, ControllerStatus, Fence, FollowTarget, Index, IndexConflict,
-    KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts,
-    ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed,
-    Unreadable, WatchStream, Worker, WorkerState, describe, is_index_key, run_while_leader, session,
+    ChangedItem, Clock, Controller, ControllerStatus, Fence, FollowTarget, Index, KeyValueStore, Kind,
+    Labels, LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator,
+    Page, Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker,
+    WorkerState, describe, is_index_key, run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};

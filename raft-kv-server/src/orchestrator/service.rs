@@ -58,6 +58,7 @@ fenced! {
     CreateObjectRequest UpdateObjectRequest DeleteObjectRequest SetObjectStatusRequest ApplyRequest
     CreateTaskRequest AssignTaskRequest SetDesiredRequest SetTaskStatusRequest DeleteTaskRequest
     TrimTasksRequest UpdateNodeRequest DeleteNodeRequest RaiseAlertRequest EndAlertRequest
+    AddIndexRequest RemoveIndexRequest
 }
 
 /// For changes. Checks the caller's permission, and then writes with the member's own permissions and

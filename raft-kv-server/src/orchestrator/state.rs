@@ -2,7 +2,7 @@
 //! enforces the rules.
 
 use raft_kv::Rejection;
-use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey, Orchestrator, SystemClock};
+use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
@@ -90,16 +90,16 @@ impl State for EtcdApi {
     }
 
     async fn add_index(&self, request: Request<AddIndexRequest>) -> RpcResult<AddIndexResponse> {
-        let orchestrator = Orchestrator::new(service::allowed(self, &request).await?, SystemClock);
-        let AddIndexRequest { kind, name, path, unique, refers_to } = request.into_inner();
+        let orchestrator = service::changing(self, &request).await?;
+        let AddIndexRequest { kind, name, path, unique, refers_to, .. } = request.into_inner();
         let index = Index::from_parts(name, path, unique, refers_to);
         let conflicts = orchestrator.add_indexes(&kind, &[index]).await.map_err(status)?;
-        Ok(Response::new(AddIndexResponse { conflicts: conflicts.iter().map(ToString::to_string).collect() }))
+        Ok(Response::new(AddIndexResponse { conflicts }))
     }
 
     async fn remove_index(&self, request: Request<RemoveIndexRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = Orchestrator::new(service::allowed(self, &request).await?, SystemClock);
-        let RemoveIndexRequest { kind, name } = request.into_inner();
+        let orchestrator = service::changing(self, &request).await?;
+        let RemoveIndexRequest { kind, name, .. } = request.into_inner();
         orchestrator.remove_index(&kind, &name).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }

@@ -57,7 +57,14 @@ impl Index {
 
     pub(crate) fn stored(&self, state: IndexState) -> StoredIndex {
         let Self { name, path, is_unique, refers_to } = self.clone();
-        StoredIndex { name: name.into(), path: path.into(), is_unique, refers_to: refers_to.into(), state }
+        StoredIndex {
+            name: name.into(),
+            path: path.into(),
+            is_unique,
+            refers_to: refers_to.into(),
+            state,
+            done_up_to: Bytes::new(),
+        }
     }
 }
 
@@ -77,14 +84,23 @@ pub(crate) struct StoredIndex {
     pub is_unique: bool,
     pub refers_to: String,
     pub state: IndexState,
+    /// While it is not ready: the key of the last object whose entries were written or removed.
+    pub done_up_to: Bytes,
 }
-wire_struct!(StoredIndex { name, path, is_unique, refers_to, state });
+wire_struct!(StoredIndex { name, path, is_unique, refers_to, state, done_up_to });
 
 impl StoredIndex {
     /// Decodes the indexes of a kind.
     pub fn all_in(kv: Option<KeyValue>) -> Result<Vec<Self>, Error> {
         let Some(KeyValue { key, value, .. }) = kv else { return Ok(Vec::new()) };
         Vec::from_bytes(value).map_err(|_| Rejection::Malformed { what: readable(&key).to_string() }.into())
+    }
+
+    pub fn set_state(&mut self, state: IndexState) {
+        if self.state != state {
+            self.state = state;
+            self.done_up_to = Bytes::new();
+        }
     }
 
     pub fn check(&self, kind: &str) -> Result<(), Rejection> {
@@ -115,17 +131,24 @@ impl StoredIndex {
         values
     }
 
+    /// The values that a change of a spec adds.
+    pub fn new_values(&self, before: &[u8], after: &[u8]) -> BTreeSet<String> {
+        &self.values(after) - &self.values(before)
+    }
+
     /// The object that a value refers to.
     pub fn target(&self, value: &str) -> Option<ObjectKey> {
         (!self.refers_to.is_empty()).then(|| ObjectKey::new(&self.refers_to, value))
     }
 
-    /// The keys of the entries of an object.
+    /// The keys of the entries of an object. One that is older than the index has none beyond the limits.
     pub fn keys(&self, Object { key, spec, .. }: &Object) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        for value in self.values(spec) {
+        let values =
+            self.values(spec).into_iter().filter(|value| value.len() <= MAX_ORCHESTRATION_NAME_BYTES);
+        for value in values.take(MAX_INDEX_ENTRIES) {
             keys.push(layout::index_entry(key, &self.name, &value));
-            keys.extend(self.target(&value).map(|to| layout::indexed_ref(key, &self.name, &to)));
+            keys.extend(self.target(&value).map(|to| layout::object_ref(key, &to)));
         }
         keys
     }

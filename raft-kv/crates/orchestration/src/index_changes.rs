@@ -15,55 +15,45 @@ use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
 use crate::txn_builder::TxnBuilder;
-use crate::types::Object;
-use crate::{Orchestrator, Page, layout, mutation, page};
+use crate::{ObjectBy, Orchestrator, Page, layout, mutation, object_records, page};
 
-/// The number of entries in one transaction.
-const STEP_KEYS: usize = 256;
-
-/// Objects that had the same value before their index became unique. Each can be saved again with another value.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct IndexConflict {
-    /// The name of the index.
-    pub index: String,
-    /// The value.
-    pub value: String,
-    /// The names of the objects.
-    pub names: Vec<String>,
-}
-
-impl std::fmt::Display for IndexConflict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {} is used by {}", self.index, self.value, self.names.join(" and "))
-    }
-}
+/// One transaction ends with this many objects, or with the one that reaches this many entries.
+const STEP_OBJECTS: usize = 64;
+const STEP_KEYS: usize = 128;
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Adds those of the indexes that a kind lacks, for its existing objects, too. Returns their conflicts. The
+    /// Adds those of the indexes that a kind lacks, for its existing objects, too. The
     /// [indexes of a type](crate::Kind::INDEXES) need no such call.
     ///
+    /// Returns a sentence for each conflict with older objects: a unique value that several have, a reference to nothing,
+    /// or an exceeded limit.
+    ///
     /// # Errors
-    /// [`Rejection::Invalid`] if another index has one of the names, or an object would exceed a limit; errors of the
-    /// store. If it is cancelled, the next write completes it.
-    pub async fn add_indexes(&self, kind: &str, indexes: &[Index]) -> Result<Vec<IndexConflict>, Error> {
+    /// [`Rejection::Invalid`] if another index has one of the names; errors of the store. If it is cancelled, the next
+    /// write completes it.
+    pub async fn add_indexes(&self, kind: &str, indexes: &[Index]) -> Result<Vec<String>, Error> {
         self.ensure_indexes(kind, indexes).await?;
-        let mut conflicts = Vec::new();
-        for index in
-            indexes.iter().map(|index| index.stored(IndexState::Ready)).filter(|index| index.is_unique)
-        {
-            let mut holders = BTreeMap::<String, Vec<String>>::new();
-            for object in self.stored_objects(kind).await? {
+        let indexes = Vec::from_iter(indexes.iter().map(|index| index.stored(IndexState::Ready)));
+        let objects = self.objects(kind, ObjectBy::All, Page::all()).await?.items;
+        let too_large = objects.iter().filter_map(|object| check_entries(&indexes, object).err());
+        let mut conflicts = Vec::from_iter(too_large.map(|why| why.to_string()));
+        for index in &indexes {
+            let mut holders = BTreeMap::<String, Vec<&str>>::new();
+            for object in &objects {
                 for value in index.values(&object.spec) {
-                    holders.entry(value).or_default().push(object.name.clone());
+                    holders.entry(value).or_default().push(&object.name);
                 }
             }
-            holders.retain(|_, names| names.len() > 1);
-            conflicts.extend(holders.into_iter().map(|(value, names)| IndexConflict {
-                index: index.name.clone(),
-                value,
-                names,
-            }));
+            for (value, names) in holders {
+                let usage = format!("{} {value} is used by {}", index.name, names.join(" and "));
+                if index.is_unique && names.len() > 1 {
+                    conflicts.push(usage);
+                } else if let Some(target) = index.target(&value)
+                    && self.object(&target).await?.is_none()
+                {
+                    conflicts.push(format!("{usage}, but does not exist"));
+                }
+            }
         }
         Ok(conflicts)
     }
@@ -76,7 +66,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let remove = |all: &mut Vec<StoredIndex>| {
             all.iter_mut()
                 .filter(|index| index.name == name)
-                .for_each(|index| index.state = IndexState::Removing);
+                .for_each(|index| index.set_state(IndexState::Removing));
             Ok(())
         };
         self.change_indexes(kind, remove).await.map(drop)
@@ -93,7 +83,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                         continue;
                     }
                     None => format!("a kind can have {MAX_INDEXES}; remove one"),
-                    Some(old) if *old == StoredIndex { state: old.state, ..new.clone() } => continue,
+                    Some(old)
+                        if (&old.path, old.is_unique, &old.refers_to)
+                            == (&new.path, new.is_unique, &new.refers_to) =>
+                    {
+                        continue;
+                    }
                     Some(_) => "it exists with another definition; give the new one another name".into(),
                 };
                 return Err(Rejection::invalid(format!("index {} of {kind}", new.name), why));
@@ -110,60 +105,75 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         edit: impl Fn(&mut Vec<StoredIndex>) -> Result<(), Rejection>,
     ) -> Result<bool, Error> {
         let key = layout::indexes(kind);
-        for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
+        let mut has_worked = false;
+        let mut edits = 0;
+        // Why a step was rejected, such as the quota. What is being built is then removed, so that objects can be deleted.
+        let mut rejection: Option<Rejection> = None;
+        while edits < MAX_ORCHESTRATION_ATTEMPTS {
             let mut txn = TxnBuilder::new(&self.store);
             let stored = StoredIndex::all_in(txn.get_unchanged(&key).await?)?;
             let mut all = stored.clone();
             edit(&mut all)?;
-            if all.iter().all(|index| index.state == IndexState::Ready) {
-                return Ok(attempt > 0);
+            if let Some(why) = &rejection {
+                if all.len() > stored.len() {
+                    return Err(why.clone().into());
+                }
+                let building = all.iter_mut().filter(|index| index.state == IndexState::Building);
+                building.for_each(|index| index.set_state(IndexState::Removing));
             }
-            if all.len() > stored.len() {
-                self.stored_objects(kind).await?.iter().try_for_each(|object| check_entries(&all, object))?;
-            } else if all == stored {
-                // Only a rollback can change an object now, and it changes the definitions, too.
-                self.write_entries(&txn, kind, &all).await?;
-                all.retain(|index| index.state != IndexState::Removing);
-                all.iter_mut().for_each(|index| index.state = IndexState::Ready);
+            match all.iter().position(|index| index.state != IndexState::Ready) {
+                None => return Ok(has_worked),
+                Some(at) if all == stored => plan_step(&mut txn, kind, &mut all, at).await?,
+                Some(_) => edits += 1,
             }
             txn.put(key.clone(), all.to_bytes());
-            self.commit(txn, OnUnknown::Resolve).await?;
+            match self.commit(txn, OnUnknown::Resolve).await {
+                Ok(_) => has_worked = true,
+                Err(Error::Rejected(why)) if rejection.is_none() => rejection = Some(why),
+                Err(error) => return Err(error),
+            }
         }
         Err(Error::NotDone(NotDone::Busy))
     }
+}
 
-    /// Writes or removes the entries of the indexes that are not ready, as long as the conditions of `base` hold.
-    async fn write_entries(
-        &self,
-        base: &TxnBuilder<'_, S>,
-        kind: &str,
-        all: &[StoredIndex],
-    ) -> Result<(), Error> {
-        let objects = self.stored_objects(kind).await?;
-        for index in all {
-            if index.state == IndexState::Ready || mutation!(IndexOnlyNewObjects) {
-                continue;
-            }
-            let keys = Vec::from_iter(objects.iter().flat_map(|object| index.keys(object)));
-            for keys in keys.chunks(STEP_KEYS) {
-                let mut txn = base.clone();
-                for key in keys {
-                    match index.state {
-                        IndexState::Removing => txn.remove(key.clone()),
-                        _ => txn.put(key.clone(), Bytes::new()),
-                    }
-                }
-                if self.commit(txn, OnUnknown::Resolve).await?.is_none() {
-                    return Ok(());
-                }
+/// Writes or removes the entries of the next objects in one index. Its progress is stored with them, so a rollback to any
+/// revision restores both.
+async fn plan_step<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    kind: &str,
+    all: &mut Vec<StoredIndex>,
+    at: usize,
+) -> Result<(), Error> {
+    let remaining = Vec::from_iter(all.iter().filter(|index| index.state != IndexState::Removing).cloned());
+    let index = &mut all[at];
+    let mut rest = layout::objects(kind);
+    rest.key = rest.key.max(page::behind(&index.done_up_to));
+    let (keys, _) = txn.list_unchanged(rest, STEP_OBJECTS).await?;
+    txn.fetch(keys.clone()).await?;
+    let mut entries = 0;
+    for key in &keys {
+        if entries >= STEP_KEYS {
+            return Ok(());
+        }
+        index.done_up_to = key.clone();
+        let Some(kv) = txn.get_unchanged(key).await? else { continue };
+        let object = object_of(&kv, None)?;
+        // A reference can have several sources.
+        let needed = object_records::index_keys(&remaining, &object);
+        for entry in index.keys(&object) {
+            entries += 1;
+            if !needed.contains(&entry) {
+                txn.remove(entry);
+            } else if index.state == IndexState::Building && !mutation!(IndexOnlyNewObjects) {
+                txn.put(entry, Bytes::new());
             }
         }
-        Ok(())
     }
-
-    async fn stored_objects(&self, kind: &str) -> Result<Vec<Object>, Error> {
-        let found =
-            page::items(&self.store, layout::objects(kind), Page::all(), |key| Some([key.clone()])).await?;
-        found.items.iter().flatten().flatten().map(|kv| object_of(kv, None)).collect()
+    match index.state {
+        _ if keys.len() >= STEP_OBJECTS => {}
+        IndexState::Removing => drop(all.remove(at)),
+        _ => index.set_state(IndexState::Ready),
     }
+    Ok(())
 }

@@ -130,11 +130,7 @@ pub fn index_entry(of: &ObjectKey, index: &str, value: &str) -> Bytes {
 pub fn index_entries(kind: &str, index: &str, value: &str) -> KeyRange {
     below(KeyFamily::ObjectIndex, &["i", kind, index, value])
 }
-/// Like [`object_ref`], for a reference that an index has derived.
-pub fn indexed_ref(of: &ObjectKey, index: &str, to: &ObjectKey) -> Bytes {
-    key(KeyFamily::ObjectIndex, &["r", &to.kind, &to.id, &of.kind, index, &of.id])
-}
-/// The object that has the reference in either key.
+/// The object that has the reference in a key of [`object_ref`].
 pub fn referrer(key: &[u8]) -> Option<ObjectKey> {
     let parts = parts(key)?;
     Some(ObjectKey::new(parts.get(4)?, parts.last()?))

@@ -33,7 +33,7 @@ pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, key: &ObjectK
 }
 
 /// The index keys of an object, except for the name index.
-fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
+pub fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
     let labels = object.labels.iter().map(|label| layout::object_label(&object.key, label));
     let refs = object.refs.iter().map(|to| layout::object_ref(&object.key, to));
     labels.chain(refs).chain(indexes.iter().flat_map(|index| index.keys(object))).collect()
@@ -55,10 +55,11 @@ async fn check_refs<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     indexes: &[StoredIndex],
     object: &Object,
+    before: &[u8],
 ) -> Result<(), Error> {
     let mut refs = object.refs.clone();
     for index in indexes {
-        refs.extend(index.values(&object.spec).iter().filter_map(|value| index.target(value)));
+        refs.extend(index.new_values(before, &object.spec).iter().filter_map(|value| index.target(value)));
     }
     for to in refs.iter().filter(|to| **to != object.key) {
         let key = layout::object(to);
@@ -70,14 +71,15 @@ async fn check_refs<S: KeyValueStore>(
     Ok(())
 }
 
-/// Rejects an object if another one has one of its unique values. The object's own index keys must be removed.
+/// Rejects an object if another one has one of its new unique values.
 async fn check_unique<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     index: &StoredIndex,
     object: &Object,
+    before: &[u8],
 ) -> Result<(), Error> {
     let kind = &object.key.kind;
-    for value in index.values(&object.spec) {
+    for value in index.new_values(before, &object.spec) {
         let (holders, _) = txn.list_unchanged(layout::index_entries(kind, &index.name, &value), 1).await?;
         if let Some(id) = holders.first().and_then(|key| layout::last_part(key)) {
             let holder = needed(txn, &ObjectKey::new(kind, id)).await?;
@@ -105,10 +107,10 @@ async fn write<S: KeyValueStore>(
         return Err(Rejection::invalid("spec", why).into());
     }
     check_entries(indexes, object)?;
-    check_refs(txn, indexes, object).await?;
+    check_refs(txn, indexes, object, &before).await?;
     for index in indexes {
         if index.is_unique && !crate::mutation!(SkipUniqueCheck) {
-            check_unique(txn, index, object).await?;
+            check_unique(txn, index, object, &before).await?;
         }
     }
     let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {

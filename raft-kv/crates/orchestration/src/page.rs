@@ -148,7 +148,7 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     Ok(items)
 }
 
-fn behind(key: &Bytes) -> Bytes {
+pub fn behind(key: &Bytes) -> Bytes {
     let mut next = key.to_vec();
     next.push(0);
     next.into()

@@ -39,7 +39,7 @@ impl ObjectKey {
 
 /// A part of the desired state: a service, a network, a secret, or any other kind that the
 /// orchestrator defines.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Object {
     /// The object's kind and ID.
     pub key: ObjectKey,
@@ -64,6 +64,19 @@ pub struct Object {
     pub created: SystemTime,
     /// Time of the last change.
     pub updated: SystemTime,
+}
+
+/// Hides the spec of a secret.
+impl std::fmt::Debug for Object {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = f.debug_struct("Object");
+        fields.field("key", &self.key).field("name", &self.name).field("version", &self.version);
+        if !self.key.is_secret() {
+            fields.field("spec", &self.spec);
+        }
+        fields.field("labels", &self.labels).field("refs", &self.refs).field("status", &self.status);
+        fields.finish_non_exhaustive()
+    }
 }
 
 setters!(Object { labels: Labels, refs: Vec<ObjectKey> });

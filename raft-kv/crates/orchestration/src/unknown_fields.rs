@@ -32,8 +32,10 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(new: &K, stored: &Bytes) -
     // What seemed unknown may be another name of a field, or a default that the type does not write.
     let mut ignored = Vec::new();
     let is_read = serde_ignored::deserialize::<_, _, K>(&old, |path| ignored.push(path.to_string())).is_ok();
+    // Nothing is reported from within tagged enums and flattened fields.
+    let loses_only_zeros = merge(&without_zeros(&old), known.as_ref().unwrap_or(&new), &mut new.clone());
     match ignored.first() {
-        None if is_read => Ok(plain.into()),
+        None if is_read && loses_only_zeros => Ok(plain.into()),
         field => Err(format!(
             "this manager does not know the stored {}, and can't keep it; use a newer manager, or `raft-kv state update`",
             field.map_or("form".into(), |field| format!("field {field}"))
@@ -53,21 +55,49 @@ fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
         }
         // An item is recognized only if it is unchanged.
         (Value::Array(old), Value::Array(known), Value::Array(new)) => {
-            old.iter().zip(known).all(|(old, known)| match new.iter_mut().find(|new| *new == known) {
-                Some(new) => merge(old, known, new),
-                None => {
-                    let mut completed = known.clone();
-                    merge(old, known, &mut completed) && completed == *known
+            old.iter().enumerate().all(|(at, old)| {
+                // A set has another order.
+                let same = known.get(at).into_iter().chain(known).find(|known| agree(old, known));
+                let Some(known) = same.or(known.get(at)) else { return true };
+                if let Some(new) = new.iter_mut().find(|new| *new == known && same.is_some()) {
+                    return merge(old, known, new);
                 }
+                let mut completed = known.clone();
+                merge(old, known, &mut completed) && completed == *known
             })
         }
         _ => true,
     }
 }
 
+/// Whether the fields that both have are equal.
+fn agree(old: &Value, known: &Value) -> bool {
+    match (old, known) {
+        (Value::Object(old), Value::Object(known)) => {
+            old.iter().all(|(name, old)| known.get(name).is_none_or(|known| agree(old, known)))
+        }
+        (Value::Array(old), Value::Array(known)) => {
+            old.iter().all(|old| known.iter().any(|known| agree(old, known)))
+        }
+        _ => old == known,
+    }
+}
+
+fn without_zeros(json: &Value) -> Value {
+    let is_zero = |value: &Value| ["null", "false", "0", r#""""#, "[]", "{}"].contains(&&*value.to_string());
+    match json {
+        Value::Object(fields) => {
+            let fields = fields.iter().filter(|(_, value)| !is_zero(value));
+            fields.map(|(name, value)| (name, without_zeros(value))).collect()
+        }
+        Value::Array(items) => items.iter().map(without_zeros).collect(),
+        other => other.clone(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
 
@@ -106,5 +136,18 @@ mod tests {
         check(r#"{"n":1,"map":{"a":1,"b":2}}"#, r#"{"n":1,"map":{"a":1}}"#, Some(r#"{"n":1,"map":{"a":1}}"#));
         check(r#"{"former":1}"#, r#"{"n":2}"#, Some(r#"{"n":2}"#));
         check("no JSON", r#"{"n":2}"#, Some(r#"{"n":2}"#));
+    }
+
+    #[test]
+    fn an_item_of_a_set_of_tagged_enums_keeps_its_fields() {
+        #[derive(Serialize, serde::Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+        #[serde(tag = "t")]
+        enum Port {
+            Tcp { n: u8 },
+        }
+        let stored = Bytes::from(r#"[{"t":"Tcp","n":2,"x":7},{"t":"Tcp","n":1}]"#);
+        let save = |ports: [u8; 2]| encode(&BTreeSet::from(ports.map(|n| Port::Tcp { n })), &stored);
+        assert_eq!(serde_json::from_slice::<Value>(&save([2, 3]).unwrap()).unwrap()[0]["x"], 7);
+        save([1, 3]).unwrap_err();
     }
 }

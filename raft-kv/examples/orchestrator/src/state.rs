@@ -76,7 +76,11 @@ pub async fn roll_back(
     let none = || Rejection::invalid("rollback", format!("there is no rollback point for {project:?}"));
     // The points are sorted by name, so the latest one is the last.
     let point = store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(none)?;
-    let then = by_name(store.list_at(ObjectBy::index("project", project), point.revision).await?);
+    let mut then = store.list_at(ObjectBy::index("project", project), point.revision).await?;
+    if let Some((_, error)) = then.invalid.pop() {
+        return Err(error);
+    }
+    let then = by_name(then);
     Ok((point.name, replace(store, project, &then, failed).await?))
 }
 

@@ -226,7 +226,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             let reporter = Reporter(self.status.clone());
             let Err(error) = tokio::select! {
                 biased;
-                never = self.keep_indexes(&reporter) => match never {},
+                never = self.keep_indexes(context.fence.clone(), &reporter) => match never {},
                 ended = self.lead(context.fence, &reporter, &reconcile) => ended,
             };
             tracing::warn!(controller = self.name, %error, "a controller can't read the state and is restarted");
@@ -235,22 +235,19 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     }
 
     /// Adds the indexes of the kinds, and reports their conflicts for as long as there are any.
-    async fn keep_indexes(&self, reporter: &Reporter) -> Infallible {
+    async fn keep_indexes(&self, fence: Fence, reporter: &Reporter) -> Infallible {
+        let orchestrator = self.orchestrator.fenced(fence);
         let mut kinds = self.kinds.clone();
         kinds.retain(|_, indexes| !indexes.is_empty());
         let mut unchecked = BTreeSet::from_iter(kinds.keys().copied());
         while !kinds.is_empty() {
             for (kind, indexes) in &kinds {
-                if !unchecked.remove(kind)
-                    && self.orchestrator.ensure_indexes(kind, indexes).await == Ok(false)
-                {
+                if !unchecked.remove(kind) && orchestrator.ensure_indexes(kind, indexes).await == Ok(false) {
                     continue;
                 }
-                let problem = match self.orchestrator.add_indexes(kind, indexes).await {
+                let problem = match orchestrator.add_indexes(kind, indexes).await {
                     Ok(conflicts) if conflicts.is_empty() => None,
-                    Ok(conflicts) => {
-                        Some(Vec::from_iter(conflicts.iter().map(ToString::to_string)).join("; "))
-                    }
+                    Ok(conflicts) => Some(conflicts.join("; ")),
                     Err(error) => Some(error.to_string()),
                 };
                 unchecked.extend(problem.is_some().then_some(*kind));
@@ -309,10 +306,13 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 }
                 Err(error) => {
                     tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
-                    // The call may have written the object.
+                    let seen = self.object_of(&key, cache.state()).map(|object| object.version);
                     let changed = cache.catch_up().await?;
                     let object = self.object_of(&key, cache.state());
-                    let times = queue.failed(key.clone(), object.map(|object| object.version));
+                    // The call may have written the object.
+                    let written =
+                        object.filter(|object| object.version <= orchestrator.commits.last_revision());
+                    let times = queue.failed(key.clone(), written.map(|object| object.version).or(seen));
                     let what =
                         object.map_or(key.clone(), |object| format!("{} {}", object.key.kind, object.name));
                     reporter.failed(&key, &what, &error, times);

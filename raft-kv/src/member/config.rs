@@ -375,7 +375,7 @@ setters!(Overrides {
 });
 
 /// Admits members as etcd does: those of the first list, and those that [`member_add`](crate::Client::member_add)
-/// has announced. Each must connect from the address that it advertises.
+/// has announced. A peer certificate that names hosts is accepted only from them.
 ///
 /// This is weaker than a token. Without certificates, any process can join in such a place, and gets all secrets.
 #[derive(Clone, Debug)]

@@ -155,7 +155,7 @@ impl Node {
     ) -> Result<Self, StartError> {
         let prover = PeerProver::read(certificates.as_ref())?;
         if members.is_empty() {
-            // Callers can't prove who they are, so only the gate can act on them.
+            // These connections are unauthenticated, so only the gate handles them.
             let listening = config.tuning.listen_before_create;
             let node = Self::create(config).await?;
             return match tokio::time::timeout(listening, node.stopped()).await {

@@ -80,7 +80,7 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
 /// The first member of kubeadm lists only itself.
 #[test]
 fn a_member_that_lost_its_disk_serves_no_second_cluster() {
-    let stops = |patience| {
+    let stops = |time_limit| {
         block_on(async {
             let dir = tempfile::tempdir().unwrap();
             let mut nodes = three(dir.path()).await;
@@ -89,7 +89,7 @@ fn a_member_that_lost_its_disk_serves_no_second_cluster() {
                 with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
             end([lost]).await;
             let second = retried(async || Node::start(empty.clone()).await).await;
-            let stops = tokio::time::timeout(patience, second.stopped()).await.is_ok();
+            let stops = tokio::time::timeout(time_limit, second.stopped()).await.is_ok();
             drop(second);
             let is_refused =
                 async || Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster");

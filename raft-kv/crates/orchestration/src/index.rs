@@ -93,7 +93,7 @@ impl StoredIndex {
     /// Decodes the indexes of a kind.
     pub fn all_in(kv: Option<KeyValue>) -> Result<Vec<Self>, Error> {
         let Some(KeyValue { key, value, .. }) = kv else { return Ok(Vec::new()) };
-        Vec::from_bytes(value).map_err(|_| Rejection::Malformed { what: readable(&key).to_string() }.into())
+        Vec::from_bytes(value).map_err(|_| Rejection::Malformed { what: readable(&key) }.into())
     }
 
     pub fn set_state(&mut self, state: IndexState) {

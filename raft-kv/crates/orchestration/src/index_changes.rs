@@ -1,5 +1,5 @@
-//! Adds and removes indexes, in transactions of a few objects. Whoever wants to write an object first completes a change
-//! that is in progress, so none is left half done.
+//! Adds and removes indexes, in transactions of a few objects. Each write of an object first completes any pending
+//! index change of its kind.
 //!
 //! **Property:** an index that is ready has exactly the entries that a scan of the objects gives.
 

@@ -58,7 +58,7 @@ async fn check_refs<S: KeyValueStore>(
     before: &[u8],
 ) -> Result<(), Error> {
     let mut refs = object.refs.clone();
-    for index in indexes {
+    for index in indexes.iter().filter(|index| !index.refers_to.is_empty()) {
         refs.extend(index.new_values(before, &object.spec).iter().filter_map(|value| index.target(value)));
     }
     for to in refs.iter().filter(|to| **to != object.key) {

@@ -20,7 +20,6 @@ use crate::store::KeyValueStore;
 use crate::{layout, mutation};
 
 /// Collects the reads, writes and conditions of one transaction.
-#[derive(Clone)]
 pub struct TxnBuilder<'a, S> {
     store: &'a S,
     /// Read from the local member, whose state may be out of date.

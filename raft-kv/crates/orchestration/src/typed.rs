@@ -200,10 +200,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Scans the objects if the cluster lacks an index of the type at that revision.
     async fn select<K: Kind>(&self, by: ObjectBy, page: Page) -> Result<Vec<Object>, Error> {
         let found = self.objects(K::NAME, by.clone(), page.clone()).await;
-        let own = Vec::from_iter(K::INDEXES.iter().map(|index| index.stored(IndexState::Ready)));
         if let Err(Error::Rejected(Rejection::ObjectNotFound { .. }) | Error::NotDone(NotDone::Busy)) = found
             && let ObjectBy::Index(name, value) = by
-            && let Some(index) = own.iter().find(|index| index.name == name)
+            && let Some(index) = K::INDEXES
+                .iter()
+                .map(|index| index.stored(IndexState::Ready))
+                .find(|index| index.name == name)
         {
             let mut all = self.objects(K::NAME, ObjectBy::All, page).await?.items;
             all.retain(|object| index.values(&object.spec).contains(&value));

@@ -11,11 +11,12 @@ fn last_member_says_that_it_has_no_quorum() {
     let (_folder, members) = cluster_of(3);
     members[0].put("after", "the start");
     // Binary keys and values are returned unchanged by every member.
-    members[0].cli(&["put", "--hex", "6bff", "00fe"]).assert_success();
+    let revision = members[0].cli(&["put", "--hex", "6bff", "00fe"]).json()["revision"].as_i64().unwrap();
     for member in &members {
         let answer = member.cli(&["get", "--escaped", "k\\xff"]).json();
         assert_eq!(answer["kvs"][0]["key_base64"], "a/8=");
         assert_eq!(answer["kvs"][0]["value_base64"], "AP4=");
+        assert_eq!(answer["kvs"][0]["mod_revision"], revision);
     }
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {

@@ -124,7 +124,7 @@ secrets, and announce a member, which gets all secrets | `etcdctl auth enable` |
 | With `--client-cert-auth`, your CA can issue a certificate for root | guard its key |
 | `http://` and `unix://` need no certificate, and carry passwords in the clear. `https://` needs none without \
 `--trusted-ca-file`, and allows TLS 1.2 | `https://`, `--trusted-ca-file`, `--tls-min-version` |
-| Any process at an announced address can join in that place, and any at a listed address can pose as the cluster \
+| Any process can join in the place of an announced member, and any at a listed address can pose as the cluster \
 towards a new member | `--peer-trusted-ca-file` with `--peer-cert-allowed-cn`, or `RAFT_KV_TOKEN` |
 | `ca rotate --stolen` does not revoke certificates of your CA. It only makes new members need a token | replace \
 that CA, too |

@@ -294,11 +294,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 Some(Err(panic)) => Err(format!("panic: {panic}")),
                 None => Err("the call has stalled".into()),
             };
-            reporter
-                .0
-                .lock()
-                .durations
-                .record(orchestrator.clock().now().duration_since(began).unwrap_or_default());
+            let took = orchestrator.clock().now().duration_since(began).unwrap_or_default();
+            reporter.0.lock().durations.record(took);
             match result {
                 Ok(next) => {
                     reporter.set_problem(&key, None);

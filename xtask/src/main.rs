@@ -66,7 +66,7 @@ Checks and tests
                            failures are saved with the command that replays them
 
 Benchmarks
-  bench compare [--quick]  compare etcd with raft-kv under the same load, for 40 minutes or for 5
+  bench compare [--quick]  compare etcd with raft-kv under the same load, for 70 minutes or for 5
      --noise               compare etcd with itself
   bench scale [--keys N]   load 100 million keys, and measure memory, compaction, a restart and a new member
   bench counts [--keep]    compare the instruction counts of the hot paths with benches/counts.txt, or

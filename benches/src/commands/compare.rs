@@ -15,10 +15,12 @@ use crate::compare::baseline::{Baseline, round_trips_per_second, serve_noop, sta
 use crate::compare::clusters::{MEMBERS, Server};
 use crate::compare::html::page;
 use crate::compare::keys::{LoadMode, fill, ready};
+use crate::compare::large_data::{self, DATA_SETS};
+use crate::compare::metric::Metrics;
 use crate::compare::results::{CALLERS, ComparedWorkload, Report};
 use crate::compare::targets::workloads_with_targets;
-use crate::compare::workload::{KEYS, WORKLOADS, Workload, cell};
-use crate::compare::{idle, many_keys};
+use crate::compare::workload::{DataSet, KEYS, WORKLOADS, Workload, cell};
+use crate::compare::{deletes, idle, many_keys};
 use crate::error::Result;
 use crate::load::{put_for, warm_up};
 use crate::members::{leader, shut_down, start};
@@ -28,7 +30,8 @@ use crate::{data, host};
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
-const PARTS: [&str; 5] = ["baseline", "client", "million", "failover", "idle"];
+const PARTS: [&str; 9] =
+    ["baseline", "client", "million", "failover", "idle", DATA_SETS[0].1, DATA_SETS[1].1, "queue", "expiry"];
 /// The servers that `--server` accepts, in the order of the tables.
 const SERVERS: [&str; 2] = ["etcd", "raft-kv"];
 
@@ -44,7 +47,7 @@ pub struct Args {
     bin: Option<PathBuf>,
     #[command(flatten)]
     data: DataArgs,
-    /// Measure only the workloads with targets, in about 5 minutes instead of 40
+    /// Measure only the workloads with targets, in about 5 minutes instead of 70
     #[arg(long)]
     quick: bool,
     /// Measure only these parts, separated by commas
@@ -62,7 +65,7 @@ pub struct Args {
     /// Number of rounds for each server
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
-    /// Number of keys in the part `million`
+    /// Number of keys in the parts `million` and `queue`; `expiry` has a tenth as many leases
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
     /// How often the leader is killed
@@ -132,6 +135,22 @@ pub async fn run(args: Args) -> Result {
     };
     take_turns(&args, dir.path(), &mut report).await?;
     many_keys(&args, dir.path(), &mut report).await?;
+    let during = args.during();
+    for (data, word, name) in DATA_SETS {
+        on_new_clusters(&args, word, &mut report, async |server, metrics| {
+            large_data::measure(server, (data, name), dir.path(), args.rounds, during, metrics).await
+        })
+        .await?;
+    }
+    on_new_clusters(&args, "queue", &mut report, async |server, metrics| {
+        deletes::queue(server, args.keys, during, metrics).await
+    })
+    .await?;
+    let leases = u32::try_from(args.keys / 10)?;
+    on_new_clusters(&args, "expiry", &mut report, async |server, metrics| {
+        deletes::expiry(server, leases, metrics).await
+    })
+    .await?;
     if args.wants("idle") {
         idle(&args, dir.path(), &mut report).await?;
     }
@@ -161,7 +180,7 @@ async fn baseline(args: &Args, dir: &Path) -> Result<Baseline> {
     let mut noop = Vec::new();
     for workload in [Workload::Put, Workload::Get] {
         for clients in workload.clients(&args.clients) {
-            let seen = cell(&server, 0, workload, clients, args.during()).await;
+            let seen = cell(&server, DataSet::SMALL, 0, workload, clients, args.during()).await;
             if let Some(error) = seen.error {
                 return Err(format!("the server that does nothing: {error}").into());
             }
@@ -193,7 +212,8 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
             let (name, pids) = (cluster.name, cluster.pids());
             eprintln!("compare: round {round}, {name}: processes {pids:?}, the leader is {}", pids[first]);
             for row in &mut report.rows {
-                let seen = cell(cluster, first, row.workload, row.clients, args.during()).await;
+                let seen =
+                    cell(cluster, DataSet::SMALL, first, row.workload, row.clients, args.during()).await;
                 eprintln!(
                     "compare: round {round}, {name}: {}: {:.0}/s, {:.1} µs of CPU each {}",
                     row.name(),
@@ -249,6 +269,23 @@ async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result {
         if let Err(why) = many_keys::measure(&mut cluster, dir, keys, args.kills, metrics).await {
             eprintln!("compare: {}: {why}", cluster.name);
             report.failed.push(format!("many keys: {}: {why}", cluster.name));
+        }
+    }
+    Ok(())
+}
+
+/// Measures a part on a new cluster of each server, if it is wanted.
+async fn on_new_clusters(
+    args: &Args,
+    part: &str,
+    report: &mut Report,
+    measure: impl AsyncFn(&Server, &mut Metrics) -> Result,
+) -> Result {
+    for server in args.servers().into_iter().filter(|_| args.wants(part)) {
+        let dir = args.data.folder(part)?;
+        let cluster = args.start(server, dir.path())?;
+        if let Err(why) = measure(&cluster, &mut report.metrics[server]).await {
+            report.failed.push(format!("{part}: {}: {why}", cluster.name));
         }
     }
     Ok(())

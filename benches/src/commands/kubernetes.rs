@@ -63,12 +63,18 @@ pub struct Args {
     /// Seconds for each of the two servers
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(SAMPLE_SECONDS..))]
     seconds: u64,
+    /// Measure only raft-kv
+    #[arg(long)]
+    no_etcd: bool,
 }
 
 pub async fn run(args: Args) -> Result {
     let dir = args.cluster.data.folder("kubernetes-")?;
     let of_etcd = dir.path().join("etcd");
-    let etcd = measure(&args, Server::etcd("etcd", &of_etcd)?, &of_etcd).await?;
+    let etcd = match args.no_etcd {
+        true => Vec::new(),
+        false => measure(&args, Server::etcd("etcd", &of_etcd)?, &of_etcd).await?,
+    };
     let of_ours = dir.path().join("raft-kv");
     let ours = measure(&args, Server::raft_kv(&args.cluster.bin, &of_ours)?, &of_ours).await?;
     println!("| median (highest) of the intervals | etcd | raft-kv |\n|---|---:|---:|");

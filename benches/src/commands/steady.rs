@@ -9,7 +9,7 @@ use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 
 use crate::compare::clusters::Server;
 use crate::compare::keys::{LoadMode, fill, ready};
-use crate::compare::workload::{KEYS, Workload, cell};
+use crate::compare::workload::{DataSet, KEYS, Workload, cell};
 use crate::error::Result;
 use crate::host;
 use crate::program::ClusterArgs;
@@ -50,8 +50,15 @@ pub async fn run(args: Args) -> Result {
     let (mut slices, mut compacted) = (Vec::new(), 0);
     for number in 1..=args.slices {
         let first = server.leader().await?;
-        let seen =
-            cell(&server, first, Workload::Mixed, args.clients, Duration::from_secs(args.seconds)).await;
+        let seen = cell(
+            &server,
+            DataSet::SMALL,
+            first,
+            Workload::Mixed,
+            args.clients,
+            Duration::from_secs(args.seconds),
+        )
+        .await;
         if let Some(error) = seen.error {
             return Err(format!("interval {number}: {error}").into());
         }

@@ -131,7 +131,7 @@ pub async fn caught_up(cluster: Channel, new: Channel) -> Result {
     Ok(waited.map_err(|why| format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))?)
 }
 
-async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
+pub(super) async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
     let request = RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
     let found = KvClient::new(channel.clone()).range(request).await?.into_inner();
     if found.count != 1 {

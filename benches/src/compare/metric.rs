@@ -11,5 +11,8 @@ pub type Metrics = Vec<(Metric, Vec<f64>)>;
 /// Prints the values of a metric and adds them to `metrics`.
 pub(super) fn note(server: &Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
     eprintln!("compare: {}: {}: {values:.3?} {}", server.name, metric.0, metric.1);
-    metrics.push((metric, values));
+    match metrics.iter_mut().find(|(known, _)| *known == metric) {
+        Some((_, earlier)) => earlier.extend(values),
+        None => metrics.push((metric, values)),
+    }
 }

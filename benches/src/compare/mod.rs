@@ -3,10 +3,12 @@
 pub mod baseline;
 pub mod clusters;
 pub mod connection;
+pub mod deletes;
 pub mod etcd;
 pub mod html;
 pub mod idle;
 pub mod keys;
+pub mod large_data;
 pub mod many_keys;
 pub mod metric;
 pub mod report;

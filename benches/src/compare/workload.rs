@@ -10,7 +10,8 @@ use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::response_op::Response as Done;
 use raft_kv_grpc::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
+    TxnResponse,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -24,6 +25,7 @@ use super::connection::Connection;
 use super::keys::{connections, key, put_request, spread};
 use super::watch;
 use super::window::{CellResult, LAST_ANSWERS, Window};
+use crate::data;
 use crate::stats::micros;
 
 /// Number of keys loaded before the measurements.
@@ -36,6 +38,25 @@ pub const RANGE_CLIENTS: u64 = 64;
 pub const WATCHERS: u64 = 1000;
 /// TTL of leases in seconds.
 const LEASE_SECONDS: i64 = 600;
+
+/// The keys that a server has.
+#[derive(Clone, Copy, Debug)]
+pub struct DataSet {
+    /// Their number.
+    pub keys: u64,
+    /// The size of each value.
+    pub value_bytes: usize,
+}
+
+impl DataSet {
+    /// One that fits into every cache.
+    pub const SMALL: Self = Self { keys: KEYS, value_bytes: data::VALUE_BYTES };
+
+    /// A put of the key with this number.
+    pub fn put(self, number: u64) -> PutRequest {
+        PutRequest { key: key(number), value: data::value_of(self.value_bytes), ..PutRequest::default() }
+    }
+}
 
 /// What the clients do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,6 +116,7 @@ impl Workload {
 /// `first`.
 pub async fn cell(
     server: &Server,
+    data: DataSet,
     first: usize,
     workload: Workload,
     clients: u64,
@@ -112,7 +134,7 @@ pub async fn cell(
     let window = Window::new(during);
     let mut tasks = JoinSet::new();
     for (number, (connection, channel)) in (0..clients).zip(opened.into_iter().zip(channels).cycle()) {
-        let client = LoadClient { connection, channel, number, revision: 0, keep_alive_stream: None };
+        let client = LoadClient { data, connection, channel, number, revision: 0, keep_alive_stream: None };
         tasks.spawn(client.run(workload, window));
     }
     let mut all = window.meter(server, || 0).await;
@@ -132,6 +154,7 @@ struct RangeKeys {
 }
 
 struct LoadClient {
+    data: DataSet,
     connection: Connection,
     /// To the same member, for streams.
     channel: Channel,
@@ -173,13 +196,13 @@ impl LoadClient {
     }
 
     async fn ask(&mut self, workload: Workload) -> Result<(), Status> {
-        let number = rand::random_range(0..KEYS);
+        let number = rand::random_range(0..self.data.keys);
         match workload {
             Workload::Mixed if rand::random_ratio(1, 10) => self.put(number).await,
             Workload::Put => self.put(number).await,
             Workload::Get | Workload::Mixed => self.range(number, 1, false).await,
             Workload::GetSerializable => self.range(number, 1, true).await,
-            Workload::Range(keys) => self.range(number.min(KEYS - keys), keys, false).await,
+            Workload::Range(keys) => self.range(number.min(self.data.keys - keys), keys, false).await,
             Workload::CompareAndSet => self.compare_and_set().await,
             Workload::Lease => {
                 let request = LeaseRevokeRequest { id: self.grant_lease().await? };
@@ -192,7 +215,7 @@ impl LoadClient {
     }
 
     async fn put(&mut self, number: u64) -> Result<(), Status> {
-        self.connection.call::<PutResponse>("/etcdserverpb.KV/Put", put_request(key(number))).await.map(drop)
+        self.connection.call::<PutResponse>("/etcdserverpb.KV/Put", self.data.put(number)).await.map(drop)
     }
 
     async fn grant_lease(&mut self) -> Result<i64, Status> {

@@ -11,7 +11,7 @@ use super::{Comparison, Rounds};
 use crate::compare::clusters::Server;
 use crate::compare::keys::ready;
 use crate::compare::many_keys::failover;
-use crate::compare::workload::{CLIENTS, Workload, cell};
+use crate::compare::workload::{CLIENTS, DataSet, Workload, cell};
 use crate::error::Result;
 use crate::host;
 
@@ -40,7 +40,7 @@ pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds) -> Result<Compar
         let (first, began) = (cluster.leader().await?, Instant::now());
         let before = if side == 1 { Some(traffic(metrics)?) } else { None };
         for clients in CLIENTS {
-            let seen = cell(cluster, first, Workload::Put, clients, rounds.during).await;
+            let seen = cell(cluster, DataSet::SMALL, first, Workload::Put, clients, rounds.during).await;
             seen.error.clone().map_or(Ok(()), Err)?;
             comparison.add(side, &format!("puts per second, {clients} at a time"), seen.rate());
         }

@@ -448,6 +448,16 @@ impl Client {
         Ok(self.send(call::RaiseRevision(to)).await?.0)
     }
 
+    /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then acquire it, also that of
+    /// a former leader that still runs.
+    ///
+    /// # Errors
+    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound); [`Rejection::Auth`](crate::Rejection::Auth) unless
+    /// the caller is an administrator; see [`Error`].
+    pub async fn reset_fence(&self, name: &str) -> Result<Header, Error> {
+        Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.0)
+    }
+
     /// Watches keys, with all options. The changes arrive grouped by revision; see also [`Watch::into_events`].
     ///
     /// # Errors

@@ -360,6 +360,7 @@ impl AuditLog {
             },
             Request::HashKv(_) => ("hash-kv", none()),
             Request::RaiseRevision(to) => ("raise-revision", to.to_string()),
+            Request::ResetFence(key) => ("reset-fence", raft_kv_types::readable(key)),
             Request::Quota(QuotaRequest::Show) => ("quota-show", none()),
             Request::Quota(QuotaRequest::Set(bytes)) => {
                 ("quota-set", bytes.map_or_else(|| "none".into(), |bytes| bytes.to_string()))

@@ -196,6 +196,11 @@ impl Service {
                 Box::pin(retention::retention(&self.member, origin, new, timeout)).await
             }
             Request::Quota(call) => Box::pin(quota::quota(&self.member, origin, call, timeout)).await,
+            Request::ResetFence(key) => {
+                let (header, _) =
+                    Box::pin(origin.apply(&self.member, Command::ResetFence { key }, timeout)).await?;
+                Ok((header, Response::Done))
+            }
             Request::RaiseRevision(to) => {
                 let raise = Command::RaiseRevision { to };
                 let (header, _) = Box::pin(origin.apply(&self.member, raise, timeout)).await?;

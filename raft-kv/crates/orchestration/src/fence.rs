@@ -1,7 +1,7 @@
 //! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it in
 //! each transaction, so that writes of a former leader are rejected however late they arrive.
 //!
-//! The state machine never lowers or deletes a fence, and closes all of them in a restore or a recovery.
+//! Only an administrator can reset a fence. A restore or a recovery closes all of them.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -28,7 +28,8 @@ impl Fence {
     ///
     /// # Errors
     /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if this term
-    /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, or a
+    /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, one that
+    /// exceeds the revision by more than a billion, or a
     /// name that is empty or too long; [`Rejection::TooManyFences`]; errors of the store.
     pub async fn acquire<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
         raise(store, key_of(name, term)?, term).await

@@ -225,6 +225,7 @@ pub fn alerts() -> KeyRange {
 pub fn token_key() -> Bytes {
     key(KeyFamily::SessionKey, &[])
 }
+/// The key of the fence with this name.
 pub fn fence(name: &str) -> Bytes {
     key(KeyFamily::Fence, &[name])
 }

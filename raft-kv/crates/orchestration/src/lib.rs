@@ -75,6 +75,7 @@ pub use counts::ObjectCounts;
 pub use describe::{describe, is_index_key};
 pub use fence::{Fence, acquire_store_fence};
 pub use index::Index;
+pub use layout::fence as fence_key;
 pub use leadership::{LeaderContext, run_while_leader};
 pub use orchestrator::{Change, Changed, Orchestrator};
 pub use page::{ListPage, Page};

@@ -43,6 +43,8 @@ pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
 pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
 /// Maximum number of fences.
 pub const MAX_FENCES: usize = 1_000;
+/// Maximum by which the term of a fence can exceed the revision and the term of Raft.
+pub const MAX_FENCE_LEAD: u64 = 1_000_000_000;
 /// Maximum number of clients whose last response is kept for retries.
 pub const MAX_RETRY_CLIENTS: u64 = 10_000;
 /// Maximum size of a response that is kept for retries, in bytes. A request with a larger response

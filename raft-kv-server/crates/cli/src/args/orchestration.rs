@@ -87,6 +87,11 @@ pub enum StateCommand {
         #[arg(long, value_name = "VERSION")]
         version: Option<Revision>,
     },
+    /// Remove a fence that a wrong term holds, so that a manager can lead again
+    ResetFence {
+        /// Name of the fence
+        name: String,
+    },
 }
 
 #[derive(Args, Debug, Clone)]

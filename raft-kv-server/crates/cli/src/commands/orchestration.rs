@@ -90,6 +90,13 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let object = rolled_back(&orchestrator, current, revision).await?;
             print_object(update(object).await?, "rolled back", output)
         }
+        StateCommand::ResetFence { name } => {
+            client.reset_fence(name).await?;
+            output.print(
+                || Summary::FenceReset { name, reset: true },
+                || format!("any term can now acquire the fence {name}\n"),
+            )
+        }
         StateCommand::Rm { kind, name, version } => {
             let object = find(&orchestrator, kind, name).await?;
             let version = version.unwrap_or(object.version);

@@ -36,6 +36,7 @@ pub enum Summary<'a> {
     NodeReadmitted { id: NodeId, name: &'a str, readmitted: bool },
     NodeRemoved { id: NodeId, name: &'a str, removed: bool },
     ObjectRemoved { kind: &'a str, id: &'a str, removed: bool },
+    FenceReset { name: &'a str, reset: bool },
     PointRemoved { name: &'a str, removed: bool },
     Removed { id: &'a str, removed: bool },
     Revoked { id: &'a str, revoked: bool },

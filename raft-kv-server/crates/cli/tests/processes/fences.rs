@@ -65,6 +65,10 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     member.cli(&["quota", "set", "off"]).assert_success();
     manager.write(&member, "low", 1).unwrap();
     manager.write(&member, "default", 500).unwrap();
+
+    member.cli(&["state", "reset-fence", "default"]).assert_success();
+    assert_aborted(manager.write(&member, "", 500), "fence/acquire");
+    manager.acquire(&member, "", 2).unwrap();
 }
 
 #[test]

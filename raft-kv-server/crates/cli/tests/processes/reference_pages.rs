@@ -101,13 +101,19 @@ fn threat_model() {
          hold (here, the witness does not count as one), unless [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
          case. Keys and values are readable on every disk.\n\n{}\n\
          ## After a theft\n\n[`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it \
-         can. No old secret reveals a new one.\n\n{}\n## What a thief of a node can do\n\n{}",
+         can. No old secret reveals a new one.\n\n{}\n## What a thief of a node can do\n\n{}\n\
+         ## Counters that a caller can raise\n\nNone of them can block others for good.\n\n{}",
         table(["secret", "a thief can", "held by", "stored in"], secrets),
         table(["secret", "replaced by", "how"], replacements),
         table(
             ["node", "its thief can"],
-            Role::ALL.map(|role| [role.holders(), role.thief_can()].map(str::to_owned))
+            Role::ALL
+                .map(|role| [role.holders(), role.thief_can()])
+                .iter()
+                .chain([&ORCHESTRATOR])
+                .map(|row| row.map(str::to_owned))
         ),
+        table(["counter", "bound"], COUNTERS.map(|row| row.map(str::to_owned))),
     );
     check("threat-model.md", &(page + UNDER_ETCD));
 }
@@ -436,3 +442,21 @@ fn grouped(number: i128) -> String {
         digits.as_bytes().rchunks(3).rev().map(|group| str::from_utf8(group).unwrap()).collect();
     groups.join(",")
 }
+
+const ORCHESTRATOR: [&str; 2] = [
+    "client with `--orchestrator`",
+    "read all objects of the kind `secret`, run any task on any worker, and acquire fences. Its tasks outlast it, and \
+     get the new secrets",
+];
+
+const COUNTERS: [[&str; 2]; 6] = [
+    [
+        "term of a fence, and the number of fences",
+        "a billion above the revision; `raft-kv state reset-fence` removes a fence",
+    ],
+    ["revision", "only an administrator can raise it, and not to the end of its range"],
+    ["compacted revision, position of a feed", "the current revision"],
+    ["sequence number of a request", "it affects only the client with that random ID"],
+    ["number of a data key", "only members raise it, by at most 65,536 at once"],
+    ["term of Raft", "only members raise it; after one with a changed program, restore a backup"],
+];

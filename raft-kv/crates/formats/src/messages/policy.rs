@@ -185,6 +185,7 @@ mod tests {
         ("HashKv", Allowed::Admins),
         ("MemberUpdate", Allowed::Admins),
         ("RaiseRevision", Allowed::Admins),
+        ("ResetFence", Allowed::Admins),
         ("Trust", Allowed::Admins),
         ("Trust(Renew", Allowed::All),
         ("Trust(Watch", Allowed::All),

@@ -116,6 +116,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::HashKv(0),
         Request::MemberUpdate(record),
         Request::RaiseRevision(9),
+        Request::ResetFence("_rk/f/none".into()),
     ];
     all.extend(trust.map(Request::Trust));
     all.extend([

@@ -229,7 +229,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 never = self.keep_indexes(context.fence.clone(), &reporter) => match never {},
                 ended = self.lead(context.fence, &reporter, &reconcile) => ended,
             };
-            tracing::warn!(controller = self.name, %error, "a controller can't read the state and is restarted");
+            tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
         };
         run_while_leader(self.leadership.clone(), store, clock, &self.name, lead).await;
     }
@@ -303,6 +303,10 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 }
                 Err(error) => {
                     tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
+                    // After a reset, the fence must be acquired again.
+                    if let Err(lost @ Error::Rejected(_)) = fence.check(orchestrator.store()).await {
+                        return Err(lost);
+                    }
                     let seen = self.object_of(&key, cache.state()).map(|object| object.version);
                     let changed = cache.catch_up().await?;
                     let object = self.object_of(&key, cache.state());

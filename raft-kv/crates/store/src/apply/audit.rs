@@ -41,6 +41,7 @@ pub(super) fn command(
         }
         (Command::Compact { revision }, _) => ("compact", revision.to_string()),
         (Command::RaiseRevision { to }, _) => ("raise-revision", to.to_string()),
+        (Command::ResetFence { key }, _) => ("reset-fence", raft_kv_types::readable(key)),
         _ => return Ok(()),
     };
     let author = batch.entry.authors.current();

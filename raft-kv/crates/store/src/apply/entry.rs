@@ -247,6 +247,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::FutureCommand { mark } => next_version::mark(batch, *mark),
         Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
         Command::RecordRun { id, run } => runs::record(batch, *id, *run),
+        Command::ResetFence { key } => crate::kv::fences::reset(batch, key).map(|()| CommandResponse::Done),
         Command::RaiseRevision { to } => {
             batch.command.may_change_points = true;
             let now = batch.entry.authors.time().unwrap_or_default();

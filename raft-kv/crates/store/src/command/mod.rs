@@ -84,6 +84,11 @@ pub enum Command {
         /// The minimum revision afterwards.
         to: Revision,
     },
+    /// Removes a manager's fence, so that any term can acquire it.
+    ResetFence {
+        /// Its key.
+        key: bytes::Bytes,
+    },
     /// Records the current run of a member. Proposed by the leader; see `runs`.
     RecordRun {
         /// The member.
@@ -128,6 +133,7 @@ wire_enum!(Command {
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change), 25 => Feed(change),
     26 => MemberLabels { id, labels }, 27 => Tenant(change), 28 => SessionLeaseGrant { id, ttl },
+    29 => ResetFence { key },
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
 });

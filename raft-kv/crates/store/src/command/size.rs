@@ -57,6 +57,7 @@ impl Command {
                 | Self::Noop
                 | Self::RecordRun { .. }
                 | Self::RaiseRevision { .. } => 0,
+                Self::ResetFence { key } => key.len(),
             }
     }
 }

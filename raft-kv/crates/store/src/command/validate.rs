@@ -44,6 +44,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::MemberLabels { labels, .. } => super::field_limits::labels(labels),
         Command::Tenant(change) => crate::quota::tenants::validate(change),
         Command::Trust(change) => crate::trust::validate(change),
+        Command::ResetFence { key } => super::field_limits::key_len(key),
         Command::RaiseRevision { to } if !(0..=MAX_RAISED_REVISION).contains(to) => {
             Err(Rejection::invalid("revision", format!("{to} is not from 0 to {MAX_RAISED_REVISION}")))
         }

@@ -1,8 +1,9 @@
 //! The rules for the keys of fences. They hold for every writer, also in a member's own process.
 //!
-//! A fence only rises, and is never deleted. That of the store's own loops never exceeds Raft's term,
+//! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's term,
 //! so the leader can always acquire it. No quota applies to fences and cursors, so their number is limited.
 
+use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
@@ -10,7 +11,7 @@ use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
 use super::versions::{self, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::MAX_FENCES;
+use crate::limits::{MAX_FENCE_LEAD, MAX_FENCES};
 use crate::mutation;
 use crate::tables::format::{VersionRecord, decode};
 use crate::tables::{StateView, Table};
@@ -39,12 +40,27 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
             Rejection::invalid("key", "it holds a fence; change it only with `Fence::acquire`").into()
         );
     };
+    if new.term > batch.entry.term.max(batch.state.revision as u64).saturating_add(MAX_FENCE_LEAD) {
+        let why = "it is so high that no later leader might exceed it; use a revision, such as that of the leader's \
+                   key in its election, and not a time";
+        return Err(Rejection::invalid("term", why).into());
+    }
     match batch.live(&request.key)?.map(|version| held(batch.view(), &request.key, &version)).transpose()? {
         Some(old) if old.term >= new.term && !mutation!(LowerFence) => {
             Err(Rejection::Fenced { term: new.term, held: old.term }.into())
         }
         _ => Ok(()),
     }
+}
+
+/// Removes a manager's fence.
+pub fn reset(batch: &mut ApplyBatch, key: &Bytes) -> Result<(), ApplyError> {
+    let Some(version) = batch.live(key)?.filter(|_| KeyFamily::Fence.keys().contains(key)) else {
+        let what = "such fence; `raft-kv get _rk/f/ --prefix` lists them".into();
+        return Err(Rejection::ObjectNotFound { what }.into());
+    };
+    batch.delete(key.clone(), version)?;
+    Ok(())
 }
 
 /// Rejects a new key that is a fence too many. The store's own fence does not count.

@@ -73,7 +73,7 @@ pub fn search_deletes(
     found: &mut dyn FnMut(Bytes, VersionRecord),
 ) -> Result<(), ApplyError> {
     if request.range.is_single() && fences::is_fence(&request.range.key) {
-        return Err(Rejection::invalid("key", "it holds a fence, and fences are never deleted").into());
+        return Err(Rejection::invalid("key", "it holds a fence; use `raft-kv state reset-fence`").into());
     }
     budget.take_search(&request.range)?;
     for pair in versions(view, &request.range, None) {

@@ -250,6 +250,8 @@ fn no_writer_lowers_or_deletes_a_fence() {
         txn(vec![TxnOp::Txn(Txn::new().then([TxnOp::delete("_rk/f")]))]),
         // The next leader could not acquire it.
         fence("_rk/f", 4),
+        fence(FENCE, 1_800_000_000),
+        Command::ResetFence { key: "_rk/f".into() },
     ] {
         assert!(bench.ask(command.clone()).is_err(), "{command:?}");
     }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo, WatchAuthors};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
+use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis};
 use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
@@ -33,6 +34,7 @@ use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
+use crate::service::backup::OUTDATED_KEY;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);
@@ -119,7 +121,7 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of
-    /// another cluster; the key is wrong, or missing for object storage; or permission is missing. Any
+    /// another cluster; the key is wrong, older than a theft, or missing for object storage; or permission is missing. Any
     /// [`StartError`] if the cluster can't be reached at the start.
     pub async fn archive(
         &self,
@@ -151,6 +153,9 @@ impl Client {
                 .await
             {
                 Ok(()) => return Ok(()),
+                Err(StartError::Rejected(Rejection::Invalid { field, why })) if field == OUTDATED_KEY => {
+                    return Err(Rejection::Invalid { field, why }.into());
+                }
                 // Object storage also denies access for a while, for example if a clock is wrong.
                 Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
                     return Err(error);
@@ -253,7 +258,7 @@ impl Client {
     ) -> Result<WrittenFull, StartError> {
         let part = create_partial_file(folder, "full")?;
         let before = now_millis();
-        let mut content = self.backup_stream(key.is_some()).await?;
+        let mut content = self.backup_stream(key).await?;
         // Use the same clock as for changes, rounded up to a time at which the whole state existed.
         let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
         content.info.made = from_seconds(made / 1000 + 1);
@@ -395,8 +400,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         if let Some(target) = self.target.take() {
             return Ok(target);
         }
-        let mut target =
-            self.client.target(self.cluster, self.tail.entry.to, self.plan.key.is_some()).await?;
+        let mut target = self.client.target(self.cluster, self.tail.entry.to, self.plan.key.as_ref()).await?;
         self.archive.set_clock(target.time)?;
         target.time = target.time.max(self.earliest_time());
         Ok(target)

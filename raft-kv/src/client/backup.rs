@@ -61,7 +61,7 @@ impl Client {
         let encryption = encryption.into();
         let key = encryption.key();
         let part = create(file.into(), key, force).await?;
-        let content = self.backup_stream(key.is_some()).await?;
+        let content = self.backup_stream(key).await?;
         encryption.check(content.info.needs_key)?;
         let (part, summary) = write_full(part, content, key).await?;
         blocking(|| part.finish()).await?;
@@ -89,7 +89,7 @@ impl Client {
         let owned = key.cloned();
         let since =
             blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
-        let target = self.target(since.cluster, since.position(), key.is_some()).await?;
+        let target = self.target(since.cluster, since.position(), key).await?;
         encryption.check(target.needs_key)?;
         let info = target.info(since.position(), target.position, target.time);
         let send = |blocks| self.changes(target, (since.revision, base), blocks);

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, KeyedContent, call};
+use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
@@ -39,18 +40,18 @@ pub(super) struct Target {
 }
 
 impl Client {
-    /// The current state of `cluster`, for a backup that continues after `since`. With `encrypted`, it has
+    /// The current state of `cluster`, for a backup that continues after `since`. With a `key`, it has
     /// the data keys if they may have changed.
     pub(super) async fn target(
         &self,
         cluster: ClusterId,
         since: Position,
-        encrypted: bool,
+        key: Option<&BackupKey>,
     ) -> Result<Target, StartError> {
-        let mut target = self.read_target(since.index, false).await?;
+        let mut target = self.read_target(since.index, None).await?;
         // Each request for the keys has a line in the audit log.
-        if encrypted && target.records.iter().any(needs_data_keys) {
-            target = self.read_target(since.index, true).await?;
+        if key.is_some() && target.records.iter().any(needs_data_keys) {
+            target = self.read_target(since.index, key).await?;
         }
         if target.header.cluster != cluster || target.position.revision < since.revision {
             let why =
@@ -63,25 +64,25 @@ impl Client {
     /// What only an encrypted backup can restore of the current state.
     pub(super) async fn keyed_content(&self) -> Result<KeyedContent, Error> {
         let page = PageReader::new(Index::MAX).request;
-        Ok(self.send(call::ArchivedRecords { page, keys: false }).await?.1.needs_key)
+        Ok(self.send(call::ArchivedRecords { page, key_created: None }).await?.1.needs_key)
     }
 
     /// The time on which this machine and a member agree, in milliseconds since 1970.
     pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
         let page = PageReader::new(Index::MAX).request;
         let before = now_millis();
-        let (_, records) = self.send(call::ArchivedRecords { page, keys: false }).await?;
+        let (_, records) = self.send(call::ArchivedRecords { page, key_created: None }).await?;
         Ok(agreed_time(before..=now_millis(), records.time)?)
     }
 
-    async fn read_target(&self, since: Index, with_keys: bool) -> Result<Target, StartError> {
+    async fn read_target(&self, since: Index, key: Option<&BackupKey>) -> Result<Target, StartError> {
         let mut reader = PageReader::new(since);
         let requested = Instant::now();
         while reader.attempts <= MAX_ATTEMPTS {
-            let keys = with_keys && reader.request.from.is_none();
+            let key_created = key.filter(|_| reader.request.from.is_none()).map(BackupKey::created);
             let before = now_millis();
             let (header, ArchivedRecords { page, keys, time, needs_key }) =
-                self.send(call::ArchivedRecords { page: reader.request.clone(), keys }).await?;
+                self.send(call::ArchivedRecords { page: reader.request.clone(), key_created }).await?;
             let position = page.position;
             if let Some(changes) = reader.add(page) {
                 let is_approximate = changes.iter().any(|changes| changes.is_complete);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{BackupInfo, BackupPart, Request, Response};
+use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
@@ -62,16 +63,17 @@ impl BackupContent {
 }
 
 impl Client {
-    /// Requests the content of a backup from a member. With `keys` it must be written encrypted.
-    pub(crate) async fn backup_stream(&self, keys: bool) -> Result<BackupContent, Error> {
+    /// Requests the content of a backup from a member. It must be encrypted with `key`.
+    pub(crate) async fn backup_stream(&self, key: Option<&BackupKey>) -> Result<BackupContent, Error> {
+        let key_created = key.map(BackupKey::created);
         match self.backend() {
             ClientBackend::Local(here) => {
-                let (info, sent) = here.service()?.backup(self.origin(), keys).await?;
+                let (info, sent) = here.service()?.backup(self.origin(), key_created).await?;
                 Ok(BackupContent { left: info.bytes, info, source: BackupSource::Local(sent) })
             }
             ClientBackend::Remote(remote) => {
                 let mut opened =
-                    remote.open(&Request::Backup { keys }, Instant::now() + START_TIMEOUT).await?;
+                    remote.open(&Request::Backup { key_created }, Instant::now() + START_TIMEOUT).await?;
                 match std::mem::replace(&mut opened.first, Response::Done) {
                     Response::Backup(BackupPart::Begin(info)) => {
                         let source = BackupSource::Remote(Box::new(opened));

@@ -378,9 +378,11 @@ impl AuditLog {
                 };
                 ("retention-set", format!("seconds {seconds}, revisions {revisions}, bytes {bytes}"))
             }
-            Request::Backup { keys } => ("backup", if *keys { "with data keys".into() } else { none() }),
-            Request::ArchivedRecords { keys, .. } => {
-                ("backup-changes", if *keys { "with data keys".into() } else { none() })
+            Request::Backup { key_created } => {
+                ("backup", if key_created.is_some() { "with data keys".into() } else { none() })
+            }
+            Request::ArchivedRecords { key_created, .. } => {
+                ("backup-changes", if key_created.is_some() { "with data keys".into() } else { none() })
             }
             Request::Trust(request) => self.ca_action(request),
             // The other requests have no line. A test checks that.

@@ -148,8 +148,8 @@ impl Service {
                 let scrub = *self.scrub_status.lock();
                 Box::pin(info::info(&self.member, scrub)).await
             }
-            Request::ArchivedRecords { page, keys } => {
-                Box::pin(self.archived_records(origin, page, keys, timeout)).await
+            Request::ArchivedRecords { page, key_created } => {
+                Box::pin(self.archived_records(origin, page, key_created, timeout)).await
             }
             Request::UnstoredAlerts => {
                 let stored = KeyFamily::Alert.keys();

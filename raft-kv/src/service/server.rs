@@ -125,9 +125,9 @@ async fn serve_request(
             let renewed = renew(&service.ca, &stream, &connection_limits, request);
             service.audit.record(&sender(&service, &stream), call, renewed).await
         }
-        Ok(Request::Backup { keys }) => {
+        Ok(Request::Backup { key_created }) => {
             drop(served);
-            return backup::serve(&service, stream, keys).await;
+            return backup::serve(&service, stream, key_created).await;
         }
         // A rejoining member proves its old ID by its certificate. Other requests are checked by
         // name.

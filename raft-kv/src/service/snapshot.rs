@@ -56,7 +56,7 @@ impl Service {
         origin: &RequestOrigin,
         timeout: Duration,
     ) -> Result<(Header, Snapshot), Error> {
-        let request = Request::Backup { keys: false };
+        let request = Request::Backup { key_created: None };
         self.access.may_send(origin, &request, timeout).await?;
         let mut audit = self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();

@@ -104,6 +104,10 @@ pub struct SealingState {
     pub object_keys: Vec<SealedSecret>,
     /// How many of these encrypt nothing new, because a thief may know them.
     pub retired_object_keys: u64,
+    /// How many of those were retired after a theft, and not only by a restore.
+    pub stolen_object_keys: u64,
+    /// The time of the last purge, in milliseconds since 1970.
+    pub purged: Option<i64>,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,
     /// Increases with each change of `unlock`.
@@ -119,6 +123,8 @@ wire_struct!(SealingState {
     stolen,
     object_keys,
     retired_object_keys,
+    stolen_object_keys,
+    purged,
     unlock,
     version,
     rotation_requested
@@ -135,6 +141,8 @@ impl Default for SealingState {
             stolen: 0,
             object_keys: Vec::new(),
             retired_object_keys: 0,
+            stolen_object_keys: 0,
+            purged: None,
             unlock: None,
             version: 0,
             rotation_requested: false,

@@ -137,7 +137,7 @@ secrets! {
         gives: "read backups with all their secrets, and forge backups",
         holders: "operators and archivers",
         place: "a file of your choice",
-        replacement: ByOwner("create one with `raft-kv backup key`, and start a new archive with it"),
+        replacement: ByOwner("the old ones are rejected; create one with `raft-kv backup key`, and start a new archive with it"),
     }
     ExternalCredential {
         name: "credential of another system",

@@ -155,11 +155,11 @@ requests! {
         write(Admin, Current).served_by(JoinConnection);
     /// Lists the rollback points and schedules: only names and times, no keys.
     28 => Points -> PointList = read(Named, UpToDate);
-    /// A backup of all keys and values, as a stream. With the data encryption `keys`, it can decrypt all of
-    /// the cluster's secrets.
-    29 => Backup { keys: bool } -> BackupPart = {
+    /// A backup of all keys and values, as a stream. If it is to be encrypted, `key_created` is the time of
+    /// that key, and it has the data keys, which decrypt all of the cluster's secrets.
+    29 => Backup { key_created: Option<i64> } -> BackupPart = {
         let backup = read(Admin, UpToDate).audit(Level::INFO).served_by(Connection);
-        if *keys { backup.current_certificate() } else { backup }
+        if key_created.is_some() { backup.current_certificate() } else { backup }
     };
     /// Reads or sets the quota on live bytes. It returns only totals, no keys.
     30 => Quota(request: QuotaRequest) -> Usage = match request {
@@ -167,10 +167,10 @@ requests! {
         QuotaRequest::Set(_) => write(Admin, Current),
     };
     /// A page of the changes of leases, nodes, users and settings, for an incremental
-    /// backup. With `keys`, also the data encryption keys.
-    31 => ArchivedRecords { page: raft_kv_store::archive::PageRequest, keys: bool } -> ArchivedRecords = {
+    /// backup. With `key_created`, also the data keys.
+    31 => ArchivedRecords { page: raft_kv_store::archive::PageRequest, key_created: Option<i64> } -> ArchivedRecords = {
         let records = read(Admin, UpToDate);
-        if *keys { records.current_certificate() } else { records }
+        if key_created.is_some() { records.current_certificate() } else { records }
     };
     /// Reads the limits on the history and its size, or sets the limits first.
     32 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {

@@ -6,23 +6,26 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::SystemTime;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
 use raft_kv_types::error::Rejection;
+use raft_kv_types::time::to_millis;
 use rand::RngCore;
 use zeroize::Zeroizing;
 
 use super::key_text::{key_from_text, key_to_text};
 
 const PREFIX: &str = "RAFTKV-BACKUP-1-";
+const TIME_BYTES: usize = 6;
 /// Length of a file's salt.
 pub const BACKUP_SALT_BYTES: usize = 32;
 /// Length of the check value that distinguishes a wrong key from a damaged file.
 pub const BACKUP_CHECK_BYTES: usize = 16;
 
-/// The key for encrypted backups: 256 random bits. Its text form is `RAFTKV-BACKUP-1-` and
-/// lowercase base32.
+/// The key for encrypted backups: the time of its creation and 208 random bits. After a theft, a cluster rejects
+/// all older keys. The text form is `RAFTKV-BACKUP-1-` and lowercase base32.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BackupKey(Zeroizing<[u8; 32]>);
 
@@ -40,7 +43,13 @@ impl BackupKey {
     pub fn generate() -> Self {
         let mut key = Zeroizing::new([0; 32]);
         rand::rng().fill_bytes(key.as_mut());
+        key[..TIME_BYTES].copy_from_slice(&to_millis(SystemTime::now()).to_le_bytes()[..TIME_BYTES]);
         Self(key)
+    }
+
+    /// When it was generated, in milliseconds since 1970. This is no secret.
+    pub fn created(&self) -> i64 {
+        self.0[..TIME_BYTES].iter().rev().fold(0, |time, byte| time << 8 | i64::from(*byte))
     }
 
     /// The text form that operators keep.

@@ -70,7 +70,9 @@ pub(crate) fn purge(
         batch.overlay.remove(Table::Trust, token_key(id));
     }
     auth::purge(batch, &report)?;
-    sealing::mark_stolen(batch)?;
+    // A recovery has no log entry, but has just issued a certificate.
+    let now = batch.entry.authors.time().or(node(batch.view(), sender)?.map(|node| to_millis(node.issued)));
+    sealing::mark_stolen(batch, now)?;
     let mut trusted = trusted(batch.view())?;
     trusted.rotation_requested = true;
     trusted.awaits_custom_root = purge.has_custom_root;

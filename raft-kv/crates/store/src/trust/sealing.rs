@@ -73,7 +73,7 @@ pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyE
 }
 
 /// Marks all data keys as stolen, also one that is not active yet, and requests a new one.
-pub(super) fn mark_stolen(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+pub(super) fn mark_stolen(batch: &mut ApplyBatch, now: Option<i64>) -> Result<(), StorageFailure> {
     let sealing = sealing(batch.view())?;
     let newest = sealing.newest + 1;
     let retired_object_keys = sealing.object_keys.len() as u64;
@@ -85,6 +85,8 @@ pub(super) fn mark_stolen(batch: &mut ApplyBatch) -> Result<(), StorageFailure> 
             stolen: newest,
             rotation_requested: true,
             retired_object_keys,
+            stolen_object_keys: retired_object_keys,
+            purged: now,
             ..sealing
         },
     );
@@ -355,6 +357,7 @@ pub(super) fn restore(
                 version: sealing.version + 1,
                 object_keys: sealing.object_keys,
                 retired_object_keys: count,
+                stolen_object_keys: count,
                 ..SealingState::default()
             };
         }

@@ -7,13 +7,17 @@ use futures_util::future::join_all;
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, read};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{ConfChange, Member, MemberRole, NodeId, Purge, PurgeReport, TrustChange};
+use raft_kv_types::{ConfChange, CustomRoot, Member, MemberRole, NodeId, Purge, PurgeReport, TrustChange};
 
 use super::issue::Ca;
 
 impl Ca {
-    /// What a purge would do.
-    pub(crate) fn purge_plan(&self, purge: &Purge) -> Result<PurgeReport, Error> {
+    /// What a purge would do. It is rejected if the root could not be replaced afterwards, by `root` if that is given.
+    pub(crate) async fn purge_plan(
+        &self,
+        purge: &Purge,
+        root: Option<CustomRoot>,
+    ) -> Result<PurgeReport, Error> {
         super::rotation::check_deadline(purge.deadline_seconds)?;
         let sender = self.origin.node.unwrap_or(self.member.me);
         let plan = self.member.read(|view| read::purge_plan(view, purge, sender))??;
@@ -24,12 +28,33 @@ impl Ca {
             );
             return Err(Rejection::invalid("endpoint", why).into());
         }
+        self.ready_voters(&plan).await?;
+        if root.is_some() || !purge.has_custom_root {
+            self.next_authority(&self.member.read(read::trusted)?, root).await?;
+        }
         Ok(plan)
+    }
+
+    /// The voters that stay and respond. Enough of them must be able to store a new data key.
+    async fn ready_voters(&self, plan: &PurgeReport) -> Result<Vec<Member>, Error> {
+        let mut staying = self.member.read(read::members)?;
+        staying.retain(|it| it.role.votes() && !plan.removes(it.record.id));
+        let responses = join_all(staying.iter().map(|it| self.member.responds(&it.record))).await;
+        let ready = staying.iter().zip(responses).filter_map(|(it, responds)| responds.then_some(it.clone()));
+        let ready = Vec::from_iter(ready);
+        let with_data = |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
+        let majority = staying.len() / 2 + 1;
+        if ready.len() < majority || with_data(&ready) < majority.min(with_data(&staying)).max(1) {
+            let why = "too few of the voters that stay respond; start the others, name them with --remove, or run \
+                       `raft-kv recover --stolen` on one that you trust";
+            return Err(Rejection::invalid("members", why).into());
+        }
+        Ok(ready)
     }
 
     /// Proposes a purge, once the members that stay can go on alone.
     pub(crate) async fn purge(&self, purge: Purge, timeout: Duration) -> Result<PurgeReport, Error> {
-        let plan = self.purge_plan(&purge)?;
+        let plan = self.purge_plan(&purge, None).await?;
         self.secure_quorum(&plan, timeout).await?;
         let command = Command::Trust(TrustChange::Purge(purge.into()));
         let request = NodeRequest::Command { command, origin: self.origin.clone() };
@@ -46,23 +71,16 @@ impl Ca {
     /// voters are removed in the ordinary way, which needs their help.
     async fn secure_quorum(&self, plan: &PurgeReport, timeout: Duration) -> Result<(), Error> {
         let member = &self.member;
-        let voters = member.read(read::members)?.into_iter().filter(|it| it.role.votes());
-        let (mut going, staying): (Vec<Member>, Vec<Member>) =
-            voters.partition(|it| plan.removes(it.record.id));
-        if going.is_empty() {
-            return Ok(());
-        }
-        let responses = join_all(staying.iter().map(|it| member.responds(&it.record))).await;
-        let ready: Vec<_> =
-            staying.iter().zip(responses).filter_map(|(it, responds)| responds.then_some(it)).collect();
+        let mut going = member.read(read::members)?;
+        going.retain(|it| it.role.votes() && plan.removes(it.record.id));
+        let ready = self.ready_voters(plan).await?;
         let is_ready = |id: NodeId| ready.iter().any(|it| it.record.id == id);
-        let successor = ready.iter().find(|it| it.role == MemberRole::Voter).map(|it| it.record.id);
-        if successor.is_none() || 2 * ready.len() <= staying.len() {
-            let why = "too few of the voters that stay respond; start the others, or run `raft-kv recover \
-                       --stolen` on one that you trust";
-            return Err(Rejection::invalid("members to remove", why).into());
-        }
-        if member.runtime.current_leadership().leader.is_some_and(|leader| plan.removes(leader)) {
+        let voters = ready.iter().filter(|it| it.role == MemberRole::Voter).map(|it| it.record.id);
+        let successor = voters.max_by_key(|id| *id == member.me);
+        // Only this member's external signer is known to work.
+        let needs_signer = member.read(read::trusted)?.active_root().key.is_none();
+        let is_unfit = |leader| plan.removes(leader) || (needs_signer && Some(leader) != successor);
+        if member.runtime.current_leadership().leader.is_some_and(is_unfit) {
             member.runtime.request(NodeRequest::Transfer { to: successor }, timeout).await?;
         }
         while !member.read(read::applied)?.conf.is_quorum(is_ready)

@@ -84,10 +84,7 @@ impl Ca {
         deadline: u64,
         stolen: bool,
     ) -> Result<(), Error> {
-        let authority = match new {
-            Some(own) => self.custom_authority(trusted, own).await?,
-            None => self.new_authority(trusted).await?,
-        };
+        let authority = self.next_authority(trusted, new).await?;
         let id = trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
         let id = id.max(trusted.trust_revision + 1);
         let now = now_seconds();
@@ -95,8 +92,15 @@ impl Ca {
         self.propose_trust(TrustChange::Rotate { id, authority, deadline, stolen, now }).await
     }
 
-    /// Generates a new root that is cross-signed by the active one.
-    async fn new_authority(&self, trusted: &TrustState) -> Result<CertificateAuthority, Error> {
+    /// The custom root or a generated one, cross-signed by the active one.
+    pub(super) async fn next_authority(
+        &self,
+        trusted: &TrustState,
+        custom: Option<CustomRoot>,
+    ) -> Result<CertificateAuthority, Error> {
+        if let Some(custom) = custom {
+            return self.custom_authority(trusted, custom).await;
+        }
         let root = RootKey::generate(self.member.cluster, SystemTime::now());
         let cross = self.cross_sign(trusted, &root).await?;
         Ok(CertificateAuthority { cross: Some(cross), ..authority_of(&root, &self.member.keyring)? })

@@ -95,9 +95,9 @@ impl Client {
     /// What [`purge`](Self::purge) would do. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`purge`](Self::purge), except that the voters are not counted.
-    pub async fn purge_plan(&self, purge: Purge) -> Result<PurgeReport, Error> {
-        self.ca_request(CaRequest::PurgePlan(purge)).await
+    /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`.
+    pub async fn purge_plan(&self, purge: Purge, root: Option<CustomRoot>) -> Result<PurgeReport, Error> {
+        self.ca_request(CaRequest::PurgePlan { purge, root }).await
     }
 
     /// Aborts a CA rotation and returns to the active root.

@@ -399,7 +399,7 @@ impl AuditLog {
                 ("ca-rotate", if *stolen { "the old key was stolen".into() } else { none() })
             }
             CaRequest::Purge(purge) => ("purge", purge.remove.join(", ")),
-            CaRequest::PurgePlan(_) => ("purge-plan", none()),
+            CaRequest::PurgePlan { .. } => ("purge-plan", none()),
             CaRequest::Abort => ("ca-abort", none()),
             CaRequest::Tokens => ("token-ls", none()),
             CaRequest::TokenCreate { role, issued_for, .. } => {

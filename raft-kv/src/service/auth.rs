@@ -300,6 +300,12 @@ impl AccessControl {
         mut change: AuthChange,
         timeout: Duration,
     ) -> ServiceResult {
+        // The old key of a member that stays is still accepted, and may have been copied.
+        if self.member.read(raft_kv_store::read::trusted)?.trusts_stolen_root() {
+            let why = "users and roles can't be changed while a stolen root is being replaced; wait for that with \
+                       `raft-kv ca status --watch`, and try again";
+            return Err(Rejection::invalid("request", why).into());
+        }
         self.seal_secrets(&mut change)?;
         let (header, _) = origin.apply(&self.member, Command::Auth(change), timeout).await?;
         Ok((header, Response::Done))

@@ -42,7 +42,9 @@ impl Service {
             CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
             CaRequest::UnlockKey => ca.lock_status(true)?,
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
-            CaRequest::PurgePlan(purge) => CaResponse::Purge(ca.purge_plan(&purge)?.into()),
+            CaRequest::PurgePlan { purge, root } => {
+                CaResponse::Purge(ca.purge_plan(&purge, root).await?.into())
+            }
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
             CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
             CaRequest::Tokens => ca.token_list()?,

@@ -74,6 +74,15 @@ pub struct PurgeReport {
     pub changed_users: Vec<String>,
     /// The roles that were added or changed since the theft. They stay as they are.
     pub changed_roles: Vec<String>,
+    /// The names of the clients that stay and have an orchestrator's certificate.
+    pub orchestrators: Vec<String>,
+    /// The IDs of the first 10,000 tasks that were created or changed since the theft. They stay. If that time is compacted,
+    /// all tasks count.
+    pub tasks: Vec<String>,
+    /// The number of all such tasks.
+    pub task_count: u64,
+    /// The names of the fences that were acquired since the theft.
+    pub fences: Vec<String>,
     /// Whether authentication is enabled.
     pub authentication: bool,
     /// Whether autolock is on. The purge does not replace the unlock key, because an operator must store it.
@@ -89,6 +98,10 @@ wire_report!(PurgeReport {
     remaining_passwords,
     changed_users,
     changed_roles,
+    orchestrators,
+    tasks,
+    task_count,
+    fences,
     authentication,
     autolock
 });

@@ -769,7 +769,12 @@ pub enum CaRequest {
     /// Takes all access away from a thief.
     Purge(Purge),
     /// Returns what this purge would do.
-    PurgePlan(Purge),
+    PurgePlan {
+        /// The purge.
+        purge: Purge,
+        /// The custom root that is to follow it.
+        root: Option<CustomRoot>,
+    },
 }
 wire_enum!(CaRequest {
     1 => Status, 2 => Rotate { new, deadline, stolen }, 3 => Abort, 4 => Tokens,
@@ -777,7 +782,7 @@ wire_enum!(CaRequest {
     8 => Token(id), 9 => NodeRemove(id), 12 => NodeReadmit(id), 13 => Renew { request }, 14 => Watch { endpoints },
     15 => FindMember(id), 16 => TokenAdd(text),
     30 => AutolockStatus, 31 => Autolock(on), 32 => UnlockKey, 33 => UnlockKeyRotate(key), 34 => Keys,
-    35 => Purge(purge), 36 => PurgePlan(purge),
+    35 => Purge(purge), 36 => PurgePlan { purge, root },
 });
 
 /// The response to a [`CaRequest`].

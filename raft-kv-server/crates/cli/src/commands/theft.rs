@@ -5,10 +5,10 @@
 
 use std::time::{Instant, SystemTime};
 
-use raft_kv::Client;
 use raft_kv::certificates::{
     CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret, UnlockKey,
 };
+use raft_kv::{Client, Role};
 use serde::Serialize;
 
 use super::ca_status::{DATA_KEY_TIMEOUT, POLL_INTERVAL, RotationFollower, UnattendedNodes};
@@ -18,6 +18,8 @@ use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::secret_output::SecretOutput;
 use crate::output::text::{count, timestamp};
+
+const SHOWN_TASKS: usize = 50;
 
 #[derive(Serialize)]
 struct ReportJson<'a> {
@@ -53,7 +55,6 @@ pub(super) async fn run(
     let since = purge.since;
     let seconds = args.deadline.map_or(0, |deadline| deadline.as_secs().max(1));
     let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
-    let plan = client.purge_plan(purge.clone()).await?;
     let before = client.ca_status().await?;
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
         let why = "rejected: the cluster knows this root already, so its key counts as stolen; give another one. If \
@@ -61,6 +62,7 @@ pub(super) async fn run(
                    --watch`, and with autolock then run `raft-kv autolock rotate-key`";
         return Err(Failure::rejected(why));
     }
+    let plan = client.purge_plan(purge.clone(), root.clone()).await?;
     let unattended = match args.yes {
         true => None,
         false => Some(UnattendedNodes::find(connect, &client, &before).await?.without(|id| plan.removes(id))),
@@ -181,11 +183,30 @@ fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
     if plan.other_nodes > 0 {
         text += &format!("  {}\n", count(plan.other_nodes, "other node"));
     }
-    text += "Every kept member but a witness gets the new secrets. If its disk was copied, name it with --remove.\n";
+    text += &suspects_text(plan);
+    text += match plan.kept.iter().filter(|node| node.role == Role::Manager).count() {
+        1 => {
+            "The kept member gets the new secrets. If its disk was copied, only `raft-kv recover --stolen` is safe.\n"
+        }
+        _ => {
+            "Every kept member but a witness gets the new secrets. If its disk was copied, name it with --remove.\n"
+        }
+    };
     if since.is_none() {
         text += "Without --since, the members, clients and users that the thief has added are kept, too.\n";
     }
     text
+}
+
+/// What stays although it may be the thief's.
+fn suspects_text(report: &PurgeReport) -> String {
+    let mut tasks = Vec::from_iter(report.tasks.iter().take(SHOWN_TASKS).cloned());
+    if report.task_count > tasks.len() as u64 {
+        tasks.push(format!("and {} more, see --json", report.task_count - tasks.len() as u64));
+    }
+    names_line("orchestrators, which read all secrets (`raft-kv node rm`)", &report.orchestrators)
+        + &names_line("tasks since the theft, which get the new secrets (`raft-kv task rm`)", &tasks)
+        + &names_line("fences since the theft (`raft-kv state reset-fence`)", &report.fences)
 }
 
 /// What only the operator can do.
@@ -205,8 +226,9 @@ pub(super) fn advice_text(report: &PurgeReport, since: Option<SystemTime>) -> St
     let switch = |is_on| if is_on { "on" } else { "off" };
     let since = since.map_or("TIME".into(), timestamp);
     format!(
-        "{text}check what the thief may have changed:\n{}{}  authentication is {}, autolock is {}\n  \
-         keys: raft-kv history --since {since} --limit 0\n",
+        "first check what the thief may have changed:\n{}{}{}  authentication is {}, autolock is {}\n  \
+         keys: raft-kv history --since {since} --limit 0\n{text}",
+        suspects_text(report),
         names_line("users", &report.changed_users),
         names_line("roles", &report.changed_roles),
         switch(report.authentication),

@@ -226,7 +226,7 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
         CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).on_witness().for_witness(),
-        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan(_) => read(Admin, UpToDate),
+        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => read(Admin, UpToDate),
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
         CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).on_witness().for_witness(),

@@ -69,7 +69,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::Keys,
         // Tests send these requests to running members, which must stay as they are.
         CaRequest::Purge(raft_kv_types::Purge::default().keep(vec!["no such node".into()])),
-        CaRequest::PurgePlan(raft_kv_types::Purge::default()),
+        CaRequest::PurgePlan { purge: raft_kv_types::Purge::default(), root: None },
     ];
     let mut all = vec![
         Request::Range(RangeRequest::new(KeyRange::all())),

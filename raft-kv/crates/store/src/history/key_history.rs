@@ -309,7 +309,7 @@ fn changes_of_range(
 ///
 /// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the revisions
 /// at which the times pass `time`.
-pub(super) fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
+pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
     let Revisions { compacted: mut low, current: mut high } = Revisions::load(view)?;
     while low < high {
         let middle = high - (high - low) / 2;

@@ -1,7 +1,7 @@
 //! Validates changes of the certificate authority, and passes each to the module that applies it.
 
-use raft_kv_types::TrustChange;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::{Role, TrustChange};
 
 use super::sealing::check_key;
 use super::{nodes, purge, rotation, sealing, tokens, trusted};
@@ -18,8 +18,12 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             _ => check_key(batch, secret)?,
         }
     }
-    let gives_access =
-        matches!(change, TrustChange::Issue { renewal: false, .. } | TrustChange::TokenCreate { .. });
+    let gives_access = matches!(
+        change,
+        TrustChange::Issue { renewal: false, .. }
+            | TrustChange::TokenCreate { .. }
+            | TrustChange::NodeRole { role: Role::Manager, .. }
+    );
     if gives_access && trusted(batch.view())?.trusts_stolen_root() && !crate::mutation!(AddNodesAfterTheft) {
         let why = "no node or token is added while a stolen root is being replaced; wait for that with `raft-kv ca \
                    status --watch`, and try again";

@@ -8,19 +8,26 @@
 //! are those of the log entries, which only the leader sets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{CertifiedNode, IssuedFor, NodeId, Purge, PurgeReport, ReportedNode, Role};
+use raft_kv_types::{
+    CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable,
+};
 
 use super::records::{node, nodes, put_trusted, revocation, revocations, token_key, tokens, trusted};
 use super::{nodes as certified, sealing};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
+use crate::history::key_history::{Revisions, revision_at};
+use crate::kv::versions::versions;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_PURGE_NAMES};
 use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
+
+/// The number of tasks that a report names.
+const MAX_LISTED: u64 = 10_000;
 
 pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
     let mut names = purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users);
@@ -96,6 +103,10 @@ fn plan(
         ..PurgeReport::default()
     };
     plan_users(view, purge, &mut report)?;
+    if let Some(since) = purge.since {
+        (report.tasks, report.task_count) = written_since(view, KeyFamily::Task, since)?;
+        (report.fences, _) = written_since(view, KeyFamily::Fence, since)?;
+    }
     let mut all = nodes(view)?;
     let names: BTreeMap<_, _> = members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
     for node in &mut all {
@@ -122,6 +133,10 @@ fn plan(
         };
         // The time of a certificate has whole seconds.
         let is_renewed = purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
+        let orchestrates = node.issued_for == IssuedFor::Orchestrator;
+        if orchestrates && !suspects.removed.contains_key(&node.id) {
+            report.orchestrators.push(node.name.clone());
+        }
         match suspects.removed.get(&node.id) {
             Some(reason) => report.removed.push(reported(reason)),
             None if node.id == sender => report.kept.push(reported("runs this command")),
@@ -136,10 +151,33 @@ fn plan(
                 report.kept.push(reported("its user is kept"))
             }
             None if is_renewed => report.kept.push(reported("renewed its certificate since the theft")),
+            None if orchestrates => report.kept.push(reported("orchestrator")),
             None => report.other_nodes += 1,
         }
     }
     Ok(report)
+}
+
+/// The first names of the keys that may have been written since a time, and the number of all. The times within their
+/// values could be forged.
+fn written_since(
+    view: &dyn StateView,
+    family: KeyFamily,
+    since: SystemTime,
+) -> Result<(Vec<String>, u64), StorageFailure> {
+    let then = revision_at(view, since)?;
+    let is_known = then > Revisions::load(view)?.compacted;
+    let keys = family.keys();
+    let mut names = Vec::new();
+    let mut count = 0;
+    for pair in versions(view, &keys, None) {
+        let (key, version) = pair?;
+        if version.mod_revision > then || !is_known {
+            count += 1;
+            names.extend((count <= MAX_LISTED).then(|| readable(&key.slice(keys.key.len()..))));
+        }
+    }
+    Ok((names, count))
 }
 
 fn plan_users(view: &dyn StateView, purge: &Purge, report: &mut PurgeReport) -> Result<(), ApplyError> {
@@ -210,7 +248,10 @@ impl<'a> Suspects<'a> {
         for given in &purge.remove {
             match select(given, all)? {
                 Some(id) if trusted.contains(&id) => {
-                    let why = format!("{given:?} is to be kept, or its certificate is used for this command");
+                    let why = format!(
+                        "{given:?} is to be kept, or its certificate is used for this command; run it on another \
+                         member. If there is none, only `raft-kv recover --stolen` is safe"
+                    );
                     return Err(Rejection::invalid("node to remove", why).into());
                 }
                 Some(id) => drop(removed.insert(id, "named")),

@@ -182,7 +182,8 @@ pub mod history {
     pub use raft_kv_types::{
         Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes, HistoryPage,
         HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin, PointSchedule, Retention,
-        RollbackPoint, RollbackResult, ScheduleStatus, StateClass, UndoPreview, UndoRequest, is_imported,
+        RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
+        is_imported,
     };
 }
 

@@ -68,6 +68,7 @@ pub fn run(args: Args) -> Result {
             prefix: None,
             author: String::new(),
             now: 2,
+            secrets: Default::default(),
         };
         let (done, rolled_back) = member.rollback(back(&name))?;
         let undo = done.undo.ok_or("nothing differed")?;

@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::history::{DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus};
+use raft_kv::history::{
+    DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, SecretRollback,
+};
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember};
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
@@ -143,8 +145,9 @@ impl Rollback for EtcdApi {
 
     async fn roll_back(&self, request: Request<RollBackRequest>) -> RpcResult<RollBackResponse> {
         let client = self.client_of(&request)?;
-        let RollBackRequest { point, prefix } = request.into_inner();
-        let (header, done) = client.rollback(&point, given(prefix)).await.map_err(status)?;
+        let RollBackRequest { point, prefix, keep_secrets } = request.into_inner();
+        let secrets = if keep_secrets { SecretRollback::Keep } else { SecretRollback::Check };
+        let (header, done) = client.rollback_with(&point, given(prefix), secrets).await.map_err(status)?;
         Ok(Response::new(RollBackResponse {
             header: convert::header(header),
             to: done.to,

@@ -1,23 +1,20 @@
 //! A key that encrypts the specs of secret objects. It never changes; only the data key that seals it does.
 
 use raft_kv_net::pki::DataKeyCipher;
-use raft_kv_types::{DataKey, DataKeyId, SealedSecret};
+use raft_kv_types::{DataKey, FIRST_OBJECT_KEY, SealedSecret};
 use zeroize::Zeroizing;
-
-/// The ID of the first key in the header of a ciphertext. Those of data keys are lower.
-const FIRST_ID: DataKeyId = 1 << 48;
 
 pub(crate) struct ObjectCipher(DataKey);
 
 impl ObjectCipher {
     /// The key with this number; `None` if `bytes` has the wrong length.
     pub(crate) fn new(number: u64, bytes: &[u8]) -> Option<Self> {
-        Some(Self(DataKey { id: FIRST_ID + number, key: Zeroizing::new(bytes.try_into().ok()?) }))
+        Some(Self(DataKey { id: FIRST_OBJECT_KEY + number, key: Zeroizing::new(bytes.try_into().ok()?) }))
     }
 
     /// The number of the key that has encrypted this spec.
     pub(crate) fn number_of(sealed: &SealedSecret) -> Option<u64> {
-        sealed.key()?.checked_sub(FIRST_ID)
+        sealed.key()?.checked_sub(FIRST_OBJECT_KEY)
     }
 
     pub(crate) fn seal(&self, id: &str, plain: &[u8]) -> SealedSecret {

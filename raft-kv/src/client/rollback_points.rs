@@ -10,7 +10,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Header, PointChange, PointList, PointSchedule, Revision, RollbackPoint, RollbackResult, setters,
+    Header, PointChange, PointList, PointSchedule, Revision, RollbackPoint, RollbackResult, SecretRollback,
+    setters,
 };
 
 use super::client::Client;
@@ -107,18 +108,31 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that covers
-    /// only some objects, [`Rejection::Auth`] without permission to read
+    /// only some objects or if it would [bring back a stolen secret](SecretRollback::Check), [`Rejection::Auth`] without permission to read
     /// and write the range; see [`Error`].
     pub async fn rollback(
         &self,
         point: &str,
         prefix: Option<Bytes>,
     ) -> Result<(Header, RollbackResult), Error> {
+        self.rollback_with(point, prefix, SecretRollback::Check).await
+    }
+
+    /// Like [`rollback`](Self::rollback), with a choice for objects of the kind `secret`.
+    ///
+    /// # Errors
+    /// Those of [`rollback`](Self::rollback).
+    pub async fn rollback_with(
+        &self,
+        point: &str,
+        prefix: Option<Bytes>,
+        secrets: SecretRollback,
+    ) -> Result<(Header, RollbackResult), Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
         let point = point.to_owned();
         let author = String::new();
         let now = 0;
-        let change = PointChange::Rollback { point, prefix, author, now };
+        let change = PointChange::Rollback { point, prefix, author, now, secrets };
         client.command_for(Command::Point(change)).await
     }
 
@@ -126,9 +140,15 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`rollback`](Self::rollback), also for lack of space.
-    pub async fn rollback_check(&self, point: &str, prefix: Option<Bytes>) -> Result<Header, Error> {
+    pub async fn rollback_check(
+        &self,
+        point: &str,
+        prefix: Option<Bytes>,
+        secrets: SecretRollback,
+    ) -> Result<Header, Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
-        let (header, ()) = client.send(call::RollbackCheck { point: point.to_owned(), prefix }).await?;
+        let (header, ()) =
+            client.send(call::RollbackCheck { point: point.to_owned(), prefix, secrets }).await?;
         Ok(header)
     }
 }

@@ -219,8 +219,8 @@ impl Service {
             Request::UndoPreview(request) => {
                 Box::pin(history::undo_preview(&self.member, origin, request, timeout)).await
             }
-            Request::RollbackCheck { point, prefix } => {
-                Box::pin(history::rollback_check(&self.member, origin, point, prefix, timeout)).await
+            Request::RollbackCheck { point, prefix, secrets } => {
+                Box::pin(history::rollback_check(&self.member, origin, point, prefix, secrets, timeout)).await
             }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,

@@ -68,11 +68,12 @@ pub(super) async fn rollback_check(
     origin: &RequestOrigin,
     point: String,
     prefix: Option<Bytes>,
+    secrets: raft_kv_types::SecretRollback,
     timeout: Duration,
 ) -> ServiceResult {
     let author = origin.author(member)?;
     let now = now_millis();
-    let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now });
+    let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now, secrets });
     // Invalid arguments are reported first, as when the command is applied.
     raft_kv_store::validate(&rollback)?;
     // Only the check may take long, not the wait for a leader.

@@ -242,7 +242,7 @@ impl Service {
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
             read_authorized(view, &caller, &what, !request.serializable, || {
-                raft_kv_store::read::check_readable(view, request.revision)
+                raft_kv_store::read::check_readable(view, &request)
             })
         };
         let header = self.member.header(self.member.read(check)??);

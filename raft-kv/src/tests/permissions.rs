@@ -336,8 +336,8 @@ async fn the_history_shows_only_what_a_user_may_read() {
         refused(alice.undo(undo).await, AuthRejection::Denied);
     }
     own.point_create("p", NewPoint::default()).await.unwrap();
-    refused(alice.rollback_check("p", None).await, AuthRejection::Denied);
-    alice.rollback_check("p", Some("a/".into())).await.unwrap();
+    refused(alice.rollback_check("p", None, Default::default()).await, AuthRejection::Denied);
+    alice.rollback_check("p", Some("a/".into()), Default::default()).await.unwrap();
     refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
     assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);

@@ -138,7 +138,13 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     let reading: Vec<_> = reading.collect();
 
     let now = crate::member::clock::now_millis();
-    let rollback = |point: String| PointChange::Rollback { point, prefix: None, author: "ann".into(), now };
+    let rollback = |point: String| PointChange::Rollback {
+        point,
+        prefix: None,
+        author: "ann".into(),
+        now,
+        secrets: Default::default(),
+    };
     let reply = change(&nodes[0], rollback(name())).await.unwrap();
     let PointChangeResponse::RolledBack(done) = reply else { panic!("{reply:?}") };
     let differ = before.iter().filter(|(key, value)| after.get(*key) != Some(value)).count() + 1000;

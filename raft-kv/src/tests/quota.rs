@@ -132,7 +132,7 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
     let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
     assert_eq!(one.undo_preview(UndoRequest::new(gone.0.revision)).await.unwrap_err(), refused);
-    assert_eq!(one.rollback_check("p", None).await.unwrap_err(), refused);
+    assert_eq!(one.rollback_check("p", None, Default::default()).await.unwrap_err(), refused);
     one.compact(gone.0.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.

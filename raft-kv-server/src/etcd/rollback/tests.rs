@@ -31,7 +31,7 @@ async fn point_is_created_compared_and_restored() {
     assert_eq!(keys, [("a".into(), true, true), ("b".into(), false, true)]);
     assert_eq!(counts, (1, 1, 0));
 
-    let back = RollBackRequest { point: "p".into(), prefix: "a".into() };
+    let back = RollBackRequest { point: "p".into(), prefix: "a".into(), keep_secrets: false };
     let done = service.roll_back(Request::new(back)).await.unwrap().into_inner();
     assert_eq!((done.to, done.revision, done.events, done.undo.as_str()), (2, 5, 1, "before-rollback-5"));
     assert_eq!(one.etcd.own_client().get("a").await.unwrap().unwrap().value, "1");
@@ -57,7 +57,7 @@ async fn invalid_requests_create_nothing() {
     one.node.client().put("a", "1").await.unwrap();
     let spaces = rejection(service.create_point(create("two words")).await);
     assert_eq!(spaces.0, Code::InvalidArgument);
-    let unknown = RollBackRequest { point: "never".into(), prefix: Default::default() };
+    let unknown = RollBackRequest { point: "never".into(), prefix: Default::default(), keep_secrets: false };
     let unknown = rejection(service.roll_back(Request::new(unknown)).await);
     assert!(unknown.1.contains("never"), "{unknown:?}");
     let request = DiffRequest { point: "never".into(), ..Default::default() };

@@ -14,6 +14,7 @@ use crate::types::{
     Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState,
 };
 
+/// The store's `stolen_secrets` reads the fields up to the spec, too.
 struct StoredObject {
     key: ObjectKey,
     name: String,

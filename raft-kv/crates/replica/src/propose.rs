@@ -309,8 +309,13 @@ mod tests {
 
     #[test]
     fn a_rollback_has_its_own_entry() {
-        let rollback =
-            PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
+        let rollback = PointChange::Rollback {
+            point: "p".into(),
+            prefix: None,
+            author: String::new(),
+            now: 1,
+            secrets: Default::default(),
+        };
         let mut batcher = EntryBatcher::default();
         let commands = [Command::Noop, Command::Noop, Command::Point(rollback), Command::Noop];
         for command in commands {

@@ -152,7 +152,13 @@ impl PointClients {
             kind => {
                 let (point, _) = self.some_point(kind > 92).or_else(|| self.some_point(false))?;
                 let prefix = self.prefix();
-                change(PointChange::Rollback { point, prefix, author: "client".into(), now: millis })
+                change(PointChange::Rollback {
+                    point,
+                    prefix,
+                    author: "client".into(),
+                    now: millis,
+                    secrets: Default::default(),
+                })
             }
         })
     }

@@ -6,9 +6,9 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
-    HistoryRequest, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId, RangeRequest, RangeResponse,
-    Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest, Txn,
-    TxnResponse, UndoPreview, UndoRequest,
+    HistoryRequest, Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
+    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest,
+    Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys, has_hidden_work, hidden_work};
@@ -75,7 +75,7 @@ pub fn range_counted<K: KeyCollector>(
     split_rejection((|| {
         request.validate()?;
         let bounds @ (current, compacted) = (current_revision(view)?, compacted(view)?);
-        check_revision(view, request.revision, current, compacted)?;
+        check_revision(view, &request.range, request.revision, current, compacted)?;
         let at = read_at(view, request.revision, current)?;
         let known = match remembered {
             Some(known) => {
@@ -99,7 +99,7 @@ pub fn page(
     split_rejection((|| {
         request.validate()?;
         let current = current_revision(view)?;
-        check_revision(view, request.revision, current, compacted(view)?)?;
+        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
         let (kvs, more) = range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
         Ok((current, kvs, more))
     })())
@@ -115,7 +115,7 @@ pub fn measure(
     split_rejection((|| {
         request.validate()?;
         let current = current_revision(view)?;
-        check_revision(view, request.revision, current, compacted(view)?)?;
+        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
         let at = read_at(view, request.revision, current)?;
         Ok((current, range::measure(view, request, at, weigh)?))
     })())
@@ -127,11 +127,11 @@ pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage
     split_rejection(crate::kv::tree::tree(view, request, at))
 }
 
-/// Checks that `revision` can be read; 0 or less is the current one. Returns the current revision.
-pub fn check_readable(view: &dyn StateView, revision: Revision) -> StateResult<Revision> {
+/// Checks that the revision of a request can be read. Returns the current revision.
+pub fn check_readable(view: &dyn StateView, request: &RangeRequest) -> StateResult<Revision> {
     split_rejection((|| {
         let current = current_revision(view)?;
-        check_revision(view, revision, current, compacted(view)?)?;
+        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
         Ok(current)
     })())
 }
@@ -163,7 +163,7 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
             // that they still have.
             return Err(Rejection::Compacted { requested: revision, compacted }.into());
         }
-        check_revision(view, revision, current, compacted)?;
+        check_revision(view, &KeyRange::all(), revision, current, compacted)?;
         let revision = if revision > 0 { revision } else { current };
         Ok(StateHash { hash: crate::kv::hash::keys(view, revision, compacted)?, revision, compacted })
     })())

@@ -163,6 +163,13 @@ impl KeyRange {
         static NONE: Bytes = Bytes::new();
         if self.contains(&self.key) { &self.key } else { &NONE }
     }
+
+    /// Whether all keys of the range begin with `prefix`.
+    pub fn is_below(&self, prefix: &Bytes) -> bool {
+        let ends_within = |end| self.upper().is_some_and(|upper| upper <= end);
+        self.key.starts_with(prefix)
+            && (self.is_single() || Self::prefix(prefix.clone()).upper().is_none_or(ends_within))
+    }
 }
 
 /// The kind of a change of a key.

@@ -65,6 +65,8 @@ pub enum PointChange {
         point: String,
         /// Restores only keys that start with this prefix; `None` for all keys.
         prefix: Option<Bytes>,
+        /// What happens to objects of the kind `secret`.
+        secrets: SecretRollback,
         /// Who requested it; also the author of the point that undoes the rollback.
         author: String,
         /// The time at the proposer, in milliseconds since 1970.
@@ -74,8 +76,34 @@ pub enum PointChange {
 wire_enum!(PointChange {
     1 => Create { name, at, expires, author, comment, now }, 2 => Remove { name },
     3 => SetSchedule(schedule), 4 => RemoveSchedule { name }, 5 => Tidy { now },
-    6 => Rollback { point, prefix, author, now },
+    6 => Rollback { point, prefix, secrets, author, now },
 });
+
+/// What a rollback does with objects of the kind `secret`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum SecretRollback {
+    /// It reverts them. It is rejected if one that was replaced or deleted would get a content from before a theft.
+    #[default]
+    Check,
+    /// It leaves all of them as they are.
+    Keep,
+    /// It reverts them in any case.
+    Revert,
+}
+wire_enum!(SecretRollback { 1 => Check, 2 => Keep, 3 => Revert });
+
+impl SecretRollback {
+    /// Whether this leaves a key as it is: that of a secret, or of its entry in an index.
+    pub fn keeps(self, key: &[u8]) -> bool {
+        self == Self::Keep
+            && matches!(
+                Vec::from_iter(key.split(|byte| *byte == b'/'))[..],
+                [b"_rk", b"o", b"secret", _]
+                    | [b"_rk", b"oi", b"n" | b"l", b"secret", ..]
+                    | [b"_rk", b"oi", b"r", _, _, b"secret", _]
+            )
+    }
+}
 
 impl PointChange {
     /// Sets the author and the time. The member that receives the request sets them, not the
@@ -126,6 +154,24 @@ wire_struct!(RollbackPoint {
     origin
 });
 
+impl RollbackPoint {
+    /// The prefix of the keys that it keeps; empty for all keys.
+    pub fn prefix(&self) -> Bytes {
+        match &self.origin {
+            PointOrigin::Rollback { prefix, .. } => prefix.clone(),
+            PointOrigin::Request | PointOrigin::Schedule { .. } => Bytes::new(),
+        }
+    }
+
+    /// The prefix of the keys that a rollback of `wanted` to this point restores; `None` if it keeps none of them.
+    pub fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
+        let mut both = [self.prefix(), wanted.cloned().unwrap_or_default()];
+        both.sort();
+        let [shorter, longer] = both;
+        longer.starts_with(&shorter).then_some(longer)
+    }
+}
+
 /// How a rollback point was created.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PointOrigin {
@@ -143,9 +189,11 @@ pub enum PointOrigin {
         to: String,
         /// The revision that the rollback created.
         revision: Revision,
+        /// The prefix of the rollback. The point keeps no other keys.
+        prefix: Bytes,
     },
 }
-wire_enum!(PointOrigin { 1 => Request, 2 => Schedule { name }, 3 => Rollback { to, revision } });
+wire_enum!(PointOrigin { 1 => Request, 2 => Schedule { name }, 3 => Rollback { to, revision, prefix } });
 
 /// Creates rollback points at regular intervals and keeps the newest ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -130,6 +130,9 @@ wire_struct!(SealingState {
     rotation_requested
 });
 
+/// The ID of the first object key in the header of a ciphertext. Those of data keys are lower.
+pub const FIRST_OBJECT_KEY: DataKeyId = 1 << 48;
+
 impl Default for SealingState {
     /// The state of a new cluster.
     fn default() -> Self {

@@ -86,6 +86,12 @@ pub struct RollbackToArgs {
     /// they would get, and which ones it would keep
     #[arg(long)]
     pub dry_run: bool,
+    /// Leave the objects of the kind `secret` as they are
+    #[arg(long)]
+    pub keep_secrets: bool,
+    /// Also bring back secrets from before a theft
+    #[arg(long, conflicts_with = "keep_secrets")]
+    pub revert_secrets: bool,
     #[command(flatten)]
     pub reason: ReasonArg,
     #[command(flatten)]

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv::history::{
     DiffCounts, DiffPage, DiffRequest, KeyChange, NewPoint, PointOrigin, PointSchedule, RollbackPoint,
-    RollbackResult, ScheduleStatus,
+    RollbackResult, ScheduleStatus, SecretRollback,
 };
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, KeyValue};
@@ -117,12 +117,17 @@ struct RollbackJson<'a> {
 
 async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -> Result<(), Failure> {
     let prefix = Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
+    let secrets = match args {
+        RollbackToArgs { keep_secrets: true, .. } => SecretRollback::Keep,
+        RollbackToArgs { revert_secrets: true, .. } => SecretRollback::Revert,
+        _ => SecretRollback::Check,
+    };
     if args.dry_run {
-        client.rollback_check(&args.point, prefix.clone()).await?;
-        return preview(&client, &args.point, prefix, output).await;
+        client.rollback_check(&args.point, prefix.clone(), secrets).await?;
+        return preview(&client, &args.point, prefix, secrets, output).await;
     }
     let client = args.reason.of(client);
-    let rollback = client.rollback(&args.point, prefix);
+    let rollback = client.rollback_with(&args.point, prefix, secrets);
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(
         || RollbackJson { point: &args.point, done: &done },
@@ -180,12 +185,21 @@ async fn preview(
     client: &Client,
     point: &str,
     prefix: Option<Bytes>,
+    secrets: SecretRollback,
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut pages = DiffPages::new(client, point, prefix, false);
     let mut hidden = 0;
     while let Some(page) = pages.next().await? {
         for difference in &page.changes {
+            if secrets.keeps(&difference.key) {
+                match (&difference.old, &difference.new) {
+                    (None, _) => pages.counts.created -= 1,
+                    (_, None) => pages.counts.deleted -= 1,
+                    _ => pages.counts.changed -= 1,
+                }
+                continue;
+            }
             if !output.json() && is_index_key(&difference.key) {
                 hidden += 1;
                 continue;

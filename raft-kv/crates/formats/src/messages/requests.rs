@@ -205,7 +205,8 @@ requests! {
     /// What an undo would do. The handler checks the permissions that the undo needs.
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
     /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.
-    47 => RollbackCheck { point: String, prefix: Option<Bytes> } -> () = read(Open, Served);
+    47 => RollbackCheck { point: String, prefix: Option<Bytes>, secrets: raft_kv_types::SecretRollback } -> () =
+        read(Open, Served);
     /// Encrypts the content of the secret object `id`. The handler checks that the caller is a manager.
     48 => SealSecret { id: String, plain: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.

@@ -145,7 +145,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Tenants,
         Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
         Request::UndoPreview(UndoRequest::new(2)),
-        Request::RollbackCheck { point: "p".into(), prefix: None },
+        Request::RollbackCheck { point: "p".into(), prefix: None, secrets: Default::default() },
         Request::SealSecret { id: "s".into(), plain: raft_kv_types::SecretBytes { bytes: "plain".into() } },
         Request::OpenSecret { id: "s".into(), sealed: raft_kv_types::SecretBytes { bytes: "sealed".into() } },
         Request::MemberAdd { addr: "127.0.0.1:9".into(), is_learner: true },

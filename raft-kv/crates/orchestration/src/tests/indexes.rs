@@ -55,8 +55,13 @@ async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
         Call::Rollback => {
             // This read gives the other calls a turn.
             orch.object_named("service", "").await?;
-            let change =
-                PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
+            let change = PointChange::Rollback {
+                point: "p".into(),
+                prefix: None,
+                author: String::new(),
+                now: 1,
+                secrets: Default::default(),
+            };
             Ok(orch.store().bench.lock().ask(Command::Point(change)).map(drop)?)
         }
     }

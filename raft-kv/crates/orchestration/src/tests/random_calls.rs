@@ -416,8 +416,13 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                 at_point = Some(before.clone());
             }
             Round::Rollback => {
-                let change =
-                    PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
+                let change = PointChange::Rollback {
+                    point: "p".into(),
+                    prefix: None,
+                    author: String::new(),
+                    now: 1,
+                    secrets: Default::default(),
+                };
                 let rolled = point(&world, change);
                 prop_assert_eq!(rolled.is_ok(), at_point.is_some());
                 let now = read_state(&world).map_err(fail)?;

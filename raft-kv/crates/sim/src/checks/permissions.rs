@@ -123,8 +123,10 @@ impl PermissionCheck {
             Command::Delete(request) => {
                 reserved.any(|key| request.range.contains(key) && class(key, []) != StateClass::Control)
             }
-            Command::Point(PointChange::Rollback { prefix: None, .. }) => {
-                reserved.any(|key| class(key, []) == StateClass::Desired)
+            Command::Point(PointChange::Rollback { point, prefix: None, .. }) => {
+                // The point of a rollback may have a prefix.
+                (!point.starts_with(raft_kv_types::UNDO_PREFIX)
+                    && reserved.any(|key| class(key, []) == StateClass::Desired))
                     || (self.had_objects && *actual == Err(Rejection::Auth(AuthRejection::ReservedKeys)))
             }
             _ => false,

@@ -14,8 +14,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
     IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
-    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, point_range,
-    undo_point_name,
+    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, undo_point_name,
 };
 use time::OffsetDateTime;
 
@@ -34,15 +33,14 @@ pub struct RollbackRecord {
     pub change: PointChange,
     /// The response.
     pub done: RollbackResult,
+    /// The prefix of the keys that it covers.
+    pub prefix: Bytes,
 }
 
 impl RollbackRecord {
     /// The keys that it covers.
     pub fn range(&self) -> KeyRange {
-        let PointChange::Rollback { prefix, .. } = &self.change else {
-            unreachable!("the change is a rollback")
-        };
-        point_range(prefix.as_ref())
+        KeyRange::prefix(self.prefix.clone())
     }
 
     /// Whether it undoes another rollback.
@@ -164,9 +162,10 @@ impl PointCheck {
             return violation(CHECK, format!("{change:?} returned {outcome:?}, expected {expected:?}"));
         }
         if let Ok(CommandResponse::Point(reply)) = &outcome.result {
+            let prefix = self.restored(&change).unwrap_or_default();
             self.take_on(&change, reply, outcome.revision);
             if let PointChangeResponse::RolledBack(done) = reply {
-                self.rolled.push(RollbackRecord { index, change, done: done.clone() });
+                self.rolled.push(RollbackRecord { index, change, done: done.clone(), prefix });
             }
             self.lists.insert(index, self.list());
         }
@@ -199,6 +198,7 @@ impl PointCheck {
                 self.schedules.get(name).map(|_| PointChangeResponse::Done).ok_or(())
             }
             PointChange::Rollback { point, .. } => {
+                self.restored(change).ok_or(())?;
                 let to = self.points.get(point).ok_or(())?.revision;
                 let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(actual))) = &outcome.result
                 else {
@@ -213,6 +213,12 @@ impl PointCheck {
                 }))
             }
         }
+    }
+
+    /// The prefix that a rollback restores.
+    fn restored(&self, change: &PointChange) -> Option<Bytes> {
+        let PointChange::Rollback { point, prefix, .. } = change else { return None };
+        self.points.get(point)?.common_prefix(prefix.as_ref())
     }
 
     fn take_on(&mut self, change: &PointChange, reply: &PointChangeResponse, revision: Revision) {
@@ -235,7 +241,8 @@ impl PointCheck {
             (PointChange::Rollback { point, author, now, .. }, PointChangeResponse::RolledBack(done))
                 if done.events > 0 =>
             {
-                let origin = PointOrigin::Rollback { to: point.clone(), revision: done.revision };
+                let prefix = self.restored(change).unwrap_or_default();
+                let origin = PointOrigin::Rollback { to: point.clone(), revision: done.revision, prefix };
                 self.undo(done.revision, author, *now, origin);
             }
             _ => {}
@@ -394,7 +401,13 @@ mod tests {
     }
 
     fn roll_back(point: &str) -> PointChange {
-        PointChange::Rollback { point: point.into(), prefix: None, author: String::new(), now: 2000 }
+        PointChange::Rollback {
+            point: point.into(),
+            prefix: None,
+            author: String::new(),
+            now: 2000,
+            secrets: Default::default(),
+        }
     }
 
     fn rolled_back(

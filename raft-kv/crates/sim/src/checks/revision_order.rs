@@ -301,8 +301,12 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
         let then = state(states, page.from)?;
         let now = state(states, page.to)?;
         let (mut expected, mut kept) = difference(then, now, &input.range);
+        let named =
+            points.at(*index).points.into_iter().find(|it| input.from == Moment::Point(it.name.clone()));
+        let prefix = named.map(|point| point.prefix()).unwrap_or_default();
         let is_on_page = |key: &Bytes| {
-            start.as_ref().is_none_or(|start| Some(key) > start.after.as_ref())
+            key.starts_with(&prefix)
+                && start.as_ref().is_none_or(|start| Some(key) > start.after.as_ref())
                 && end.as_ref().is_none_or(|end| Some(key) <= end.after.as_ref())
         };
         expected.retain(|it| is_on_page(&it.key));
@@ -521,14 +525,20 @@ mod tests {
             events[0].kv.value = "b".into();
         }
         changes.made(&RevisionEvents { revision: 4, events }, MS(20)).unwrap();
-        let change = PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
+        let change = PointChange::Rollback {
+            point: "p".into(),
+            prefix: None,
+            author: String::new(),
+            now: 1,
+            secrets: Default::default(),
+        };
         let answer = CommandResponse::Point(PointChangeResponse::RolledBack(done.clone()));
         let input = OperationInput::Command(Command::Point(change.clone()));
         let outcome = OperationOutcome::Done(4, answer);
         let operation = Operation { invoked: MS(9), returned: Some(MS(30)), input, outcome };
         let (a, b) =
             (put("a", (0, Some(5)), super::tests::done(2)), put("b", (6, Some(8)), super::tests::done(3)));
-        let rolled = RollbackRecord { index: 9, change, done };
+        let rolled = RollbackRecord { index: 9, change, done, prefix: Bytes::new() };
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
         super::check(&[a, b, operation], &changes, &points, &UndoCheck::default())

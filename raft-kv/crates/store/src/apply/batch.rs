@@ -107,7 +107,7 @@ pub struct AppliedState {
     /// The oldest readable revision.
     pub compacted: Revision,
     /// The revisions of all rollback points, in ascending order.
-    pub pins: Arc<Vec<Revision>>,
+    pub pins: Arc<points::Pins>,
     /// The size of the live keys.
     pub used: LiveUsage,
     /// The quota for live keys and values, in bytes.
@@ -312,7 +312,7 @@ impl<'a> ApplyBatch<'a> {
     /// returned with its value.
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
-        if let Some(&pin) = self.state.pins.last() {
+        if let Some(pin) = self.state.pins.newest_of(&key) {
             let deleted = self.next();
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
@@ -414,23 +414,15 @@ impl<'a> ApplyBatch<'a> {
         self.state.revision += 1;
     }
 
-    /// Records that a rollback point names this revision.
-    pub fn pin(&mut self, revision: Revision) {
-        if let Err(at) = self.state.pins.binary_search(&revision) {
-            Arc::make_mut(&mut self.state.pins).insert(at, revision);
-        }
+    /// Records that a rollback point keeps a prefix at this revision.
+    pub fn pin(&mut self, revision: Revision, prefix: Bytes) {
+        Arc::make_mut(&mut self.state.pins).insert(revision, prefix);
     }
 
-    /// Records that no rollback point names this revision any more.
-    pub fn unpin(&mut self, revision: Revision) {
-        if let Ok(at) = self.state.pins.binary_search(&revision) {
-            Arc::make_mut(&mut self.state.pins).remove(at);
-        }
-    }
-
-    /// Replaces the revisions of all rollback points.
-    pub fn repin(&mut self, pins: Vec<Revision>) {
-        self.state.pins = Arc::new(pins);
+    /// Reads the revisions of all rollback points again.
+    pub fn repin(&mut self) -> Result<(), StorageFailure> {
+        self.state.pins = Arc::new(points::pins(self.view())?);
+        Ok(())
     }
 
     /// Adds a change to the record of the revision. Also records that the key changed after the newest
@@ -444,7 +436,7 @@ impl<'a> ApplyBatch<'a> {
             inline: before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
             ends_revision: false,
         });
-        let Some(&pin) = self.state.pins.last() else { return };
+        let Some(pin) = self.state.pins.newest_of(key) else { return };
         if before.is_none_or(|before| before.mod_revision <= pin) {
             self.overlay.put(Table::Changed, points::changed_key(pin, key), &());
         }
@@ -460,7 +452,7 @@ impl<'a> ApplyBatch<'a> {
         self.prefix_usage.revert(&self.state.tenants);
         if self.command.may_change_points {
             self.command.may_change_points = false;
-            self.repin(points::pins(self.view())?);
+            self.repin()?;
         }
         Ok(())
     }

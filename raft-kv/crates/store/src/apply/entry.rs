@@ -146,6 +146,7 @@ pub fn check_point_change(
     let Command::Point(change) = command else { unreachable!("the caller passes only changes of points") };
     validate(command)?;
     alarm::check(batch, command)?;
+    points::check_stolen_secrets(batch.view(), change, trust::sealing(batch.view())?.stolen_object_keys)?;
     quota::check_rollback(batch, change)?;
     // No tenant may keep an administrator from repairing the keys.
     if !origin.caller.is_unrestricted() {

@@ -2,7 +2,7 @@
 //! enabled, the permissions for these keys decide.
 //!
 //! The member that receives a request rejects all other writes to these keys, without looking at the
-//! state; see `service/reserved_keys`.
+//! state; see `service/access/reserved_keys`.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{DESIRED_PREFIX, KeyRange, LeaseId, PointChange, Txn, TxnOp, point_range};
@@ -22,19 +22,16 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
         Command::Txn(request) => txn(view, request),
         Command::LeaseRevoke { id } => holds_reserved(view, *id),
         Command::Point(PointChange::Rollback { point, prefix, .. }) => {
-            let Some(desired) = within(&point_range(prefix.as_ref()), DESIRED_PREFIX) else {
+            let (pin, range) = points::rolled_back(view, point, prefix.as_ref())?.unzip();
+            let Some(desired) =
+                within(&range.unwrap_or_else(|| point_range(prefix.as_ref())), DESIRED_PREFIX)
+            else {
                 return Ok(false);
             };
             let exists =
                 |at| Ok::<_, StorageFailure>(versions(view, &desired, at).next().transpose()?.is_some());
-            if exists(None)? {
-                return Ok(true);
-            }
             // A rollback could also restore keys that were deleted since the point.
-            match points::point(view, point)? {
-                Some(point) => exists(Some(point.revision)),
-                None => Ok(false),
-            }
+            Ok(exists(None)? || exists(pin)?)
         }
         _ => Ok(false),
     }

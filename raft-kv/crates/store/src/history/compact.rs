@@ -11,7 +11,9 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{EventKind, FeedState, Revision, wire_struct};
 
 use super::feeds::{compaction_limit, skip_other_keys};
-use super::points::{KeptChange, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
+use super::points::{
+    KeptChange, Pins, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep,
+};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
@@ -101,7 +103,7 @@ pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBa
 fn collect_revisions(
     view: &dyn StateView,
     compacted: Revision,
-    pins: &[Revision],
+    pins: &Pins,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
     let mut mark = start.clone();
@@ -130,6 +132,7 @@ fn collect_revisions(
                 break;
             }
             at += 1;
+            let pins = &pins.of(&change.key);
             if change.superseded != 0 && !pinned(pins, change.superseded, *changed) {
                 remove_version(view, change, &mut writes)?;
             }

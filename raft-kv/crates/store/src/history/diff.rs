@@ -9,7 +9,9 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, Moment, Revision, wire_struct};
+use raft_kv_types::{
+    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, wire_struct,
+};
 
 use super::authors::AuthorReader;
 use super::key_history::{
@@ -59,19 +61,42 @@ pub struct DiffPosition {
 }
 wire_struct!(DiffPosition { from, to, after, next });
 
+/// The keys of a request. For a rollback, only those that its point keeps.
+fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange, ApplyError> {
+    let range = request.range.clone();
+    let (Moment::Point(name), true) = (&request.from, request.for_rollback) else { return Ok(range) };
+    let prefix = known(view, name)?.prefix();
+    if range.is_below(&prefix) {
+        Ok(range)
+    } else if range.contains(&prefix) {
+        Ok(KeyRange::span(
+            prefix.clone(),
+            [range.upper(), KeyRange::prefix(prefix).upper()]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(range.end),
+        ))
+    } else {
+        Err(Rejection::invalid("prefix", "the point undoes a rollback of other keys, and has only those")
+            .into())
+    }
+}
+
 /// Returns one page of differences.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, ApplyError> {
     validate_keys(&request.range)?;
     if request.for_rollback {
         validate_prefix(&request.range.key)?;
     }
+    let request = &DiffRequest { range: compared_keys(view, request)?, ..request.clone() };
     let revisions @ Revisions { compacted, current } = Revisions::load(view)?;
     let mut position = match &request.page {
         Some(page) => decode_page(page)?,
         None => {
             let from = resolve(view, revisions, &request.from)?;
             let to = resolve(view, revisions, &request.to)?;
-            let after = pin_exists(view, from.min(to))?.then(Bytes::new);
+            let after = pin_exists(view, from.min(to), &request.range)?.then(Bytes::new);
             DiffPosition { from, to, after, next: Position::first_of(from.max(to)) }
         }
     };
@@ -83,7 +108,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         return Err(invalid_page().into());
     }
     for revision in [earlier, later] {
-        check_revision(view, revision, current, compacted)?;
+        check_revision(view, &request.range, revision, current, compacted)?;
     }
     let page = PageBuilder::new(request.limit);
     let authors = AuthorReader::new(view);
@@ -98,7 +123,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         counts: DiffCounts::default(),
     };
     let has_more = match &mut position.after {
-        Some(_) if !pin_exists(view, earlier)? => {
+        Some(_) if !pin_exists(view, earlier, &request.range)? => {
             let what = format!("rollback point at revision {earlier} any more; compare again");
             return Err(Rejection::ObjectNotFound { what }.into());
         }
@@ -138,7 +163,8 @@ impl Differences<'_> {
     /// more.
     fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
-        let is_kept = self.later == Revisions::load(self.view)?.current || pin_exists(self.view, self.later)?;
+        let is_kept = self.later == Revisions::load(self.view)?.current
+            || pin_exists(self.view, self.later, &self.request.range)?;
         let changed = if is_kept { ChangedSince::new } else { ChangedSince::with_short_lived };
         for key in changed(self.view, self.earlier, &self.request.range, start.as_deref())? {
             if !self.take_step() {

@@ -133,7 +133,7 @@ pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailur
         retention,
         max_bytes,
         holding_feeds: holding.len() as u64,
-        holding_points: pins(view)?.partition_point(|pin| *pin < compacted) as u64,
+        holding_points: pins(view)?.revisions().partition_point(|pin| *pin < compacted) as u64,
     })
 }
 

@@ -43,10 +43,11 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     for pair in view.scan(Table::Past, b"", None) {
         let (key, value) = pair?;
         let past: SupersededVersion = decode(Table::Past, value.clone())?;
-        if past.end > compacted || pinned(&pins, past.stored.mod_revision, past.end) {
+        let name = unescape(&split_past(&key)?.0)?;
+        if past.end > compacted || pinned(&pins.of(&name), past.stored.mod_revision, past.end) {
             keys.add(&key);
             keys.add(&value);
-            add_value(view, &unescape(&split_past(&key)?.0)?, &past.stored, &mut keys)?;
+            add_value(view, &name, &past.stored, &mut keys)?;
         }
     }
     add_table(view, Table::Log, &log_key(compacted.max(0), 0), &mut keys)?;

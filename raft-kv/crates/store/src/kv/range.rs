@@ -10,7 +10,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    KeyCollector, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
+    KeyCollector, KeyRange, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision, SortOrder,
+    SortTarget,
 };
 
 use super::count_cache::range_after;
@@ -35,9 +36,10 @@ pub struct RangeMeasure {
 }
 
 /// Rejects a revision that cannot be read: a future one, or a compacted one that no rollback point
-/// keeps.
+/// keeps for this range.
 pub fn check_revision(
     view: &dyn StateView,
+    range: &KeyRange,
     revision: Revision,
     current: Revision,
     compacted: Revision,
@@ -48,7 +50,7 @@ pub fn check_revision(
     if revision > current {
         return Err(Rejection::FutureRevision { requested: revision, current }.into());
     }
-    if revision < compacted && !pin_exists(view, revision)? {
+    if revision < compacted && !pin_exists(view, revision, range)? {
         return Err(Rejection::Compacted { requested: revision, compacted }.into());
     }
     Ok(())
@@ -59,14 +61,14 @@ pub fn check_revision(
 /// compaction, `compacted` is -1.
 pub fn check_txn_revision(
     view: &dyn StateView,
-    revision: Revision,
+    &RangeRequest { ref range, revision, .. }: &RangeRequest,
     current: Revision,
     compacted: Revision,
 ) -> Result<(), ApplyError> {
     if revision < 0 && revision < compacted {
         return Err(Rejection::Compacted { requested: revision, compacted }.into());
     }
-    check_revision(view, revision, current, compacted)
+    check_revision(view, range, revision, current, compacted)
 }
 
 /// Reads the keys for `request`, whose revision has been checked, and deducts the response from

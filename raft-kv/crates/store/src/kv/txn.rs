@@ -60,7 +60,7 @@ pub fn measure(
 ) -> Result<(), ApplyError> {
     let plan = budget.conditions(view, |view| plan(view, request, None))?;
     on_path(&plan, &mut |op| match op {
-        TxnOp::Range(request) => match check_txn_revision(view, request.revision, current, compacted) {
+        TxnOp::Range(request) => match check_txn_revision(view, request, current, compacted) {
             Ok(()) => {
                 read_range(view, request, budget)?;
                 Ok(())
@@ -92,7 +92,7 @@ pub fn read_only(
         })
     };
     for request in ranges() {
-        check_txn_revision(view, request.revision, current, compacted)?;
+        check_txn_revision(view, request, current, compacted)?;
     }
     for request in ranges() {
         let response = match at {
@@ -175,7 +175,7 @@ fn check(batch: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
             Ok(())
         }
         TxnOp::Range(request) => {
-            check_txn_revision(batch.view(), request.revision, batch.state.revision, batch.state.compacted)
+            check_txn_revision(batch.view(), request, batch.state.revision, batch.state.compacted)
         }
         TxnOp::Delete(_) | TxnOp::Txn(_) => Ok(()),
     })

@@ -185,7 +185,7 @@ pub fn check(batch: &ApplyBatch) -> Result<(), ApplyError> {
 
 /// Rejects a rollback before it begins if a prefix would then have more bytes than its limit.
 pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
-    let PointChange::Rollback { point, prefix: rolled, .. } = change else { return Ok(()) };
+    let PointChange::Rollback { point, prefix: rolled, secrets, .. } = change else { return Ok(()) };
     let rolled = rolled.clone().unwrap_or_default();
     for (tenant, record) in batch.state.tenants.all.iter().filter(|(_, record)| record.limits.bytes.is_some())
     {
@@ -199,6 +199,7 @@ pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), Ap
             prefix: Some(both.clone()),
             author: String::new(),
             now: 0,
+            secrets: *secrets,
         };
         let grown = u64::try_from(growth(batch.view(), &part)?).unwrap_or(0);
         let before = batch.prefix_usage.get(batch.view(), record.id)?.bytes;

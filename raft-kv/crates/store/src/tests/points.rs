@@ -88,6 +88,8 @@ struct PointsModel {
     leases: Vec<LeaseId>,
     points: BTreeMap<String, Revision>,
     undo: Vec<String>,
+    /// The prefixes of those points.
+    prefixes: BTreeMap<String, Bytes>,
     compacted: Revision,
     revision: Revision,
 }
@@ -100,6 +102,7 @@ impl PointsModel {
             leases: Vec::new(),
             points: BTreeMap::new(),
             undo: Vec::new(),
+            prefixes: BTreeMap::new(),
             compacted: -1,
             revision: 1,
         }
@@ -109,8 +112,13 @@ impl PointsModel {
         &self.states[&self.revision]
     }
 
-    fn readable(&self, revision: Revision) -> bool {
-        let kept = revision >= self.compacted || self.points.values().any(|point| *point == revision);
+    fn pins(&self, key: &[u8]) -> Vec<Revision> {
+        let keeps = |name: &String| self.prefixes.get(name).is_none_or(|prefix| key.starts_with(prefix));
+        self.points.iter().filter(|(name, _)| keeps(name)).map(|(_, pin)| *pin).collect()
+    }
+
+    fn readable(&self, revision: Revision, prefix: &str) -> bool {
+        let kept = revision >= self.compacted || self.pins(prefix.as_bytes()).contains(&revision);
         revision >= 1 && revision <= self.revision && kept && self.states.contains_key(&revision)
     }
 
@@ -261,7 +269,7 @@ impl PointsTest {
         let at = back.map(|back| self.naive.revision - i64::from(back));
         let (result, _) = self.run(create(&name, at, self.count))?;
         let revision = at.unwrap_or(self.naive.revision);
-        let good = self.naive.readable(revision) && !self.naive.points.contains_key(&name);
+        let good = self.naive.readable(revision, "") && !self.naive.points.contains_key(&name);
         same(&format!("point {name} at {at:?} is made"), result.is_ok(), good)?;
         if good {
             self.naive.points.insert(name, revision);
@@ -276,7 +284,8 @@ impl PointsTest {
         };
         let before = self.naive.revision;
         let then = self.naive.states[&to].clone();
-        let (wanted, kept) = self.naive.differences(&then, prefix.as_ref().map_or(b"", |prefix| prefix));
+        let restored = self.naive.prefixes.get(name).or(prefix.as_ref()).cloned().unwrap_or_default();
+        let (wanted, kept) = self.naive.differences(&then, &restored);
         self.check_diff(name, prefix.clone(), &then, &wanted)?;
         let (result, applied) = self.run(rollback(name, prefix, self.count))?;
         let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) = result else {
@@ -296,6 +305,7 @@ impl PointsTest {
         same("compared at least", done.compared >= events, true)?;
         if let Some(undo) = undo {
             self.naive.points.insert(undo.clone(), before);
+            self.naive.prefixes.insert(undo.clone(), restored);
             self.naive.undo.retain(|name| self.naive.points.contains_key(name));
             self.naive.undo.push(undo);
             if self.naive.undo.len() > MAX_UNDO_POINTS {
@@ -477,12 +487,13 @@ impl PointsTest {
             self.check_state(bench, naive.revision)?;
             for revision in 1..=naive.revision {
                 let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
-                let expected = naive.readable(revision).then(|| naive.states[&revision].values().cloned());
+                let expected =
+                    naive.readable(revision, "").then(|| naive.states[&revision].values().cloned());
                 let found = bench.range(&request).ok().map(|response| response.kvs);
                 same(&format!("all keys at {revision}"), found, expected.map(Iterator::collect))?;
                 for key in ["a", "b/1"] {
                     let expected =
-                        naive.readable(revision).then(|| naive.states[&revision].get(key.as_bytes()));
+                        naive.readable(revision, key).then(|| naive.states[&revision].get(key.as_bytes()));
                     let request = RangeRequest { range: KeyRange::key(key), ..request.clone() };
                     let found = bench.range(&request).ok().map(|response| response.kvs.into_iter().next());
                     same(&format!("{key} at {revision}"), found, expected.map(Option::<&_>::cloned))?;
@@ -521,13 +532,14 @@ impl PointsTest {
         self.two.collect_all();
         self.check()?;
         let compacted = self.naive.compacted;
-        let pins: Vec<Revision> = self.naive.points.values().copied().collect();
         for bench in [&self.one, &self.two] {
             bench.view(|view| -> Verdict {
                 let mut values = 0;
                 for pair in view.scan(Table::Past, b"", None) {
-                    let past: format::SupersededVersion =
-                        format::decode(Table::Past, pair.unwrap().1).unwrap();
+                    let (key, past) = pair.unwrap();
+                    let past: format::SupersededVersion = format::decode(Table::Past, past).unwrap();
+                    let pins =
+                        self.naive.pins(&format::unescape(&format::split_past(&key).unwrap().0).unwrap());
                     let seen = pins.iter().any(|pin| past.stored.mod_revision <= *pin && *pin < past.end);
                     same(&format!("{past:?} is kept for something"), past.end > compacted || seen, true)?;
                     values += usize::from(matches!(past.stored.value, format::StoredValue::Separate(_)));
@@ -537,7 +549,7 @@ impl PointsTest {
                     values += usize::from(matches!(live.value, format::StoredValue::Separate(_)));
                 }
                 same("values", view.scan(Table::Values, b"", None).count(), values)?;
-                if pins.is_empty() {
+                if self.naive.points.is_empty() {
                     same("changed keys", view.scan(Table::Changed, b"", None).count(), 0)?;
                 }
                 Ok(())
@@ -559,7 +571,13 @@ pub fn create(name: &str, at: Option<Revision>, now: i64) -> Command {
 }
 
 pub fn rollback(point: &str, prefix: Option<Bytes>, now: i64) -> Command {
-    Command::Point(PointChange::Rollback { point: point.into(), prefix, author: "ann".into(), now })
+    Command::Point(PointChange::Rollback {
+        point: point.into(),
+        prefix,
+        author: "ann".into(),
+        now,
+        secrets: Default::default(),
+    })
 }
 
 fn check(steps: &[Action]) -> Verdict {

@@ -187,7 +187,15 @@ fn undo_points_are_limited_for_each_author() {
     let undo_of = |bench: &mut Bench, author: &str| {
         bench.put("k", "v").unwrap();
         let (point, author) = ("p".to_owned(), author.to_owned());
-        bench.ask(Command::Point(PointChange::Rollback { point, prefix: None, author, now: 5 })).unwrap();
+        bench
+            .ask(Command::Point(PointChange::Rollback {
+                point,
+                prefix: None,
+                author,
+                now: 5,
+                secrets: Default::default(),
+            }))
+            .unwrap();
         undo_point_name(bench.machine.revision())
     };
     let first = undo_of(bench, "first");
@@ -268,7 +276,7 @@ fn a_rollback_without_differences_creates_nothing() {
         done,
         RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
     );
-    let expected = PointOrigin::Rollback { to: "p".into(), revision: 7 };
+    let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: Bytes::new() };
     let made = point(bench, "before-rollback-7").unwrap();
     assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));
     assert_eq!((bench.get("a", 0).unwrap().value, bench.get("b", 0)), (bytes("3"), None));

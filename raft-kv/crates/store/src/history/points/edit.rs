@@ -5,7 +5,7 @@
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{PointChange, PointOrigin, RollbackPoint};
+use raft_kv_types::{KeyRange, PointChange, PointOrigin, RollbackPoint};
 
 use super::records::{has_free_point, known, list, named_key, pin_exists, pin_key, point};
 use super::segments;
@@ -20,7 +20,10 @@ pub(super) fn create(batch: &mut ApplyBatch, change: &PointChange) -> Result<Rol
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if at.is_some() && at != &Some(batch.state.revision) && !pin_exists(batch.view(), at.unwrap_or(0))? {
+    if at.is_some()
+        && at != &Some(batch.state.revision)
+        && !pin_exists(batch.view(), at.unwrap_or(0), &KeyRange::all())?
+    {
         // Recording the keys that changed since then needs its own steps.
         let why = "a point at an older revision must be the only command in its log entry";
         return Err(Rejection::invalid("command", why).into());
@@ -53,7 +56,7 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         unreachable!("the caller passes only creations");
     };
     if let Some(at) = *at {
-        check_revision(batch.view(), at, batch.state.revision, batch.state.compacted)?;
+        check_revision(batch.view(), &KeyRange::all(), at, batch.state.revision, batch.state.compacted)?;
     }
     if point(batch.view(), name)?.is_some() {
         let why = format!(
@@ -72,9 +75,11 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
 /// Writes the records of a point.
 pub(super) fn put(batch: &mut ApplyBatch, point: &RollbackPoint) {
     batch.overlay.put(Table::Points, named_key(&point.name), point);
-    batch.overlay.put(Table::Points, pin_key(point.revision, &point.name), &());
-    segments::unmark(&mut batch.overlay, point.revision);
-    batch.pin(point.revision);
+    batch.overlay.write(Table::Points, pin_key(point.revision, &point.name), Some(point.prefix()));
+    if point.prefix().is_empty() {
+        segments::unmark(&mut batch.overlay, point.revision);
+    }
+    batch.pin(point.revision, point.prefix());
 }
 
 /// Removes a point.
@@ -82,10 +87,10 @@ pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<RollbackPoint
     let point = known(batch.view(), name)?;
     batch.overlay.remove(Table::Points, named_key(name));
     batch.overlay.remove(Table::Points, pin_key(point.revision, name));
-    if !pin_exists(batch.view(), point.revision)? {
+    if !pin_exists(batch.view(), point.revision, &KeyRange::all())? {
         segments::mark_for_sweep(&mut batch.overlay, point.revision);
-        batch.unpin(point.revision);
     }
+    batch.repin()?;
     Ok(point)
 }
 

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{PointChange, Revision, point_range};
+use raft_kv_types::{KeyRange, PointChange, Revision};
 
 use super::compare::{Differing, rewritten};
-use super::records::{known, pin_exists, point};
+use super::records::{known, pin_exists, rolled_back};
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
@@ -21,12 +21,13 @@ use crate::tables::format::VersionRecord;
 /// Reads only records, not values, and holds one key at a time. The cost is proportional to the
 /// changes since the point.
 pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
-    let PointChange::Rollback { point: name, prefix, .. } = change else { return Ok(0) };
-    let Some(point) = point(view, name)? else { return Ok(0) };
+    let PointChange::Rollback { point: name, prefix, secrets, .. } = change else { return Ok(0) };
+    let Some((pin, range)) = rolled_back(view, name, prefix.as_ref())? else { return Ok(0) };
     let mut grown = 0;
-    for key in ChangedSince::new(view, point.revision, &point_range(prefix.as_ref()), None)? {
+    for key in ChangedSince::new(view, pin, &range, None)? {
         let key = key?;
-        let found = rewritten(view, &key, point.revision, None)?.filter(Differing::is_rolled_back);
+        let found =
+            rewritten(view, &key, pin, None)?.filter(|found| found.is_rolled_back() && !secrets.keeps(&key));
         let Some(Differing { then, now, .. }) = found else { continue };
         let size =
             |version: Option<VersionRecord>| version.map_or(0, |it| (key.len() + it.value_len()) as i128);
@@ -43,10 +44,11 @@ pub fn check_client_rollback(
     name: &str,
     prefix: Option<&Bytes>,
 ) -> Result<u64, ApplyError> {
-    let pin = known(view, name)?.revision;
+    known(view, name)?;
+    let Some((pin, range)) = rolled_back(view, name, prefix)? else { return Ok(0) };
     let count = |view: &dyn StateView| {
         let mut keys = 0;
-        for key in ChangedSince::new(view, pin, &point_range(prefix), None)? {
+        for key in ChangedSince::new(view, pin, &range, None)? {
             let Some(Differing { then, now, .. }) = rewritten(view, &key?, pin, None)? else { continue };
             let parts = |version: Option<VersionRecord>| {
                 version.map_or(0, |version| (version.value_len() / VALUE_READ_BYTES) as u64)
@@ -67,7 +69,7 @@ pub fn check_client_rollback(
 /// Rejects a new point at the revision `at` if too many changes since then have to be recorded for it.
 pub fn check_client_point(view: &dyn StateView, at: Revision) -> Result<(), ApplyError> {
     let Revisions { compacted, current } = Revisions::load(view)?;
-    if !(compacted..current).contains(&at) || pin_exists(view, at)? {
+    if !(compacted..current).contains(&at) || pin_exists(view, at, &KeyRange::all())? {
         return Ok(());
     }
     let mut changed = ChangedKeys::new(view, at, current);

@@ -1,7 +1,8 @@
 //! Rollback points: named revisions that stay readable, their difference from the current state,
 //! and rollbacks.
 //!
-//! A point keeps exactly the versions that are visible at its revision. Only [`pinned`] decides
+//! A point keeps exactly the versions that are visible at its revision; one that undoes a rollback, only those below
+//! its prefix. For any other key, everything works as if that point did not exist. Only [`pinned`] decides
 //! this; compaction, reads and checksums use it. The keys that changed since a point are found
 //! through [`segments`], at a cost proportional to the changes and not to the size of the store.
 
@@ -16,14 +17,18 @@ mod rollback;
 mod schedule;
 mod segments;
 mod space;
+mod stolen_secrets;
 
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{Differing, differing};
 pub use growth::{check_client_point, check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, partial_entry};
-pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
+pub use records::{
+    Pins, check_client_limit, known, list, pin_exists, pinned, pins, point, rolled_back, schedules,
+};
 pub use rollback::{restore_key, step};
 pub use schedule::{PointsDue, due};
 pub use segments::{ChangedSince, changed_key, forget_delete, needs_sweep, note_delete, sweep};
 pub use space::{PointSpace, kept_bytes, point_space};
+pub use stolen_secrets::check_stolen_secrets;

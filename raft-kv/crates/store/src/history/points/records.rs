@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{PointOrigin, Revision, RollbackPoint, ScheduleStatus};
+use raft_kv_types::{KeyRange, PointOrigin, Revision, RollbackPoint, ScheduleStatus};
 
 use crate::apply::error::ApplyError;
 use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
@@ -17,7 +17,7 @@ pub(super) fn named_key(name: &str) -> Bytes {
     [NAMED, name.as_bytes()].concat().into()
 }
 
-/// The key that marks that a point with this name has this revision.
+/// The key that marks that a point with this name has this revision. The value is its prefix.
 pub(super) fn pin_key(revision: Revision, name: &str) -> Bytes {
     [PINS, &ordered(revision), name.as_bytes()].concat().into()
 }
@@ -60,30 +60,75 @@ pub fn schedules(view: &dyn StateView) -> Result<Vec<ScheduleStatus>, StorageFai
         .collect()
 }
 
-/// Returns the revisions of all points in ascending order, each once.
-pub fn pins(view: &dyn StateView) -> Result<Vec<Revision>, StorageFailure> {
-    let mut pins = Vec::new();
-    for pair in view.scan(Table::Points, PINS, Some(&prefix_end(PINS))) {
-        let (key, _) = pair?;
-        let revision = key
-            .get(PINS.len()..PINS.len() + 8)
-            .ok_or_else(|| damaged(Table::Points, "a key is too short"))?;
-        let revision = from_ordered(Table::Points, revision)?;
-        if pins.last() != Some(&revision) {
-            pins.push(revision);
-        }
-    }
-    Ok(pins)
+/// The revision that a rollback returns to, and its keys; `None` if it is rejected.
+pub fn rolled_back(
+    view: &dyn StateView,
+    name: &str,
+    prefix: Option<&Bytes>,
+) -> Result<Option<(Revision, KeyRange)>, StorageFailure> {
+    let target =
+        |point: RollbackPoint| Some((point.revision, KeyRange::prefix(point.common_prefix(prefix)?)));
+    Ok(point(view, name)?.and_then(target))
 }
 
-/// Whether a point has this revision.
-pub fn pin_exists(view: &dyn StateView, revision: Revision) -> Result<bool, StorageFailure> {
+/// The revisions of the points in ascending order, with the prefixes that they keep.
+#[derive(Clone, Debug, Default)]
+pub struct Pins(Vec<(Revision, Bytes)>);
+
+impl Pins {
+    /// The revisions of the points that keep a key. For the empty one, those that keep all keys.
+    pub fn of(&self, key: &[u8]) -> Vec<Revision> {
+        self.0.iter().filter(|(_, prefix)| key.starts_with(prefix)).map(|(pin, _)| *pin).collect()
+    }
+
+    /// The last of these.
+    pub fn newest_of(&self, key: &[u8]) -> Option<Revision> {
+        self.0.iter().rfind(|(_, prefix)| key.starts_with(prefix)).map(|(pin, _)| *pin)
+    }
+
+    /// The revisions of all points, each once.
+    pub fn revisions(&self) -> Vec<Revision> {
+        let mut all = Vec::from_iter(self.0.iter().map(|(pin, _)| *pin));
+        all.dedup();
+        all
+    }
+
+    pub fn insert(&mut self, revision: Revision, prefix: Bytes) {
+        let pin = (revision, prefix);
+        if let Err(at) = self.0.binary_search(&pin) {
+            self.0.insert(at, pin);
+        }
+    }
+
+    fn read(view: &dyn StateView, from: &[u8], to: &[u8]) -> Result<Self, StorageFailure> {
+        let mut pins = Self::default();
+        for pair in view.scan(Table::Points, from, Some(to)) {
+            let (key, prefix) = pair?;
+            let revision = key
+                .get(PINS.len()..PINS.len() + 8)
+                .ok_or_else(|| damaged(Table::Points, "a key is too short"))?;
+            pins.insert(from_ordered(Table::Points, revision)?, prefix);
+        }
+        Ok(pins)
+    }
+}
+
+/// Returns the revisions of all points.
+pub fn pins(view: &dyn StateView) -> Result<Pins, StorageFailure> {
+    Pins::read(view, PINS, &prefix_end(PINS))
+}
+
+/// Whether a point keeps all keys of a range at this revision.
+pub fn pin_exists(
+    view: &dyn StateView,
+    revision: Revision,
+    range: &KeyRange,
+) -> Result<bool, StorageFailure> {
     if revision <= 0 {
         return Ok(false);
     }
-    let from = pin_key(revision, "");
-    let to = pin_key(revision + 1, "");
-    Ok(view.scan(Table::Points, &from, Some(&to)).next().transpose()?.is_some())
+    let found = Pins::read(view, &pin_key(revision, ""), &pin_key(revision + 1, ""))?;
+    Ok(found.0.iter().any(|(_, prefix)| range.is_below(prefix)))
 }
 
 /// Whether a version that was created at `made` and ended at `end` is visible at one of `pins`.

@@ -10,11 +10,11 @@
 //! be applied or collected between the steps.
 
 use bytes::Bytes;
-use raft_kv_types::error::StorageFailure;
+use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Index, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint, RollbackResult,
-    point_range, undo_point_name,
+    Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint, RollbackResult,
+    undo_point_name,
 };
 
 use super::compare::{Differing, rewritten};
@@ -82,13 +82,20 @@ fn rollback_step(
     point: &RollbackPoint,
     partial_entry: &mut PartialEntry,
 ) -> Result<Option<RollbackResult>, ApplyError> {
-    let PointChange::Rollback { prefix, author, now, .. } = change else {
+    let PointChange::Rollback { prefix, secrets, author, now, .. } = change else {
         unreachable!("the caller passes only rollbacks");
     };
-    let range = point_range(prefix.as_ref());
+    let Some(prefix) = point.common_prefix(prefix.as_ref()) else {
+        return Err(Rejection::invalid(
+            "prefix",
+            "the point undoes a rollback of other keys, and has only those",
+        )
+        .into());
+    };
+    let range = KeyRange::prefix(prefix.clone());
     let before = batch.state.revision;
     // The keys that the rollback changes are those that changed since the point that undoes it.
-    batch.pin(before);
+    batch.pin(before, prefix.clone());
     let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
     let changed = ChangedSince::new(batch.view(), point.revision, &range, after)?;
     let (keys, mut more) = next_keys(batch, point.revision, changed)?;
@@ -97,7 +104,7 @@ fn rollback_step(
     for (at, (key, found)) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
-        if !found.are_equal(batch.view(), &key)? {
+        if !secrets.keeps(&key) && !found.are_equal(batch.view(), &key)? {
             if found.is_rolled_back() {
                 bytes += restore_key(batch, key, found)?;
             } else {
@@ -126,7 +133,7 @@ fn rollback_step(
         undo: None,
     };
     if partial_entry.events == 0 {
-        batch.repin(pins(batch.view())?);
+        batch.repin()?;
         return Ok(Some(done));
     }
     batch.seal_parts();
@@ -142,7 +149,7 @@ fn rollback_step(
         expires: Some(from_millis(*now) + UNDO_POINT_LIFETIME),
         author: author.clone(),
         comment: String::new(),
-        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.state.revision },
+        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.state.revision, prefix },
     };
     put_undo(batch, undo)?;
     Ok(Some(done))
@@ -192,10 +199,10 @@ fn find_changed(
     at: Revision,
     partial_entry: &mut PartialEntry,
 ) -> Result<bool, ApplyError> {
-    if pin_exists(batch.view(), at)? {
+    if pin_exists(batch.view(), at, &KeyRange::all())? {
         return Ok(true);
     }
-    let newer = pins(batch.view())?.into_iter().find(|pin| *pin > at);
+    let newer = pins(batch.view())?.of(b"").into_iter().find(|pin| *pin > at);
     let changed = at + 1..=newer.unwrap_or(batch.state.revision);
     let from = if partial_entry.place.is_empty() { log_key(at + 1, 0) } else { partial_entry.place.clone() };
     let mut found: Vec<Bytes> = Vec::new();

@@ -24,7 +24,7 @@ use raft_kv_types::{KeyRange, Revision};
 
 use super::compare::rewritten;
 use super::kept_changes::{self, Writes};
-use super::records::{period, pinned};
+use super::records::{Pins, period, pinned};
 use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
 use crate::limits::COMPACT_STEP_KEYS;
@@ -89,7 +89,7 @@ fn segment_of(key: &[u8]) -> Result<Revision, StorageFailure> {
     from_ordered(Table::Changed, key.get(1..9).ok_or_else(|| damaged(Table::Changed, "a key is too short"))?)
 }
 
-/// Marks the segment for sweeping, because the last point at this revision was removed.
+/// Marks the segment for sweeping, because no point at this revision keeps all keys any more.
 pub(super) fn mark_for_sweep(state: &mut Overlay, pin: Revision) {
     state.put(Table::Changed, sweep_mark_key(pin), &None::<Bytes>);
 }
@@ -191,28 +191,36 @@ pub fn needs_sweep(view: &dyn StateView) -> Result<bool, StorageFailure> {
 pub fn sweep(
     view: &dyn StateView,
     compacted: Revision,
-    pins: &[Revision],
+    points: &Pins,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
+    let pins = &points.revisions();
     let marks = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next();
     let Some((mark, swept)) = marks.transpose()? else {
         return Ok(kept_changes::remove_step(view, pins)?.map(|writes| (StateBatch { writes }, true)));
     };
     let segment = segment_of(&mark)?;
-    debug_assert!(!pins.contains(&segment), "a revision with a point is not marked for sweeping");
+    debug_assert!(
+        !points.of(b"").contains(&segment),
+        "a revision with a point for all keys is not marked for sweeping"
+    );
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
     let mut writes = Vec::new();
     let resumed = Bytes::from(swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat()));
     let spans = [SHORT_LIVED, KEYS]
         .map(|tag| (record_key(tag, segment, b"").max(resumed.clone()), record_key(tag, segment + 1, b"")));
     let spans = spans.iter().filter(|(from, to)| from < to);
-    for pair in spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))) {
-        if writes.len() >= COMPACT_STEP_KEYS {
+    for (count, pair) in spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))).enumerate() {
+        if writes.len().max(count) >= COMPACT_STEP_KEYS {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
         }
         let (record, _) = pair?;
-        sweep_key(view, compacted, pins, segment, &record.slice(9..), &mut writes)?;
-        writes.push((Table::Changed, record.clone(), None));
+        let key = &record[9..];
+        let own = points.of(key);
+        if !own.contains(&segment) {
+            sweep_key(view, compacted, &own, segment, key, &mut writes)?;
+            writes.push((Table::Changed, record.clone(), None));
+        }
         swept = Some(record);
     }
     writes.push((Table::Changed, mark.clone(), None));

@@ -29,7 +29,7 @@ pub struct PointSpace {
 pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
     let LiveUsage { peak, history, .. } = load_meta(view, meta::USED)?;
     let quota = load_meta::<Option<u64>>(view, meta::QUOTA)?.unwrap_or(DEFAULT_QUOTA_BYTES);
-    let pins = pins(view)?;
+    let pins = pins(view)?.revisions();
     Ok(PointSpace {
         limit: quota.max(peak).saturating_mul(POINT_BYTES_FACTOR).max(MIN_POINT_BYTES),
         at_most: peak.saturating_mul(pins.len() as u64),
@@ -49,8 +49,9 @@ pub fn kept_bytes(view: &dyn StateView, from: &[u8]) -> Result<(u64, Option<Byte
             return Ok((bytes, Some(key)));
         }
         let past: SupersededVersion = decode(Table::Past, value)?;
-        if pinned(&pins, past.stored.mod_revision, past.end) {
-            bytes += (unescape(&split_past(&key)?.0)?.len() + past.stored.value_len()) as u64;
+        let key = unescape(&split_past(&key)?.0)?;
+        if pinned(&pins.of(&key), past.stored.mod_revision, past.end) {
+            bytes += (key.len() + past.stored.value_len()) as u64;
         }
     }
     Ok((bytes, None))

@@ -100,7 +100,7 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
 }
 
 /// Works until `holds` is true.
-async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) -> bool) {
+pub async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) -> bool) {
     let work = async {
         while !holds(agent) {
             if let Ok(changes) = tokio::time::timeout(Duration::from_millis(20), agent.next()).await {

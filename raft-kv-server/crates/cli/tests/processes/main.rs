@@ -64,6 +64,7 @@ mod stolen_root_key;
 mod stolen_witness;
 mod tenants;
 mod theft;
+mod theft_settings;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;

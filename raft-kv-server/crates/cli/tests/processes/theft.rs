@@ -32,7 +32,7 @@ use crate::stolen_root_key::LegitimateClient;
 
 const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-fn now() -> String {
+pub fn now() -> String {
     OffsetDateTime::now_utc().format(&Rfc3339).unwrap()
 }
 

@@ -152,7 +152,10 @@ impl Model {
                 self.compacted = self.revision();
                 Ok(CommandResponse::Done)
             }
-            Command::MemberUpdate(_) | Command::Trust(_) | Command::Quota { .. } => unreachable!("not drawn"),
+            Command::MemberUpdate(_)
+            | Command::Trust(_)
+            | Command::ResetFence { .. }
+            | Command::Quota { .. } => unreachable!("not drawn"),
         }
     }
 

@@ -1,0 +1,147 @@
+//! The command after a theft, in settings among which every pair of features occurs.
+
+use std::fs;
+use std::process::Command;
+
+use raft_kv::certificates::ClusterToken;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{CreateTaskRequest, TaskRecord};
+use raft_kv_worker::{Agent, Config};
+use serde_json::json;
+
+use crate::agents::work_until;
+use crate::client_files::ClientFiles;
+use crate::custom_root::{CustomRoot, example};
+use crate::process::{
+    Member, command, command_on, free_address, json_lines, new_member, path_str, raft_kv, run, spawn,
+};
+use crate::theft::now;
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Feature {
+    ThreeMembers,
+    AsEtcd,
+    Archiver,
+    Signer,
+    Autolock,
+    Worker,
+}
+use Feature::*;
+
+const SETTINGS: [&[Feature]; 6] = [
+    &[],
+    &[ThreeMembers, AsEtcd, Archiver],
+    &[ThreeMembers, AsEtcd, Signer, Autolock],
+    &[ThreeMembers, Signer, Worker],
+    &[AsEtcd, Archiver, Autolock, Worker],
+    &[Archiver, Signer, Autolock, Worker],
+];
+
+fn first_member(as_etcd: bool) -> Command {
+    if !as_etcd {
+        return new_member("one", &[]);
+    }
+    let [peer, client] = [(); 2].map(|()| format!("https://{}", free_address()));
+    let mut start = command(&["etcd", "--name=one", "--auto-tls", &format!("--initial-cluster=one={peer}")]);
+    start.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+    start.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+    start.env("RAFT_KV_TOKEN", ClusterToken::generate().to_string());
+    start
+}
+
+fn take_back(setting: &[Feature]) {
+    eprintln!("{setting:?}");
+    let has = |feature| setting.contains(&feature);
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let path = |name: &str| path_str(&folder.join(name)).to_owned();
+    let mut start = first_member(has(AsEtcd));
+    let root = has(Signer).then(|| CustomRoot::new(folder.join("root"), &[&example("signer.sh")]));
+    let options = root.as_ref().map_or(Vec::new(), |root| root.with_signer(&[]));
+    if let Some(root) = &root {
+        let words = Vec::from_iter(options.iter().copied().skip(1).step_by(2));
+        fs::write(path("signer"), format!("exec {}", words.join(" "))).unwrap();
+        start.env("RAFT_KV_CA_CERT", root.file("chain.pem"));
+        start.env("RAFT_KV_EXTERNAL_SIGNER", "/bin/sh").env("RAFT_KV_EXTERNAL_SIGNER_ARG", path("signer"));
+    }
+    let one = Member::start_command(start, &folder.join("one")).unwrap();
+    let members = one.grow(if has(ThreeMembers) { 3 } else { 1 }, folder, &options);
+    let one = &members[0];
+    let stolen = ClientFiles::issue(one, "stolen", folder, &["--admin"]);
+    let scheduler = ClientFiles::issue(one, "scheduler", folder, &["--orchestrator"]);
+    let _renewing = spawn(scheduler.command(&one.addr, &["cert", "renew", "--watch"]));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut agent = has(Worker).then(|| {
+        let config = Config::new(folder.join("worker"), "worker").manager(&one.addr, one.etcd_addr());
+        runtime.block_on(Agent::start(config.token(one.token_for("worker")))).unwrap()
+    });
+    one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old").assert_success();
+    one.put("k", "good");
+    one.cli(&["rollback", "point", "create", "nightly"]).assert_success();
+    let since = now();
+    one.put("k", "bad");
+    let task = TaskRecord { id: "spy".into(), service: "web".into(), desired: 512, ..TaskRecord::default() };
+    let request = CreateTaskRequest { task: Some(task), ..CreateTaskRequest::default() };
+    runtime.block_on(async { TasksClient::new(stolen.channel(&[one])).create(request).await }).unwrap();
+    if has(Autolock) {
+        one.cli(&["autolock", "on", "--out", &path("old-unlock-key")]).assert_success();
+    }
+    let operator = |words: &[&str]| {
+        let mut command = command_on(&one.data_dir, words);
+        let key = fs::read_to_string(path("unlock-key")).or(fs::read_to_string(path("old-unlock-key")));
+        command.envs(key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key.trim())));
+        command
+    };
+    let cli = |words: &[&str]| run(operator(words), b"new");
+    raft_kv(&["backup", "key", &path("old-key")]).assert_success();
+    let archiver = has(Archiver).then(|| {
+        let mut archiver = spawn(operator(&[
+            "backup",
+            "archive",
+            &path("archive"),
+            "--key-file",
+            &path("old-key"),
+            "--every=1s",
+        ]));
+        archiver.next_json().unwrap();
+        archiver
+    });
+    let mut work = |until: &dyn Fn(&Agent) -> bool| {
+        if let Some(agent) = &mut agent {
+            runtime.block_on(work_until("the worker goes on", agent, until));
+        }
+    };
+    work(&|agent| agent.manager().is_some());
+
+    let theft = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", &path("unlock-key")];
+    if has(Signer) {
+        fs::rename(path("signer"), path("away")).unwrap();
+        assert_ne!(cli(&theft).code, Some(0));
+        stolen.cli(&one.addr, &["get", "k"]).assert_success();
+        fs::rename(path("away"), path("signer")).unwrap();
+    }
+    let theft = operator(&theft);
+    let theft = std::thread::spawn(|| run(theft, &[]));
+    work(&|_| theft.is_finished());
+    let report = json_lines(&theft.join().unwrap()).pop().unwrap();
+    assert_eq!((&report["tasks"], &report["orchestrators"]), (&json!(["spy"]), &json!(["scheduler"])));
+    work(&|agent| agent.manager().is_some());
+    assert_ne!(stolen.cli(&one.addr, &["get", "k", "--timeout=1s"]).code, Some(0));
+
+    if let Some(archiver) = archiver {
+        archiver.finish().unwrap().assert_fails(1, &["raft-kv backup key"]);
+    }
+    cli(&["backup", "create", &path("backup"), "--key-file", &path("old-key")]).assert_fails(1, &["a thief"]);
+    raft_kv(&["backup", "key", &path("key")]).assert_success();
+    cli(&["backup", "create", &path("backup"), "--key-file", &path("key")]).assert_success();
+
+    cli(&["state", "update", "secret", "db", "--spec", "-", "--label", "a=b"]).assert_success();
+    cli(&["rollback", "to", "nightly"]).assert_fails(1, &["theft: db;"]);
+    assert_eq!(cli(&["rollback", "to", "nightly", "--keep-secrets"]).json()["events"], 1);
+    assert_eq!(cli(&["rollback", "to", "nightly", "--revert-secrets"]).json()["events"], 2);
+}
+
+#[test]
+fn the_cluster_is_taken_back_with_each_pair_of_features() {
+    SETTINGS.into_iter().for_each(take_back);
+}

@@ -20,8 +20,10 @@ use crate::limits::MAX_DATABASE_FILES;
 /// - Where a record is inserted in memory: the search begins at the previous one, because a flush
 ///   writes the keys of a table in order. All keys share this position, because all have the same
 ///   prefix of no bytes.
+/// - A fast compression, which a block keeps only if it saves a third. Each read that misses the cache pays for it.
 const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
-     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0";
+     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
+     compression_opts={level=-1;max_compressed_bytes_per_kb=683}";
 
 /// A table may have this many more files on level 0 than begin a compaction, before writes slow down.
 const SPARE_FILES: i32 = 16;
@@ -161,19 +163,21 @@ impl DatabaseSetup {
         }
         let mut options = Options::default();
         options.set_block_based_table_factory(&blocks);
-        // Level 0 and the level after it are rewritten soon, so speed matters there.
-        let mut levels = [DBCompressionType::Zstd; 7];
-        levels[..2].fill(DBCompressionType::None);
-        options.set_compression_per_level(&levels);
-        options.set_compression_options(-14, 1, 0, 0);
-        options.set_bottommost_compression_type(DBCompressionType::Zstd);
-        options.set_bottommost_compression_options(-14, 1, 0, 0, true);
+        if table == Table::Values {
+            // A file moves to the next level unchanged only if both have the same compression.
+            options.set_compression_type(DBCompressionType::None);
+        } else {
+            // Level 0 and the level after it are rewritten soon, so speed matters there.
+            let mut levels = [DBCompressionType::Zstd; 7];
+            levels[..2].fill(DBCompressionType::None);
+            options.set_compression_per_level(&levels);
+            // Compaction of history removes long runs of keys at the start of a table. Without this,
+            // every scan from the start would step over the removed keys.
+            options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+        }
         // A flush passes all writes to RocksDB at once. It should not divide them among files.
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_level_compaction_dynamic_level_bytes(true);
-        // Compaction of history removes long runs of keys at the start of a table. Without this,
-        // every scan from the start would step over the removed keys.
-        options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
         let limit = compaction_trigger(table) + SPARE_FILES + DELAYED_FILES;
         options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
         options.set_level_zero_slowdown_writes_trigger(limit);

@@ -27,7 +27,7 @@ use crate::quota::live_usage::LiveUsage;
 use crate::quota::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
 use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
-    log_key, meta, past_key,
+    log_key, meta, past_key, value_key,
 };
 use crate::tables::{StateBatch, StateView, Table};
 use crate::{lease, mutation};
@@ -301,7 +301,7 @@ impl<'a> ApplyBatch<'a> {
         let prev = before.map(|before| self.supersede(&key, before)).transpose()?;
         self.overlay.put(Table::Live, key.clone(), &stored);
         if matches!(stored.value, StoredValue::Separate(_)) {
-            self.overlay.write(Table::Values, past_key(&key, next), Some(value.clone()));
+            self.overlay.write(Table::Values, value_key(&key, next), Some(value.clone()));
         }
         let kv = KeyValue { value, ..stored.without_value(key) };
         self.open.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });

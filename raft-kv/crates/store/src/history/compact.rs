@@ -19,10 +19,7 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::tables::format::{
-    ChangeRecord, LogRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, meta,
-    past_key, split_log,
-};
+use crate::tables::format::{LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key};
 use crate::tables::{StateBatch, StateView, Table};
 
 /// The compacted revision before the first compaction. As in etcd, revision 0 can still be
@@ -134,7 +131,10 @@ fn collect_revisions(
             at += 1;
             let pins = &pins.of(&change.key);
             if change.superseded != 0 && !pinned(pins, change.superseded, *changed) {
-                remove_version(view, change, &mut writes)?;
+                writes.push((Table::Past, past_key(&change.key, change.superseded), None));
+                if !change.inline {
+                    writes.push((Table::Values, value_key(&change.key, change.superseded), None));
+                }
             }
             if !pins.is_empty()
                 && let Some(by) = record.attribution(*changed)
@@ -146,7 +146,7 @@ fn collect_revisions(
                 forget_delete(view, pins, &change.key, *changed, &mut writes)?;
             }
             if mutation!(CollectLiveValue) {
-                writes.push((Table::Values, past_key(&change.key, *changed), None));
+                writes.push((Table::Values, value_key(&change.key, *changed), None));
             }
             if mutation!(CompactNewestVersion) {
                 writes.push((Table::Past, past_key(&change.key, *changed), None));
@@ -173,21 +173,4 @@ fn collect_revisions(
     }
     writes.push((Table::Meta, Bytes::from_static(meta::COLLECTED), Some(mark.to_bytes())));
     Ok(Some((StateBatch { writes }, more)))
-}
-
-/// Removes the version that a change superseded, and its value if that is stored separately.
-fn remove_version(
-    view: &dyn StateView,
-    change: &ChangeRecord,
-    writes: &mut Vec<(Table, Bytes, Option<Bytes>)>,
-) -> Result<(), StorageFailure> {
-    let key = past_key(&change.key, change.superseded);
-    if !change.inline {
-        let past: Option<SupersededVersion> = load(view, Table::Past, &key)?;
-        if past.is_some_and(|past| matches!(past.stored.value, StoredValue::Separate(_))) {
-            writes.push((Table::Values, key.clone(), None));
-        }
-    }
-    writes.push((Table::Past, key, None));
-    Ok(())
 }

@@ -7,7 +7,6 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Revision, SnapshotMeta};
 
-use super::value_reader::ValueReader;
 use crate::history::points::{pinned, pins};
 use crate::mutation;
 use crate::tables::format::{
@@ -79,7 +78,6 @@ pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Re
     });
     let mut live = live.peekable();
     let mut past = past.peekable();
-    let mut values = ValueReader::new(view);
     let mut sum = ChecksumBuilder::default();
     loop {
         let first = match (live.peek(), past.peek()) {
@@ -98,7 +96,7 @@ pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Re
         for number in [stored.create_revision, stored.mod_revision, stored.version, stored.lease, end] {
             sum.add(&number.to_le_bytes());
         }
-        sum.add(&values.value(&unescape(&split_past(&key)?.0)?, &stored)?);
+        sum.add(&stored.value(view, &unescape(&split_past(&key)?.0)?)?);
     }
 }
 

@@ -7,7 +7,6 @@ pub(crate) mod range;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod txn_conflicts;
-pub(crate) mod value_reader;
 pub(crate) mod versions;
 mod writes;
 

@@ -15,13 +15,12 @@ use raft_kv_types::{
 };
 
 use super::count_cache::range_after;
-use super::value_reader::ValueReader;
 use super::versions::{count, version_at, versions};
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::{RequestBudget, response_size, too_large};
 use crate::history::points::pin_exists;
 use crate::limits::MAX_RANGE_BYTES;
-use crate::tables::format::{BorrowedValue, VersionRecord, borrow_version};
+use crate::tables::format::{BorrowedValue, VersionRecord, borrow_version, separate_value};
 use crate::tables::{StateView, Table};
 
 /// A sum over the keys that match a range request.
@@ -130,7 +129,6 @@ pub fn collect<K: KeyCollector>(
         return Ok(RangeResponse { kvs, more: false, count: 1 });
     }
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let mut values = ValueReader::new(view);
     let mut found = 0;
     let mut bytes = 0_usize;
     let mut add = |key: &[u8], record: &[u8]| -> Result<(), ApplyError> {
@@ -140,7 +138,7 @@ pub fn collect<K: KeyCollector>(
             _ if request.keys_only => &[],
             BorrowedValue::Inline(value) => value,
             BorrowedValue::Separate(bytes) => {
-                separate = values.separate(key, kv.mod_revision, bytes)?;
+                separate = separate_value(view, key, kv.mod_revision, bytes)?;
                 &separate[..]
             }
         };
@@ -183,13 +181,12 @@ pub fn page(
 ) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
     let mut kvs: Vec<KeyValue> = Vec::new();
     let mut taken = 0;
-    let mut values = ValueReader::new(view);
     for pair in versions(view, &request.range, at) {
         let (key, stored) = pair?;
         if kvs.len() >= keys || taken >= bytes {
             return Ok((kvs, true));
         }
-        let value = if request.keys_only { Bytes::new() } else { values.value(&key, &stored)? };
+        let value = if request.keys_only { Bytes::new() } else { stored.value(view, &key)? };
         let kv = KeyValue { value, ..stored.without_value(key) };
         taken += response_size(kv.key.len(), kv.value.len());
         kvs.push(kv);
@@ -317,14 +314,13 @@ impl<'a> RangeCollector<'a> {
     /// Returns the response. Values are read only now, so only for keys in the response.
     fn finish(mut self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
         self.cut();
-        let mut values = ValueReader::new(view);
         let response = |one: Candidate| match self.request {
             RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
             RangeRequest { sort_target: SortTarget::Value, .. } => {
                 Ok(KeyValue { value: one.value, ..one.stored.without_value(one.key) })
             }
             _ => {
-                let value = values.value(&one.key, &one.stored)?;
+                let value = one.stored.value(view, &one.key)?;
                 Ok(KeyValue { value, ..one.stored.without_value(one.key) })
             }
         };

@@ -18,7 +18,7 @@ use crate::limits::{MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_VALUE_BYTES, MIN_LEASE_TTL
 use crate::machine::PreparedBatch;
 use crate::tables::format::{
     ChangeRecord, LeaseRecord, LogRecord, StoredValue, VersionRecord, attached_key, decode, lease_key, load,
-    log_key, past_key,
+    log_key, value_key,
 };
 use crate::tables::{STORE, StateBatch, StateStore, Table};
 use crate::{ApplyOutput, StateMachine, auth, lease};
@@ -99,7 +99,7 @@ impl<S: StateStore> Import<S> {
             value: StoredValue::place(&value),
         };
         if matches!(stored.value, StoredValue::Separate(_)) {
-            batch.writes.push((Table::Values, past_key(&key, mod_revision), Some(value)));
+            batch.writes.push((Table::Values, value_key(&key, mod_revision), Some(value)));
         }
         batch.writes.push((Table::Live, key, Some(stored.to_bytes())));
         self.machine.store.write(batch)
@@ -119,7 +119,7 @@ impl<S: StateStore> Import<S> {
         }
         let old = self.machine.store.view(|view| load::<VersionRecord>(view, Table::Live, key))?;
         let separate = old.filter(|old| matches!(old.value, StoredValue::Separate(_)));
-        let removal = separate.map(|old| (Table::Values, past_key(key, old.mod_revision), None));
+        let removal = separate.map(|old| (Table::Values, value_key(key, old.mod_revision), None));
         Ok(StateBatch { writes: removal.into_iter().collect() })
     }
 

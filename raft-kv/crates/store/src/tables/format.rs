@@ -159,11 +159,10 @@ impl VersionRecord {
 
     /// Returns the value, reading it if it is stored separately.
     pub fn value(&self, view: &dyn StateView, key: &[u8]) -> Result<Bytes, StorageFailure> {
-        let bytes = match &self.value {
-            StoredValue::Inline(value) => return Ok(value.clone()),
-            StoredValue::Separate(bytes) => *bytes,
-        };
-        check_value(view.get(Table::Values, &past_key(key, self.mod_revision))?, bytes)
+        match &self.value {
+            StoredValue::Inline(value) => Ok(value.clone()),
+            StoredValue::Separate(bytes) => separate_value(view, key, self.mod_revision, *bytes),
+        }
     }
 
     /// Returns the version with its key but an empty value, without reading anything.
@@ -225,8 +224,13 @@ pub fn borrow_version<'a>(
 
 /// Returns a separately stored value, or an error if it is missing or its length differs from the
 /// record.
-pub fn check_value(found: Option<Bytes>, bytes: u64) -> Result<Bytes, StorageFailure> {
-    match found {
+pub fn separate_value(
+    view: &dyn StateView,
+    key: &[u8],
+    revision: Revision,
+    bytes: u64,
+) -> Result<Bytes, StorageFailure> {
+    match view.get(Table::Values, &value_key(key, revision))? {
         Some(value) if value.len() as u64 == bytes => Ok(value),
         Some(_) => Err(damaged(Table::Values, "the length of a value differs from its record")),
         None => Err(damaged(Table::Values, "a readable value is missing")),
@@ -426,7 +430,13 @@ pub fn escape(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The key in [`Table::Past`] and [`Table::Values`] for the version of `key` created at `revision`.
+/// The key in [`Table::Values`] for the version of `key` created at `revision`. New values come last, so their files need
+/// not be merged with older ones.
+pub fn value_key(key: &[u8], revision: Revision) -> Bytes {
+    [&revision.to_be_bytes(), key].concat().into()
+}
+
+/// The key in [`Table::Past`] for the version of `key` created at `revision`.
 /// Newer versions come first, so one seek to (key, R) finds the newest version created at or before
 /// R.
 pub fn past_key(key: &[u8], revision: Revision) -> Bytes {

@@ -39,7 +39,7 @@ pub enum Table {
     Trust,
     /// Client ID → the response to its last request.
     Retries,
-    /// (User key, mod revision) → a value that is too large for the record of its version, which is
+    /// (Mod revision, user key) → a value that is too large for the record of its version, which is
     /// in `Live` or `Past`.
     Values,
     /// Rollback points and their schedules, each with its own key.

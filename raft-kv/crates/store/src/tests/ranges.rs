@@ -9,8 +9,8 @@ use proptest::test_runner::TestCaseError;
 
 use super::*;
 use crate::history::compact;
+use crate::kv::count_cache;
 use crate::kv::count_cache::CountCache;
-use crate::kv::{count_cache, value_reader};
 use crate::mutation::{self, with};
 
 /// A view that counts the reads through it: lookups by key, and pairs returned by scans.
@@ -65,11 +65,8 @@ impl ReadCounts {
         (of(&self.gets), of(&self.pairs))
     }
 
-    /// Whether about `keys` values were read. A scan also reads the one older value that each key
-    /// of [`hundred`] has.
     fn reads_values_of(&self, keys: usize) -> bool {
-        let (gets, pairs) = self.of(Table::Values);
-        (keys..=2 * keys).contains(&(gets + pairs))
+        self.of(Table::Values) == (keys, 0)
     }
 }
 
@@ -128,32 +125,6 @@ fn only_returned_values_are_read() {
         let ((_, answer), cost) = cost(&bench, |view| read::txn_read_only(view, &request).unwrap().unwrap());
         assert!(answer.succeeded);
         assert!(cost.reads_values_of(expect), "{request:?}: {:?}", cost.of(Table::Values));
-    }
-}
-
-/// Reads adjacent keys, keys with gaps, keys with many older values, and inline values, in order.
-#[test]
-fn values_read_in_order_equal_single_lookups() {
-    let mut bench = Bench::new();
-    for number in 0..200 {
-        let puts = if number % 50 == 17 { 9 } else { 1 + number % 2 };
-        for put in 0..puts {
-            let text = format!("{number}/{put}/");
-            let value = if number % 7 == 3 { text } else { long(&text) };
-            bench.put(&key_of(number), &value).unwrap();
-        }
-    }
-    for step in [1, 2, 3, 6, 20] {
-        bench.view(|view| {
-            let mut values = value_reader::ValueReader::new(view);
-            for number in (0..200).step_by(step) {
-                let key = key_of(number);
-                let stored: format::VersionRecord =
-                    format::load(view, Table::Live, key.as_bytes()).unwrap().unwrap();
-                let one = stored.value(view, key.as_bytes()).unwrap();
-                assert_eq!(values.value(key.as_bytes(), &stored).unwrap(), one, "{number} by {step}");
-            }
-        });
     }
 }
 
@@ -241,7 +212,7 @@ fn an_overwrite_does_not_move_the_old_value() {
 }
 
 #[test]
-fn compaction_does_not_read_small_values() {
+fn compaction_reads_no_versions() {
     let mut bench = Bench::new();
     for value in ["a", "b", long("c").as_str(), "d"] {
         bench.put("k", value).unwrap();
@@ -250,7 +221,7 @@ fn compaction_does_not_read_small_values() {
     bench.ask(Command::Compact { revision }).unwrap();
     let (removed, cost) = cost(&bench, |view| compact::step(view, revision).unwrap());
     assert!(removed.is_some());
-    assert_eq!(cost.of(Table::Past), (1, 0), "only the version with the large value is read");
+    assert_eq!(cost.of(Table::Past), (0, 0));
     bench.collect_all();
     for table in [Table::Past, Table::Values] {
         assert_eq!(bench.records(table), 0, "{table:?}");
@@ -451,7 +422,7 @@ fn a_changed_value_changes_the_checksum() {
     let bench = hundred();
     let hash = || bench.view(|view| read::hash_kv(view, 0)).unwrap().unwrap().hash;
     let before = hash();
-    let key = format::past_key(b"k050", 152);
+    let key = format::value_key(b"k050", 152);
     let write = |value: &str| StateBatch { writes: vec![(Table::Values, key.clone(), Some(bytes(value)))] };
     bench.machine.store().write(write(&long("q"))).unwrap();
     assert_ne!(hash(), before);

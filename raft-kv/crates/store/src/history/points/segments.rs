@@ -29,7 +29,9 @@ use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::tables::format::{StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered};
+use crate::tables::format::{
+    StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered, value_key,
+};
 use crate::tables::{Pairs, StateBatch, StateView, Table};
 
 /// The tag of keys in segments, followed by the revision and the changed key.
@@ -245,7 +247,7 @@ fn sweep_key(
         && !pinned(pins, superseded.stored.mod_revision, superseded.end)
     {
         if matches!(superseded.stored.value, StoredValue::Separate(_)) {
-            writes.push((Table::Values, past.clone(), None));
+            writes.push((Table::Values, value_key(key, superseded.stored.mod_revision), None));
         }
         writes.push((Table::Past, past, None));
     }

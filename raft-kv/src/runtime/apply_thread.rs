@@ -274,6 +274,7 @@ impl ApplyStage {
             return Ok(());
         }
         let begun = Instant::now();
+        self.applier.want_previous(self.watches.lock().hub.wants_previous());
         let mut in_progress = self.applier.begin(entries);
         let mut batch_begun = begun;
         while self.applier.advance(&mut in_progress, || batch_begun.elapsed() < MAX_BATCH_TIME)? {

@@ -151,3 +151,17 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_a_feed_and_an_archive(
     assert_eq!(client.rollback("point", None).await.unwrap().1.compared, 0);
     shut_down(nodes).await;
 }
+
+#[tokio::test]
+async fn a_later_watcher_gets_previous_values_that_nobody_wanted() {
+    let folder = tempfile::tempdir().unwrap();
+    let nodes = super::support::cluster(folder.path(), &["a"]).await;
+    let client = nodes[0].client();
+    client.put("k", vec![1; 2000]).await.unwrap();
+    let start_revision = client.put("k", "new").await.unwrap();
+    let range = crate::KeyRange::key("k");
+    let request = crate::WatchRequest { range, start_revision, prev_kv: true, ..Default::default() };
+    let batch = client.watch(request).await.unwrap().next().await.unwrap();
+    let Some(crate::WatchBatch::Changes(changes)) = batch else { panic!("{batch:?}") };
+    assert_eq!(changes[0].events[0].prev.as_ref().unwrap().value, vec![1; 2000]);
+}

@@ -120,6 +120,13 @@ impl<S: StateStore> Applier<S> {
         Ok(Self { store, machine, space_low, me, boot, step_keys: ROLLBACK_STEP_KEYS, journal })
     }
 
+    /// See [`StateMachine::want_previous`].
+    pub fn want_previous(&mut self, is_wanted: bool) {
+        if let Some(machine) = &mut self.machine {
+            machine.want_previous(is_wanted);
+        }
+    }
+
     /// The recent changes that archivers need besides those of keys.
     pub fn journal(&self) -> &Journal {
         &self.journal

@@ -109,6 +109,11 @@ impl<S: StateStore> StateMachine<S> {
         self
     }
 
+    /// Sets whether the events of puts have the previous version even if that needs another read. By default they do.
+    pub fn want_previous(&mut self, is_wanted: bool) {
+        self.options.wants_previous = is_wanted;
+    }
+
     /// Sets the run of this member whose clients wait for responses. The ranges in a transaction
     /// are read only for their requests. By default there are none, for example while a log is
     /// replayed.

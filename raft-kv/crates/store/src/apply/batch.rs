@@ -55,7 +55,8 @@ pub struct ApplyOutput {
     /// One result for each proposal, in order, including membership changes that a request waits
     /// for.
     pub outcomes: Vec<ProposalResult>,
-    /// The new revisions in ascending order. Every event contains the previous version of its key.
+    /// The new revisions in ascending order. Every event contains the previous version of its key, unless
+    /// nobody [wants it](crate::StateMachine::want_previous).
     pub changes: Vec<RevisionEvents>,
     /// Whether the members or their records changed.
     pub members_changed: bool,
@@ -148,11 +149,13 @@ pub struct ApplyOptions {
     pub step_keys: usize,
     /// The member and the run whose requests get the results of their ranges.
     pub clients: Option<(NodeId, u64)>,
+    /// Whether the event of a put has the previous version even if its value must be read.
+    pub wants_previous: bool,
 }
 
 impl Default for ApplyOptions {
     fn default() -> Self {
-        Self { step_keys: crate::limits::ROLLBACK_STEP_KEYS, clients: None }
+        Self { step_keys: crate::limits::ROLLBACK_STEP_KEYS, clients: None, wants_previous: true }
     }
 }
 
@@ -260,15 +263,14 @@ impl<'a> ApplyBatch<'a> {
         load(&self.overlay, Table::Live, key)
     }
 
-    /// Writes `key` in the revision in progress. `before` is the current version, which is returned
-    /// with its value.
+    /// Writes `key` in the revision in progress. `before` is the current version.
     pub fn put(
         &mut self,
         key: Bytes,
         value: Bytes,
         lease: LeaseId,
         before: Option<VersionRecord>,
-    ) -> Result<Option<KeyValue>, StorageFailure> {
+    ) -> Result<(), StorageFailure> {
         let next = self.next();
         let stored = VersionRecord {
             create_revision: before.as_ref().map_or(next, |before| before.create_revision),
@@ -298,14 +300,18 @@ impl<'a> ApplyBatch<'a> {
         if lease != 0 && lease_before != lease {
             self.overlay.write(Table::Attached, attached_key(lease, &key), Some(Bytes::new()));
         }
-        let prev = before.map(|before| self.supersede(&key, before)).transpose()?;
+        let prev = before
+            .map(|before| self.supersede(&key, before))
+            .filter(|before| self.options.wants_previous || matches!(before.value, StoredValue::Inline(_)))
+            .map(|before| before.load(&self.overlay, key.clone()))
+            .transpose()?;
         self.overlay.put(Table::Live, key.clone(), &stored);
         if matches!(stored.value, StoredValue::Separate(_)) {
             self.overlay.write(Table::Values, value_key(&key, next), Some(value.clone()));
         }
         let kv = KeyValue { value, ..stored.without_value(key) };
-        self.open.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
-        Ok(prev)
+        self.open.events.push(Event { kind: EventKind::Put, kv, prev });
+        Ok(())
     }
 
     /// Deletes `key` in the revision in progress. `before` is the current version, which is
@@ -328,23 +334,21 @@ impl<'a> ApplyBatch<'a> {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
         }
-        let prev = self.supersede(&key, before)?;
+        let prev = self.supersede(&key, before).load(&self.overlay, key.clone())?;
         self.overlay.remove(Table::Live, key.clone());
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
         self.open.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
         Ok(prev)
     }
 
-    /// Moves the record of a version to the `Past` table. A separately stored value stays where it
-    /// is. The value is read anyway, because watchers receive the previous version.
-    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
+    /// Moves the record of a version to the `Past` table. A separately stored value stays where it is.
+    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> VersionRecord {
         let end = self.next();
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
-        let prev = past.stored.load(&self.overlay, key.clone())?;
-        self.value_bytes += prev.value.len();
-        Ok(prev)
+        self.value_bytes += past.stored.value_len();
+        past.stored
     }
 
     /// Combines the changes since the last call into one revision, if there are any.

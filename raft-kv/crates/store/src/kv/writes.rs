@@ -57,7 +57,9 @@ pub fn put(
         let same = before.as_ref().filter(|before| before.lease == lease);
         lease::check_lease_size(batch, lease, &request.key, value.len(), same.map(VersionRecord::value_len))?;
     }
-    let prev = batch.put(request.key.clone(), value, lease, before)?.filter(|_| request.prev_kv);
+    let wanted = before.as_ref().filter(|_| request.prev_kv);
+    let prev = wanted.map(|before| before.load(batch.view(), request.key.clone())).transpose()?;
+    batch.put(request.key.clone(), value, lease, before)?;
     if let Some(prev) = &prev {
         budget.take_previous(prev.key.len(), prev.value.len())?;
     }

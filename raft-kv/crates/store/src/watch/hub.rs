@@ -59,6 +59,10 @@ pub struct WatchHub {
     /// The watchers that match the large revision being published, if there is one.
     large: Option<BTreeSet<WatcherId>>,
     next: WatcherId,
+    /// The number of watchers that get previous versions.
+    with_previous: usize,
+    /// The last revision that was published without one. These watchers read up to it from the history.
+    lacks_previous: Revision,
 }
 
 #[derive(Debug)]
@@ -113,12 +117,19 @@ impl WatchHub {
             index: WatcherIndex::default(),
             large: None,
             next: 1,
+            with_previous: 0,
+            lacks_previous: 0,
         }
     }
 
     /// The newest published revision.
     pub fn head(&self) -> Revision {
         self.ring.head()
+    }
+
+    /// Whether events should be published with the previous versions of their keys.
+    pub fn wants_previous(&self) -> bool {
+        self.with_previous > 0
     }
 
     /// The number of watchers.
@@ -138,6 +149,9 @@ impl WatchHub {
         let mut woken = Vec::new();
         for change in changes {
             for event in &change.events {
+                if event.prev.is_none() && event.kv.version > 1 {
+                    self.lacks_previous = change.revision;
+                }
                 self.index.holding(&event.kv.key, |id| {
                     let watcher = self.watchers.get_mut(&id).expect("matched watchers exist");
                     if watcher.state == WatcherState::Synced && watcher.wants(change.revision, event) {
@@ -242,6 +256,7 @@ impl WatchHub {
         };
         let id = self.next;
         self.next += 1;
+        self.with_previous += usize::from(watcher.request.prev_kv);
         self.index.add(&watcher.request.range, id);
         self.watchers.insert(id, watcher);
         if let Some(concerned) = &mut self.large {
@@ -273,6 +288,7 @@ impl WatchHub {
     /// Removes a watcher. Unknown ones are ignored.
     pub fn remove(&mut self, id: WatcherId) {
         if let Some(watcher) = self.watchers.remove(&id) {
+            self.with_previous -= usize::from(watcher.request.prev_kv);
             self.index.remove(&watcher.request.range, id);
         }
     }
@@ -287,7 +303,7 @@ impl WatchHub {
             return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
         }
         let WatcherState::Unsynced { mut next, .. } = watcher.state else { return WatchPoll::Idle };
-        let floor = self.ring.floor();
+        let floor = self.ring.floor().max(if watcher.request.prev_kv { self.lacks_previous } else { 0 });
         if next <= floor && mutation!(SkipEvictedEvents) {
             next = floor + 1;
         }

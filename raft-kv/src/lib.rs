@@ -80,6 +80,7 @@ mod text;
 pub use bytes::Bytes;
 pub use client::{Client, Events, LocalMember, Watch};
 pub use member::config::{Config, Tuning};
+pub use member::memory::Memory;
 pub use member::start_error::StartError;
 pub use raft_kv_net::pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;

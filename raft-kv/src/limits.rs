@@ -279,6 +279,10 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub const WAITING_REQUEST_BYTES: usize = 2 * 1024;
 /// Maximum size of received frames that wait for the Raft thread, in bytes.
 pub const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;
+/// Default memory of a member, in bytes. With less, the limits for requests and responses in progress shrink.
+pub const DEFAULT_MEMORY_BYTES: u64 = 4 * 1024 * 1024 * 1024;
+/// Minimum memory of a member, in bytes.
+pub const MIN_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
 
 const _: () = {
     // The largest part of a streamed range is a short read, and so is the check of a transaction.

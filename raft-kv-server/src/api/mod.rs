@@ -140,7 +140,8 @@ impl EtcdApi {
     /// The context for the services of the member that `client` belongs to.
     pub fn new(client: LocalMember, cluster: ClusterId, member: NodeId) -> Self {
         let leadership = client.leadership();
-        let budget = ResponseBudget::shared(MAX_PENDING_RESPONSE_BYTES, MAX_PENDING_RESPONSE_BYTES / 2);
+        let response_bytes = client.memory().budget(MAX_PENDING_RESPONSE_BYTES);
+        let budget = ResponseBudget::shared(response_bytes, response_bytes / 2);
         let watch_progress_interval = WATCH_PROGRESS_INTERVAL;
         let metrics = Arc::new(Metrics::new());
         let options = ApiOptions::default();

@@ -245,6 +245,8 @@ impl ListenerBuilder {
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
+        let memory = etcd.own_client().memory();
+        let request_bytes = memory.budget(limits::MAX_OPEN_REQUEST_BYTES);
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
             acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"], &policy)),
@@ -261,9 +263,9 @@ impl ListenerBuilder {
             stage: stage.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),
-            requests: RequestBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
-            worker_requests: RequestBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
-            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
+            requests: RequestBudget::new(request_bytes, request_bytes / 8),
+            worker_requests: RequestBudget::new(memory.budget(limits::MAX_WORKER_REQUEST_BYTES), 0),
+            windows: FairBudget::new(memory.budget(limits::MAX_UNREAD_BYTES), 0),
             known: KnownSources::default(),
             handshakes: HandshakeQueue::new(max_connections),
             exhausted: Notify::new(),

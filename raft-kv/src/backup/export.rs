@@ -26,6 +26,7 @@ use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
 use crate::member::config::{Tuning, state_options};
 use crate::member::files::{make_folder, remove_folder};
+use crate::member::memory::Memory;
 use crate::member::start_error::StartError;
 
 /// The number of keys that are read at once, and their size in bytes.
@@ -146,7 +147,10 @@ impl<'a> Export<'a> {
         let mut summary =
             ExportSummary { revision: read::current_revision(view)?, ..ExportSummary::default() };
         let users_and_roles = users_and_roles(view, keyring, &mut summary.lost_passwords)?;
-        let sorted = StateDb::open(scratch, state_options(&Tuning::default().block_cache_bytes(PAGE_BYTES)))?;
+        let sorted = StateDb::open(
+            scratch,
+            state_options(&Tuning::default().memory(Memory(crate::limits::MIN_MEMORY_BYTES))),
+        )?;
         let mut request = RangeRequest::new(KeyRange::all());
         let mut last = Bytes::new();
         while is_wanted() {

@@ -24,6 +24,7 @@ use super::client::{Client, ClientBackend};
 use super::opaque::Opaque;
 use super::weak_service::WeakService;
 use crate::member::background_tasks::BackgroundTasks;
+use crate::member::memory::Memory;
 use crate::member::metrics::MemberMetrics;
 use crate::service::node::Node;
 use crate::service::origin::RequestOrigin;
@@ -257,6 +258,11 @@ impl LocalMember {
         self.here.auth_changes()
     }
 
+    /// The memory of this member, from which a server sizes its budgets. The default once it has stopped.
+    pub fn memory(&self) -> Memory {
+        self.here.service().map_or_else(|_| Memory::default(), |service| service.memory)
+    }
+
     /// Role, term and leader, as they change: see [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
@@ -350,7 +356,11 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
     }
 
-    pub(crate) fn controllers(&self) -> Result<Vec<raft_kv_orchestration::ControllerStatus>, Error> {
+    /// What the controllers of this member have measured.
+    ///
+    /// # Errors
+    /// [`Error::Stopped`].
+    pub fn controllers(&self) -> Result<Vec<raft_kv_orchestration::ControllerStatus>, Error> {
         Ok(self.here.service()?.member.controller_statuses())
     }
 

@@ -17,6 +17,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, MemberLabels, Retention, SecretString, setters};
 
 use super::addresses::advertised;
+use super::memory::Memory;
 use super::start_error::StartError;
 use crate::limits;
 
@@ -162,8 +163,8 @@ pub(crate) fn validate_config(config: &Config) -> Result<String, StartError> {
 pub struct Tuning {
     /// Size of a segment of the Raft log in bytes.
     pub log_segment_bytes: u64,
-    /// Size of RocksDB's block cache in bytes.
-    pub block_cache_bytes: usize,
+    /// The memory for all caches and budgets. Not stored: set it at each start.
+    pub memory: Memory,
     /// Validity of the certificates that this member issues; at least one second.
     pub leaf_validity: Duration,
     /// Bytes of disk space reserved for essential writes. The effective reserve is at most a tenth
@@ -211,7 +212,7 @@ pub struct Tuning {
 
 setters!(Tuning {
     log_segment_bytes: u64,
-    block_cache_bytes: usize,
+    memory: Memory,
     leaf_validity: Duration,
     disk_reserve_bytes: u64,
     free_space: FreeSpace,
@@ -242,6 +243,14 @@ impl Tuning {
 
     /// Rejects invalid settings.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
+        if self.memory.0 < limits::MIN_MEMORY_BYTES {
+            let why = format!(
+                "{} bytes is too little; use at least {}MiB",
+                self.memory.0,
+                limits::MIN_MEMORY_BYTES >> 20
+            );
+            return Err(Rejection::invalid("memory", why));
+        }
         if (1..limits::MIN_SNAPSHOT_RATE).contains(&self.snapshot_rate) {
             let why = format!(
                 "{} bytes per second is too low; use 0 for no limit, or at least {}",
@@ -278,7 +287,7 @@ impl Default for Tuning {
     fn default() -> Self {
         Self {
             log_segment_bytes: limits::LOG_SEGMENT_BYTES,
-            block_cache_bytes: 64 * 1024 * 1024,
+            memory: Memory::default(),
             leaf_validity: raft_kv_net::pki::LEAF_VALIDITY,
             disk_reserve_bytes: limits::DISK_RESERVE_BYTES,
             free_space: FreeSpace::FileSystem,
@@ -299,11 +308,20 @@ impl Default for Tuning {
 }
 
 pub(crate) fn log_options(tuning: &Tuning) -> log::LogOptions {
-    log::LogOptions { segment_bytes: tuning.log_segment_bytes, ..log::LogOptions::default() }
+    log::LogOptions {
+        segment_bytes: tuning.log_segment_bytes,
+        cache_bytes: tuning.memory.buffer(limits::LOG_CACHE_BYTES),
+        ..log::LogOptions::default()
+    }
 }
 
 pub(crate) fn state_options(tuning: &Tuning) -> StateOptions {
-    StateOptions { block_cache_bytes: tuning.block_cache_bytes, ..StateOptions::default() }
+    let usual = StateOptions::default();
+    StateOptions {
+        block_cache_bytes: tuning.memory.block_cache(usual.block_cache_bytes),
+        write_buffer_bytes: tuning.memory.buffer(usual.write_buffer_bytes),
+        ..usual
+    }
 }
 
 /// The source of a member's free disk space.

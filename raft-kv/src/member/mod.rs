@@ -20,6 +20,7 @@ pub(crate) mod keystore;
 pub(crate) mod leader_log;
 pub mod local_socket;
 pub(crate) mod membership;
+pub(crate) mod memory;
 pub(crate) mod metadata_copies;
 pub(crate) mod metrics;
 pub(crate) mod numbering;

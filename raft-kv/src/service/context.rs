@@ -16,11 +16,13 @@ use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::member::config::Peers;
 use crate::member::context::MemberContext;
+use crate::member::memory::Memory;
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {
     pub(crate) member: Arc<MemberContext>,
     pub(crate) ca: Arc<Ca>,
+    pub(crate) memory: Memory,
     /// Set if members can join without a token.
     pub(crate) peers: Option<Peers>,
     /// The size of the requests in progress.

@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 
 use super::origin::RequestOrigin;
 use crate::limits::{MAX_LARGE_WRITE_BYTES, MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
+use crate::member::memory::Memory;
 
 /// How often the first request of a line looks for room.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -26,11 +27,13 @@ pub(crate) struct RequestQueue {
 }
 
 impl RequestQueue {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(memory: Memory) -> Self {
+        let waiting = memory.buffer(MAX_WAITING_BYTES);
+        let large = memory.buffer(MAX_LARGE_WRITE_BYTES);
         Self {
-            budget: FairBudget::new(MAX_WAITING_BYTES, MAX_WAITING_BYTES / 8),
+            budget: FairBudget::new(waiting, waiting / 8),
             lines: FairQueue::new(Semaphore::MAX_PERMITS, 1),
-            large: FairQueue::new(MAX_LARGE_WRITE_BYTES, MAX_LARGE_WRITE_BYTES / 2),
+            large: FairQueue::new(large, large / 2),
         }
     }
 
@@ -78,7 +81,7 @@ mod tests {
     #[tokio::test]
     async fn a_burst_waits_in_order_and_delays_neither_small_requests_nor_others() {
         const LARGE: usize = 1024 * 1024;
-        let queue = RequestQueue::new();
+        let queue = RequestQueue::new(Memory(crate::limits::DEFAULT_MEMORY_BYTES));
         let enter = async |node, content, is_patient| {
             let origin = RequestOrigin { node: Some(NodeId(node)), is_patient, ..RequestOrigin::default() };
             queue.enter(&origin, content, &mut Duration::from_millis(10)).await

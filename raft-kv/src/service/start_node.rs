@@ -330,7 +330,9 @@ impl Node {
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
-        let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle())?;
+        let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {
+            tuning.memory.budget(full)
+        })?;
         admit_by_state(&trust, &state);
         let (events, incoming) = mpsc::channel(1024);
         let peers = PeerNet::new(endpoint.clone(), events);
@@ -485,8 +487,9 @@ fn new_service(
         member: member.clone(),
         ca,
         peers,
-        requests: RequestQueue::new(),
-        renewals: RequestQueue::new(),
+        memory: tuning.memory,
+        requests: RequestQueue::new(tuning.memory),
+        renewals: RequestQueue::new(tuning.memory),
         rates: TenantRates::new(member.clone()),
         access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
         audit,

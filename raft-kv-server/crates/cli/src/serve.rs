@@ -14,7 +14,7 @@ use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::tls::ClientPolicy;
-use raft_kv::{ClusterId, Config, Node, NodeId, Tuning};
+use raft_kv::{ClusterId, Config, Memory, Node, NodeId, Tuning};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
 use raft_kv_server::listener::socket::Socket;
@@ -205,6 +205,7 @@ fn tuning(settings: &Settings) -> Tuning {
     let leaf_validity = settings.cert_validity.unwrap_or(usual.leaf_validity);
     let list_option = if settings.compat.is_on() { "--initial-cluster" } else { usual.list_option };
     usual
+        .memory(settings.memory.map_or_else(Memory::default, Memory))
         .list_option(list_option)
         .leaf_validity(leaf_validity)
         .snapshot_rate(settings.snapshot_rate)

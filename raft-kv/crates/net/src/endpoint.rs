@@ -114,15 +114,21 @@ impl Endpoint {
     /// # Errors
     /// [`Rejection::Invalid`] if the address is in use or does not belong to this machine.
     pub fn bind(listen: SocketAddr, live: LiveTrust) -> Result<Self, Error> {
-        Self::bind_with(listen, live, &Handle::current())
+        Self::bind_with(listen, live, &Handle::current(), |full| full)
     }
 
     /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft messages,
-    /// run on `peer_runtime`.
+    /// run on `peer_runtime`. `budget` can lower the limits on the memory for clients.
     ///
     /// # Errors
     /// Those of [`bind`](Self::bind).
-    pub fn bind_with(listen: SocketAddr, live: LiveTrust, peer_runtime: &Handle) -> Result<Self, Error> {
+    pub fn bind_with(
+        listen: SocketAddr,
+        live: LiveTrust,
+        peer_runtime: &Handle,
+        budget: impl Fn(usize) -> usize,
+    ) -> Result<Self, Error> {
+        let request_bytes = budget(limits::MAX_OPEN_REQUEST_BYTES);
         let runtime = Handle::current();
         let _on_peer_runtime = peer_runtime.enter();
         let mut server = tls::server_config(live.clone());
@@ -150,8 +156,8 @@ impl Endpoint {
             accepted: sender,
             handshakes: FairBudget::new(limits::MAX_HANDSHAKES, limits::RESERVED_HANDSHAKES),
             slots: ConnectionSlots::new(),
-            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
-            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
+            windows: FairBudget::new(budget(limits::MAX_UNREAD_BYTES), 0),
+            requests: FairBudget::new(request_bytes, request_bytes / 8),
             known: KnownSources::default(),
         };
         let listening = listen_on(quinn.clone(), Arc::new(listener));

@@ -142,6 +142,9 @@ pub struct Settings {
     pub ca_key: Option<PathBuf>,
     #[command(flatten)]
     pub signer: SignerArgs,
+    /// Memory that the member may use, at least 256MiB [default: 4GiB, or what the machine or the cgroup has if that is less]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub memory: Option<u64>,
     /// Maximum rate for sending snapshots to other members, in bytes per second for all transfers
     /// together; 0 for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_snapshot_rate, default_value = "0")]

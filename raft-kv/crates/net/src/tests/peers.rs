@@ -332,7 +332,9 @@ fn only_connections_for_raft_messages_use_their_runtime() {
             admitted_on_peers.store(std::thread::current().name() == Some("peers"), Ordering::Relaxed);
             NodeStanding::Known(who.role)
         });
-        let one = serve_echo(Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle()).unwrap());
+        let one = serve_echo(
+            Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle(), |full| full).unwrap(),
+        );
         let two = ours.manager(2);
         for (purpose, expect) in [(ConnectionPurpose::Client, false), (ConnectionPurpose::Peer, true)] {
             let _connection = two.dial(purpose, &addr(&one), None).await.unwrap();

@@ -72,8 +72,9 @@ impl Service {
         if (purged..now_millis() + CLOCK_LEAD).contains(&created) {
             return Ok(());
         }
-        let why = "it is from before `ca rotate --stolen`, or from a machine with a wrong clock, so a thief may have it; \
-                   create another one with `raft-kv backup key FILE`, and start a new archive or a full backup with that";
+        let why = "it is from before `ca rotate --stolen` or a restore without the old secrets, or from a machine with a \
+                   wrong clock, so a thief may have it; create another one with `raft-kv backup key FILE`, \
+                   and start a new archive or a full backup with that";
         Err(Rejection::invalid(OUTDATED_KEY, why).into())
     }
 

@@ -34,7 +34,7 @@ enum Step {
     Task,
     /// Replaces the data key.
     Autolock,
-    /// Also replaces the root and the key of secret objects.
+    /// Also replaces the root and the key of secret objects. Backups begin anew with another key.
     Purge,
     Restart,
     ToggleArchiver,
@@ -109,7 +109,7 @@ impl History {
 
     async fn take(mut self, step: Step) -> Self {
         let (client, objects) = (self.node.client(), self.node.orchestrator());
-        let value = format!("value {}", self.moments.len());
+        let value = format!("value {}", self.now.revision);
         let is_settled = async || {
             let status = client.ca_status().await.unwrap();
             client.lock_status().await.unwrap().settled
@@ -145,8 +145,19 @@ impl History {
                 until("the disk is open", async || !client.lock_status().await.unwrap().locked).await;
             }
             Step::Purge => {
+                if self.archiver.is_some() && self.key.is_some() {
+                    self.toggle_archiver().await;
+                }
                 client.purge(Purge::default().keep_users(vec!["root".into()])).await.unwrap();
                 until("the root is replaced", &is_settled).await;
+                if self.key.is_some() {
+                    self.key = Some(BackupKey::generate());
+                    self.moments.clear();
+                    self.files.truncate(1);
+                    client.backup(&self.files[0], self.key.as_ref(), true).await.unwrap();
+                    std::fs::remove_dir_all(self.dir.join("archive")).unwrap();
+                    self.toggle_archiver().await;
+                }
             }
             Step::Restart => {
                 if self.archiver.is_some() {
@@ -171,7 +182,7 @@ impl History {
     async fn add_incremental(&mut self) {
         let file = self.dir.join(format!("changes-{}", self.files.len()));
         let encryption = Encryption::new(self.key.as_ref(), true);
-        self.node.client().backup_since(self.files.last().unwrap(), &file, encryption, false).await.unwrap();
+        self.node.client().backup_since(self.files.last().unwrap(), &file, encryption, true).await.unwrap();
         self.files.push(file);
     }
 }
@@ -247,6 +258,7 @@ async fn check(steps: &[Step], has_key: bool, moment: usize) {
     node.client().backup(&last, Encryption::new(key.as_ref(), true), false).await.unwrap();
     end([node]).await;
 
+    let moment = moment % moments.len();
     let plain = RestorePlan::default().key(key);
     restore_and_use(&last, plain.clone(), &now).await;
     let incremental = plain.clone().changes(files[1..].iter().map(Into::into).collect());
@@ -279,7 +291,7 @@ proptest! {
 
 #[test]
 fn secrets_survive_a_data_key_that_is_in_no_file() {
-    let steps = [Step::ToggleArchiver, Step::Autolock, Step::Object("secret", 0), Step::Purge];
+    let steps = [Step::ToggleArchiver, Step::Autolock, Step::Object("secret", 0), Step::Autolock];
     block_on(check(&steps, true, 2));
 }
 

@@ -110,7 +110,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(35..=42).chain(44..=50)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(35..=42).chain(44..=51)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{KeyRange, RangeRequest, Revision};
+use raft_kv_types::{KeyRange, RangeRequest, Revision, SealedSecret};
 
 use crate::commit_state::OnUnknown;
 use crate::index::StoredIndex;
@@ -73,6 +73,22 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let (_, found) = self.store.range(request).await?;
         let Some(kv) = found.kvs.first() else { return Ok(None) };
         opened(&self.store, object_of(kv, None)?).await.map(Some)
+    }
+
+    /// Whether a secret had another encryption key at `revision` than it has now. Its content from then is older than
+    /// a theft or a restore, and was replaced afterwards.
+    ///
+    /// # Errors
+    /// As for [`object_at`](Self::object_at).
+    pub async fn has_newer_key(&self, secret: &ObjectKey, revision: Revision) -> Result<bool, Error> {
+        let mut numbers = Vec::new();
+        for revision in [revision, 0] {
+            let request = RangeRequest::key(layout::object(secret)).at_revision(revision);
+            for kv in self.store.range(request).await?.1.kvs {
+                numbers.extend(SealedSecret(object_of(&kv, None)?.spec).key());
+            }
+        }
+        Ok(numbers.first() != numbers.last())
     }
 
     /// Returns the object with this name.

@@ -64,7 +64,11 @@ impl Workload {
                 self.point_clients.record_page(request, &page);
                 OperationOutcome::Page { index: applied.index, page }
             }
-            Some((Err(rejection), Some(point), ..)) if request.page.is_none() => {
+            Some((Err(rejection), Some(point), ..))
+                if request.page.is_none()
+                    && (request.range.is_below(&point.prefix())
+                        || request.range.contains(&point.prefix())) =>
+            {
                 let detail = format!("the differences from {point:?} were rejected: {rejection}");
                 return Err(Violation::new("rollback points are readable", detail));
             }
@@ -112,7 +116,10 @@ impl Workload {
             let partial = read::is_partially_applied(view)?;
             let compacted = read::compacted(view)?;
             let below = request.revision > 0 && request.revision < compacted;
-            let named = below && read::points(view)?.iter().any(|point| point.revision == request.revision);
+            let named = below
+                && read::points(view)?.iter().any(|point| {
+                    point.revision == request.revision && request.range.is_below(&point.prefix())
+                });
             Ok((partial, compacted, named))
         });
         let Ok((partial, compacted, named)) = state else { return Ok(()) };

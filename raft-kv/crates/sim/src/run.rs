@@ -730,18 +730,21 @@ mod tests {
             let params = PointParams::of(*seed);
             params.share > 0.1 && params.crash > 0.05 && params.step_keys < 4
         });
-        let reports: Vec<RunReport> = seeds.take(4).map(|seed| run(seed, &options)).collect();
-        reports.iter().for_each(|report| assert_eq!(report.failure, None, "seed {}", report.seed));
-        let count = |what: &str| reports.iter().filter_map(|report| report.counts.get(what)).sum::<u64>();
-        for what in [
+        let mut missing = vec![
             "rollbacks done",
             "rollbacks undone",
             "rollbacks interrupted by a crash",
             "reads during a partially applied rollback",
             "pages of differences after the first",
-        ] {
-            assert!(count(what) > 0, "no {what}");
+        ];
+        for report in seeds.take(30).map(|seed| run(seed, &options)) {
+            assert_eq!(report.failure, None, "seed {}", report.seed);
+            missing.retain(|what| report.counts.get(*what).is_none_or(|count| *count == 0));
+            if missing.is_empty() {
+                return;
+            }
         }
+        panic!("no {missing:?}");
     }
 
     #[test]

@@ -106,7 +106,7 @@ pub struct SealingState {
     pub retired_object_keys: u64,
     /// How many of those were retired after a theft, and not only by a restore.
     pub stolen_object_keys: u64,
-    /// The time of the last purge, in milliseconds since 1970.
+    /// The time of the last purge or restore without the old secrets, in milliseconds since 1970.
     pub purged: Option<i64>,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,

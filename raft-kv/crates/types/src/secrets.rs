@@ -129,7 +129,7 @@ secrets! {
         name: "password",
         gives: "log in as its user; the hash lets a thief guess it",
         holders: "its user; members have the hash",
-        place: "the state, encrypted with the data key",
+        place: "the state, encrypted with the data key; unencrypted in the snapshots of `raft-kv etcd` and in exports",
         replacement: ByOwner("set new ones with `raft-kv passwd USER`"),
     }
     BackupKey {

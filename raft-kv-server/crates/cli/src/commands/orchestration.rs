@@ -140,6 +140,13 @@ pub async fn rolled_back(
             "the content of {what} at revision {revision} can't be read; set it with `raft-kv state update`"
         )));
     }
+    if current.key.is_secret() && orchestrator.has_newer_key(&current.key, revision).await? {
+        let why = "is from before a theft or a restore; if it is safe, set it with `raft-kv state update`";
+        return Err(Failure::new(
+            Kind::Rejected,
+            format!("the content of {what} at revision {revision} {why}"),
+        ));
+    }
     Ok(Object { spec, labels, refs, ..current })
 }
 

@@ -126,6 +126,10 @@ async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -
         client.rollback_check(&args.point, prefix.clone(), secrets).await?;
         return preview(&client, &args.point, prefix, secrets, output).await;
     }
+    let scope = prefix.as_ref().map_or(String::new(), |prefix| match std::str::from_utf8(prefix) {
+        Ok(text) if !text.contains(char::is_control) => format!(" --prefix {}", shell_word(text)),
+        _ => format!(" --hex --prefix {prefix:x}"),
+    });
     let client = args.reason.of(client);
     let rollback = client.rollback_with(&args.point, prefix, secrets);
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
@@ -135,7 +139,7 @@ async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -
             kept_summary("kept", done.kept)
                 + &match &done.undo {
                     Some(undo) => format!(
-                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback to {}`\n",
+                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback to {}{scope}`\n",
                         count(done.events, "key"),
                         done.to,
                         done.revision,

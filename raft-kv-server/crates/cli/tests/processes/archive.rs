@@ -126,7 +126,7 @@ fn a_replaced_root_returns_only_on_request() {
     wait_for_event(&mut archiver, |event| event["event"] == "full");
     let before = member.put("k", "1").to_string();
     member.put("k", "2");
-    member.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
+    member.cli(&["ca", "rotate"]).assert_success();
     let client = ClientFiles::issue(&member, "late", folder.path(), &[]);
     wait_until_archived(&mut archiver, member.put("k", "3"));
     archiver.kill();

@@ -70,7 +70,7 @@ impl EtcdCa {
 }
 
 /// The line that etcd prints when it serves.
-const READY: &str = "ready to serve client requests";
+pub const READY: &str = "ready to serve client requests";
 
 /// `raft-kv etcd` with these options, in `folder`.
 fn etcd_command(folder: &Path, options: &str) -> Command {

@@ -1,7 +1,7 @@
 //! The command after a theft, in settings among which every pair of features occurs.
 
 use std::fs;
-use std::process::Command;
+use std::path::PathBuf;
 
 use raft_kv::certificates::ClusterToken;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::agents::work_until;
 use crate::client_files::ClientFiles;
 use crate::custom_root::{CustomRoot, example};
+use crate::drop_in::READY;
 use crate::process::{
     Member, command, command_on, free_address, json_lines, new_member, path_str, raft_kv, run, spawn,
 };
@@ -37,16 +38,22 @@ const SETTINGS: [&[Feature]; 6] = [
     &[Archiver, Signer, Autolock, Worker],
 ];
 
-fn first_member(as_etcd: bool) -> Command {
+fn first_member(as_etcd: bool, data_dir: PathBuf, variables: Vec<(&str, String)>) -> Member {
     if !as_etcd {
-        return new_member("one", &[]);
+        let mut start = new_member("one", &[]);
+        start.envs(variables);
+        return Member::start_command(start, &data_dir).unwrap();
     }
-    let [peer, client] = [(); 2].map(|()| format!("https://{}", free_address()));
+    let addr = free_address().to_string();
+    let (peer, etcd_url) = (format!("https://{addr}"), format!("https://{}", free_address()));
     let mut start = command(&["etcd", "--name=one", "--auto-tls", &format!("--initial-cluster=one={peer}")]);
     start.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-    start.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-    start.env("RAFT_KV_TOKEN", ClusterToken::generate().to_string());
-    start
+    start.args(["--listen-client-urls", &etcd_url, "--advertise-client-urls", &etcd_url]);
+    start.arg("--data-dir").arg(&data_dir);
+    start.envs(variables).env("RAFT_KV_TOKEN", ClusterToken::generate().to_string());
+    let mut running = spawn(start);
+    running.next_message(READY).unwrap();
+    Member { running, data_dir, addr, etcd_url, id: String::new(), cluster: String::new() }
 }
 
 fn take_back(setting: &[Feature]) {
@@ -55,16 +62,17 @@ fn take_back(setting: &[Feature]) {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let path = |name: &str| path_str(&folder.join(name)).to_owned();
-    let mut start = first_member(has(AsEtcd));
+    let mut variables = Vec::new();
     let root = has(Signer).then(|| CustomRoot::new(folder.join("root"), &[&example("signer.sh")]));
     let options = root.as_ref().map_or(Vec::new(), |root| root.with_signer(&[]));
     if let Some(root) = &root {
         let words = Vec::from_iter(options.iter().copied().skip(1).step_by(2));
         fs::write(path("signer"), format!("exec {}", words.join(" "))).unwrap();
-        start.env("RAFT_KV_CA_CERT", root.file("chain.pem"));
-        start.env("RAFT_KV_EXTERNAL_SIGNER", "/bin/sh").env("RAFT_KV_EXTERNAL_SIGNER_ARG", path("signer"));
+        variables.push(("RAFT_KV_CA_CERT", root.file("chain.pem")));
+        variables.push(("RAFT_KV_EXTERNAL_SIGNER", "/bin/sh".into()));
+        variables.push(("RAFT_KV_EXTERNAL_SIGNER_ARG", path("signer")));
     }
-    let one = Member::start_command(start, &folder.join("one")).unwrap();
+    let one = first_member(has(AsEtcd), folder.join("one"), variables);
     let members = one.grow(if has(ThreeMembers) { 3 } else { 1 }, folder, &options);
     let one = &members[0];
     let stolen = ClientFiles::issue(one, "stolen", folder, &["--admin"]);
@@ -76,7 +84,7 @@ fn take_back(setting: &[Feature]) {
         runtime.block_on(Agent::start(config.token(one.token_for("worker")))).unwrap()
     });
     one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old").assert_success();
-    one.put("k", "good");
+    let good = one.put("k", "good").to_string();
     one.cli(&["rollback", "point", "create", "nightly"]).assert_success();
     let since = now();
     one.put("k", "bad");
@@ -136,6 +144,7 @@ fn take_back(setting: &[Feature]) {
     cli(&["backup", "create", &path("backup"), "--key-file", &path("key")]).assert_success();
 
     cli(&["state", "update", "secret", "db", "--spec", "-", "--label", "a=b"]).assert_success();
+    cli(&["state", "rollback", "secret", "db", "--to", &good]).assert_fails(1, &["before a theft"]);
     cli(&["rollback", "to", "nightly"]).assert_fails(1, &["theft: db;"]);
     assert_eq!(cli(&["rollback", "to", "nightly", "--keep-secrets"]).json()["events"], 1);
     assert_eq!(cli(&["rollback", "to", "nightly", "--revert-secrets"]).json()["events"], 2);

@@ -143,8 +143,6 @@ requests! {
     23 => MemberUpdate(record: MemberRecord) -> Vec<Member> = write(Admin, Current).admits_members();
     /// Raises the store's revision to at least this, and removes all history.
     24 => RaiseRevision(to: Revision) -> () = write(Admin, UpToDate);
-    /// Removes the fence with this key.
-    51 => ResetFence(key: Bytes) -> () = write(Admin, UpToDate);
     /// A request to the cluster's certificate authority.
     25 => Trust(request: CaRequest) -> CaResponse = ca_policy(request);
     /// A client or worker requests its first certificate with a token instead of a certificate.
@@ -213,6 +211,8 @@ requests! {
     49 => OpenSecret { id: String, sealed: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Announces a member that will join from `addr`.
     50 => MemberAdd { addr: String, is_learner: bool } -> Vec<Member> = write(Admin, UpToDate);
+    /// Removes the fence with this key.
+    51 => ResetFence(key: Bytes) -> () = write(Admin, UpToDate);
 }
 
 fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {

@@ -116,7 +116,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::HashKv(0),
         Request::MemberUpdate(record),
         Request::RaiseRevision(9),
-        Request::ResetFence("_rk/f/none".into()),
     ];
     all.extend(trust.map(Request::Trust));
     all.extend([
@@ -149,6 +148,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::SealSecret { id: "s".into(), plain: raft_kv_types::SecretBytes { bytes: "plain".into() } },
         Request::OpenSecret { id: "s".into(), sealed: raft_kv_types::SecretBytes { bytes: "sealed".into() } },
         Request::MemberAdd { addr: "127.0.0.1:9".into(), is_learner: true },
+        Request::ResetFence("_rk/f/none".into()),
     ]);
     all
 }

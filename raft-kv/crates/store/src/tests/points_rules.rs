@@ -276,7 +276,7 @@ fn a_rollback_without_differences_creates_nothing() {
         done,
         RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
     );
-    let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: Bytes::new() };
+    let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: bytes("b") };
     let made = point(bench, "before-rollback-7").unwrap();
     assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));
     assert_eq!((bench.get("a", 0).unwrap().value, bench.get("b", 0)), (bytes("3"), None));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{CertifiedNode, ClusterId, NodeId, TrustState};
 
 use super::records::{REVOKED, node, prefix_end, put_trusted, token_key, tokens, trusted};
@@ -66,7 +67,12 @@ pub fn restore(
     }
     nodes::reject_later_keys_of_excluded(batch)?;
     batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
-    sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key), &plan.object_keys)
+    sealing::restore(
+        batch,
+        plan.fresh.as_ref().map(|(_, key)| *key),
+        &plan.object_keys,
+        to_millis(plan.node.issued),
+    )
 }
 
 /// Records the newest certificate of a node from a later state, so that those before it are rejected. The

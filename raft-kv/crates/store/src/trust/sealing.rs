@@ -341,6 +341,7 @@ pub(super) fn restore(
     batch: &mut ApplyBatch,
     fresh: Option<DataKeyId>,
     object_keys: &BTreeMap<u64, SealedSecret>,
+    now: i64,
 ) -> Result<(), StorageFailure> {
     let mut sealing = sealing(batch.view())?;
     // Those that are lost keep their numbers. The next secret gets a new key.
@@ -358,6 +359,7 @@ pub(super) fn restore(
                 object_keys: sealing.object_keys,
                 retired_object_keys: count,
                 stolen_object_keys: count,
+                purged: Some(now),
                 ..SealingState::default()
             };
         }

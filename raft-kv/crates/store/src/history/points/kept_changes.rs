@@ -9,11 +9,11 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Attribution, Revision, wire_struct};
 
-use super::records::period;
+use super::records::{Pins, period};
 use crate::kv::versions::superseded_at;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::tables::format::{decode, past_key};
+use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
 /// The tag of the keys, followed by the user key and the revision of the point that begins the period.
@@ -94,24 +94,25 @@ pub(super) fn regroup(
     Ok(())
 }
 
-/// Notes that all kept changes must be removed, because there is no point any more.
+/// Notes that the changes which no point keeps must be removed, because the last point for all keys is gone.
 pub(super) fn mark_for_removal(writes: &mut Writes) {
     writes.push((Table::Changed, Bytes::from_static(REMOVAL), Some(Bytes::from_static(&[TAG]))));
 }
 
-/// Returns the next removals after [`mark_for_removal`]; `None` if there are none. They end early if a
-/// point was created since.
-pub(super) fn remove_step(view: &dyn StateView, pins: &[Revision]) -> Result<Option<Writes>, StorageFailure> {
+/// Returns the next removals after [`mark_for_removal`]; `None` if there are none.
+pub(super) fn remove_step(view: &dyn StateView, pins: &Pins) -> Result<Option<Writes>, StorageFailure> {
     let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
     let mut writes = Vec::new();
     let mut next = None;
-    for pair in view.scan(Table::Changed, &from, Some(&[TAG + 1])).take_while(|_| pins.is_empty()) {
+    for (count, pair) in view.scan(Table::Changed, &from, Some(&[TAG + 1])).enumerate() {
         let (record, _) = pair?;
-        if writes.len() >= COMPACT_STEP_KEYS {
+        if count >= COMPACT_STEP_KEYS {
             next = Some(record);
             break;
         }
-        writes.push((Table::Changed, record, None));
+        if pins.newest_of(&unescape(&split_past(&record.slice(1..))?.0)?).is_none() {
+            writes.push((Table::Changed, record, None));
+        }
     }
     writes.push((Table::Changed, Bytes::from_static(REMOVAL), next));
     Ok(Some(writes))

@@ -195,10 +195,9 @@ pub fn sweep(
     compacted: Revision,
     points: &Pins,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
-    let pins = &points.revisions();
     let marks = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next();
     let Some((mark, swept)) = marks.transpose()? else {
-        return Ok(kept_changes::remove_step(view, pins)?.map(|writes| (StateBatch { writes }, true)));
+        return Ok(kept_changes::remove_step(view, points)?.map(|writes| (StateBatch { writes }, true)));
     };
     let segment = segment_of(&mark)?;
     debug_assert!(
@@ -226,11 +225,12 @@ pub fn sweep(
         swept = Some(record);
     }
     writes.push((Table::Changed, mark.clone(), None));
-    if pins.is_empty() {
+    let was_last = points.of(b"").is_empty();
+    if was_last {
         kept_changes::mark_for_removal(&mut writes);
     }
     let another = view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
-    Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || pins.is_empty())))
+    Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || was_last)))
 }
 
 /// Removes the version of `key` that only the removed point `segment` kept. The previous point takes over the key.

@@ -186,6 +186,7 @@ impl MemberRenewer {
             self.ca.complete_purge().await?;
         }
         self.confirm_new_keys().await?;
+        tokio::time::sleep(self.endpoint.pause_after_pass()).await;
         Ok(pause)
     }
 

@@ -283,5 +283,6 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
         if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
             member.runtime.fail(Error::Stopped(removed_message()));
         }
+        tokio::time::sleep(endpoint.pause_after_pass()).await;
     }
 }

@@ -18,8 +18,9 @@ use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// Each renewal wakes all streams, so the period grows with their number.
-const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(1);
+/// Each renewal wakes all streams, so the period grows with their number. Each waits for a random part of it, so that
+/// a fleet does not renew at once.
+const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(20);
 
 /// Limits the concurrent requests of one connection.
 #[derive(Debug)]
@@ -138,7 +139,10 @@ pub(crate) async fn follow(
                     changed = changes.changed() => if changed.is_err() { return stream.finish() },
                 }
                 let streams = service.member.renewing.lock().len() as u32;
-                tokio::time::sleep(BATCH_PERIOD + BATCH_PERIOD_PER_STREAM * streams).await;
+                tokio::time::sleep(
+                    BATCH_PERIOD + (BATCH_PERIOD_PER_STREAM * streams).mul_f64(rand::random()),
+                )
+                .await;
                 continue;
             }
             Err(error) => Err(error),

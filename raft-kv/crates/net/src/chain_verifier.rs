@@ -2,8 +2,12 @@
 //! form that rustls uses.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, LazyLock};
+use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use raft_kv_types::KeyDigest;
 use raft_kv_types::error::Rejection;
 use rustls::client::WebPkiServerVerifier;
@@ -16,8 +20,12 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 
 use crate::pki::{
-    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, has_alternative_name, has_ip_address,
+    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, certificate_validity, has_alternative_name,
+    has_ip_address,
 };
+
+/// Maximum number of client chains whose verification is remembered.
+const MAX_VERIFIED_CHAINS: usize = 1 << 16;
 
 pub(crate) fn bad(why: impl Into<String>) -> Rejection {
     Rejection::CertificateRejected { why: why.into() }
@@ -125,6 +133,9 @@ pub(crate) struct ChainVerifier {
     /// One verifier for each root. Empty if there is only one root.
     single: Vec<(RootDigest, Arc<dyn ClientCertVerifier>)>,
     revoked_keys: Vec<KeyDigest>,
+    /// The digests of verified client chains, and when all their certificates are valid. Open connections are checked
+    /// again at each change of any node, which would otherwise cost a signature each.
+    verified: Mutex<BTreeMap<KeyDigest, Range<SystemTime>>>,
 }
 
 impl std::fmt::Debug for ChainVerifier {
@@ -157,7 +168,13 @@ impl ChainVerifier {
             let (clients, _) = verifiers(&root_store(std::slice::from_ref(root))?)?;
             single.push((RootDigest::of(root), clients));
         }
-        Ok(Self { clients, servers, single, revoked_keys: credentials.revoked_keys.clone() })
+        Ok(Self {
+            clients,
+            servers,
+            single,
+            revoked_keys: credentials.revoked_keys.clone(),
+            verified: Mutex::default(),
+        })
     }
 
     /// Removes certificates of revoked keys from a chain. A root with such a key was introduced and
@@ -179,7 +196,20 @@ impl ChainVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.clients.verify_client_cert(leaf, &self.without_revoked(others), now)
+        let chain = || std::iter::once(&leaf[..]).chain(others.iter().map(|cert| &cert[..]));
+        let digest = KeyDigest::of(&Vec::from_iter(chain().flat_map(|cert| KeyDigest::of(cert).0)));
+        let time = SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs());
+        if self.verified.lock().get(&digest).is_some_and(|valid| valid.contains(&time)) {
+            return Ok(ClientCertVerified::assertion());
+        }
+        let proof = self.clients.verify_client_cert(leaf, &self.without_revoked(others), now)?;
+        let end = chain().map(|cert| certificate_validity(cert).map_or(time, |(_, until)| until)).min();
+        let mut verified = self.verified.lock();
+        if verified.len() >= MAX_VERIFIED_CHAINS {
+            verified.clear();
+        }
+        verified.insert(digest, time..end.unwrap_or(time));
+        Ok(proof)
     }
 
     pub(crate) fn verify_server(

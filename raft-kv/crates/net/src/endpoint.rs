@@ -244,6 +244,13 @@ impl Endpoint {
         ended
     }
 
+    /// How long to pause after work for all connections, also those of other listeners. When a whole fleet enrolls or
+    /// renews, such work then takes a fixed share of the time.
+    pub fn pause_after_pass(&self) -> Duration {
+        let connections = self.inner.registry.lock().open.len() + self.inner.live.subscribers();
+        Duration::from_micros(300) * connections as u32
+    }
+
     /// Records again which root each peer's certificate chain leads to.
     pub fn record_certificate(&self) {
         self.registered().iter().filter_map(|connection| connection.info.peer.as_ref()).for_each(|peer| {

@@ -102,6 +102,10 @@ impl LiveTrust {
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
+
+    pub(crate) fn subscribers(&self) -> usize {
+        self.changes.receiver_count()
+    }
 }
 
 /// Only the member itself and its listeners need these.
@@ -413,11 +417,14 @@ impl LiveTrust {
     ) {
         let node = identity.node;
         let key = *key;
-        if self.record(node).is_some_and(|record| record.is_confirmed_by(&key)) {
+        let record = self.record(node);
+        if record.as_ref().is_some_and(|record| record.is_confirmed_by(&key)) {
             self.note_new_key(node, key);
         }
         let trust = self.current();
-        if trust.credentials.roots.len() < 2 {
+        if trust.credentials.roots.len() < 2
+            || record.is_some_and(|it| it.key == key && it.verified == Some(it.issuer))
+        {
             return;
         }
         if let Some(root) = trust.verifier.direct_root(chain) {

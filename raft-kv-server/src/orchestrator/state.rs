@@ -106,9 +106,13 @@ impl State for EtcdApi {
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
         let orchestrator = service::changing(self, &request).await?;
-        let changes = request.into_inner().changes.into_iter().map(messages::to_change);
+        let ApplyRequest { changes, independent, .. } = request.into_inner();
+        let changes = changes.into_iter().map(messages::to_change);
         let changes = changes.collect::<Result<Vec<_>, _>>().map_err(rejected)?;
-        let (revision, changed) = orchestrator.batch(changes).await.map_err(status)?;
+        let (revision, changed) = match independent {
+            true => (orchestrator.apply_all(changes).await.map_err(status)?, Vec::new()),
+            false => orchestrator.batch(changes).await.map_err(status)?,
+        };
         let changed = changed.into_iter().map(messages::changed).collect();
         Ok(Response::new(ApplyResponse { revision, changed }))
     }

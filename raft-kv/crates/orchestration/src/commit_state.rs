@@ -4,7 +4,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 use raft_kv_types::{IdempotencyKey, Revision};
+use tokio::sync::Semaphore;
 
+use crate::limits::MAX_PIPELINED_TXNS;
 use crate::store::Clock;
 
 /// What to do if the outcome of a commit is unknown.
@@ -16,12 +18,24 @@ pub enum OnUnknown {
     Resolve,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct CommitState {
     /// The revision of the latest commit that changed a reserved key.
     last: AtomicI64,
     /// Keys that no call is using. They are reused because the store remembers a limited number of clients.
     idle_keys: Mutex<Vec<IdempotencyKey>>,
+    /// Limits the transactions of all large batches, so that other writes don't wait long behind them.
+    pub pipeline: Semaphore,
+}
+
+impl Default for CommitState {
+    fn default() -> Self {
+        Self {
+            last: AtomicI64::new(0),
+            idle_keys: Mutex::default(),
+            pipeline: Semaphore::new(MAX_PIPELINED_TXNS),
+        }
+    }
 }
 
 impl CommitState {

@@ -9,7 +9,7 @@
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
 //! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
 //! | `typed`, `unknown_fields`, `index`, `index_changes` | objects as Rust types, and their indexes |
-//! | `orchestrator`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
+//! | `orchestrator`, `large_batch`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
 //! | `change_stream`, `page`, `selection` | watches and listings |
 //! | `cache`, `cached_state` | a copy of the state in memory |
 //! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
@@ -19,7 +19,7 @@
 //!
 //! # Invariants
 //!
-//! - Each call is one transaction. An object changes together with its indexes or not at all, and only
+//! - An object changes together with its indexes or not at all, and only
 //!   if the data that the change is based on is unchanged.
 //! - The observed state of a task never moves backwards, and an assigned task stays on its node.
 //! - A leader that was replaced changes nothing.
@@ -42,6 +42,7 @@ mod describe;
 mod fence;
 mod index;
 mod index_changes;
+mod large_batch;
 mod layout;
 mod leadership;
 pub mod limits;

@@ -42,6 +42,10 @@ pub const MAX_BATCH_COMPARES: usize = 96;
 pub const ORCHESTRATION_NESTED_OPS: usize = MAX_TXN_OPS - MAX_BATCH_COMPARES;
 /// Maximum number of keys that one batch writes.
 pub const MAX_BATCH_WRITES: usize = MAX_BATCH_COMPARES * ORCHESTRATION_NESTED_OPS;
+/// Maximum number of independent changes that share a transaction.
+pub const MAX_CHANGES_PER_TXN: usize = 128;
+/// Maximum number of such transactions, or of those with reports, that are in progress at once.
+pub const MAX_PIPELINED_TXNS: usize = 6;
 /// Maximum number of keys of tasks and state that one transaction reads.
 pub const MAX_ORCHESTRATION_READ_KEYS: usize = 64;
 /// Maximum number of keys in one step of a listing.

@@ -104,6 +104,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
     /// Applies all changes in order at one revision, or none of them. Each change sees the earlier
     /// ones. Returns the revision of the batch, or that of its reads if nothing had to be changed.
+    /// [`apply_all`](Self::apply_all) takes more changes than fit into one transaction.
     ///
     /// # Errors
     /// The error of the first rejected change;
@@ -140,16 +141,11 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         whole_millis(self.clock.now())
     }
 
-    /// Runs the checks that don't need the store, and generates IDs.
+    /// Runs the checks that don't need the store.
     pub(crate) fn prepare(&self, change: &mut Change) -> Result<(), Error> {
         match change {
             Change::Create(object) | Change::Update(object) => crate::rules::object(object)?,
-            Change::CreateTask(task, _) => {
-                if task.id.is_empty() {
-                    task.id = crate::task_records::draw_id(&self.clock);
-                }
-                crate::rules::new_task(task)?;
-            }
+            Change::CreateTask(task, _) => crate::rules::new_task(task)?,
             Change::Delete(..)
             | Change::Assign { .. }
             | Change::SetDesired { .. }
@@ -187,6 +183,7 @@ pub(crate) fn needed(change: &Change) -> Vec<bytes::Bytes> {
         Change::Delete(key, _) => {
             vec![layout::object(key), layout::object_status(key), layout::indexes(&key.kind)]
         }
+        Change::CreateTask(task, _) if task.id.is_empty() => Vec::new(),
         Change::CreateTask(task, _) => vec![layout::task(&task.id)],
         Change::Assign { id, .. } | Change::SetDesired { id, .. } | Change::DeleteTask(id) => {
             vec![layout::task(id), layout::task_status(id)]

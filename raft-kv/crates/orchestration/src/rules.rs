@@ -96,7 +96,7 @@ pub fn version(what: impl Fn() -> String, given: Revision, stored: Revision) -> 
 
 /// Validates a new task and brings it into its stored form.
 pub fn new_task(task: &mut Task) -> Result<(), Rejection> {
-    check_name("task ID", &task.id)?;
+    bytes("task ID", task.id.len(), MAX_ORCHESTRATION_NAME_BYTES)?;
     check_name("service", &task.service)?;
     labels(&mut task.labels)?;
     refs(&mut task.refs)?;

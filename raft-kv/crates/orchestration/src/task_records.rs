@@ -76,6 +76,9 @@ pub async fn create<S: KeyValueStore>(
     task.created = now;
     task.updated = now;
     task.version = CHANGED;
+    if task.status.state == TaskState::Assigned && task.status.at == SystemTime::UNIX_EPOCH {
+        task.status.at = now;
+    }
     if let Some(keep) = history {
         trim(txn, &task.service, task.slot, keep).await?;
     }

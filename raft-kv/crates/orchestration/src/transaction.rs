@@ -25,7 +25,8 @@ use crate::{ObjectBy, TaskBy, layout, object_records, rules, task_records};
 ///
 /// A transaction that changes something can have [96 conditions](crate::limits::MAX_BATCH_COMPARES). Each key,
 /// object or worker that it reads or changes needs one, each task two, and each list, kind, new name, reference and
-/// unique value one more. The status of an object has no version, so its change is no conflict.
+/// unique value one more. A new task with a generated ID needs none. The status of an object has no version, so its
+/// change is no conflict.
 pub struct Transaction<'a, S, C> {
     pub(crate) orchestrator: &'a Orchestrator<S, C>,
     pub(crate) builder: TxnBuilder<'a, S>,
@@ -187,12 +188,18 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 
     /// Like [`Orchestrator::create_task`]. Returns the task's ID.
     pub async fn create_task(&mut self, mut task: Task) -> Result<String, Error> {
-        if task.id.is_empty() {
-            task.id = task_records::draw_id(self.orchestrator.clock());
-        }
+        self.complete_id(&mut task);
         let id = task.id.clone();
         self.apply(Change::CreateTask(task, None)).await?;
         Ok(id)
+    }
+
+    fn complete_id(&mut self, task: &mut Task) {
+        if task.id.is_empty() {
+            task.id = task_records::draw_id(self.orchestrator.clock());
+            self.builder.mark_fresh(layout::task(&task.id));
+            self.builder.mark_fresh(layout::task_status(&task.id));
+        }
     }
 
     /// Like [`Orchestrator::assign`].
@@ -242,7 +249,10 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
     }
 
     /// Plans the writes of a change that was [prepared](Orchestrator::prepare).
-    pub(crate) async fn plan(&mut self, change: Change) -> Result<Changed, Error> {
+    pub(crate) async fn plan(&mut self, mut change: Change) -> Result<Changed, Error> {
+        if let Change::CreateTask(task, _) = &mut change {
+            self.complete_id(task);
+        }
         self.builder.fetch(needed(&change)).await?;
         let indexes = &match &change {
             Change::Create(Object { key, .. })

@@ -4,7 +4,7 @@
 //! All reads are of one revision. Every key that a decision is based on must be compared when the
 //! transaction is committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
@@ -29,6 +29,8 @@ pub struct TxnBuilder<'a, S> {
     writes: BTreeMap<Bytes, Option<Bytes>>,
     unchanged_keys: BTreeMap<Bytes, CompareTarget>,
     unchanged_ranges: BTreeMap<Bytes, KeyRange>,
+    /// Keys with a generated ID, which nobody else can have written.
+    fresh: BTreeSet<Bytes>,
 }
 
 impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
@@ -37,7 +39,17 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         let writes = BTreeMap::new();
         let unchanged_keys = BTreeMap::new();
         let unchanged_ranges = BTreeMap::new();
-        Self { store, serializable: false, revision: 0, read, writes, unchanged_keys, unchanged_ranges }
+        let fresh = BTreeSet::new();
+        Self {
+            store,
+            serializable: false,
+            revision: 0,
+            read,
+            writes,
+            unchanged_keys,
+            unchanged_ranges,
+            fresh,
+        }
     }
 
     pub fn store(&self) -> &'a S {
@@ -54,6 +66,12 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     /// The revision of the reads; 0 before the first one.
     pub fn revision(&self) -> Revision {
         self.revision
+    }
+
+    /// Declares that a key has a generated ID. It then needs no read and no condition.
+    pub fn mark_fresh(&mut self, key: Bytes) {
+        self.read.insert(key.clone(), None);
+        self.fresh.insert(key);
     }
 
     /// Reads keys in advance, with as few requests as possible.
@@ -180,7 +198,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     /// [`Rejection::BatchTooLarge`].
     pub fn request(self, further: Option<Compare>) -> Result<Txn, Error> {
         let next = self.revision + 1;
-        let unchanged_keys = self.unchanged_keys.into_iter().map(|(key, target)| Compare {
+        let unchanged_keys = self.unchanged_keys.into_iter().filter(|(key, _)| !self.fresh.contains(key));
+        let unchanged_keys = unchanged_keys.map(|(key, target)| Compare {
             range: KeyRange::key(key),
             op: CompareOp::Equal,
             target,

@@ -303,6 +303,13 @@ impl Task {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
     }
 
+    /// Gives a new task its worker, so that it needs no further change to start.
+    #[must_use]
+    pub fn assigned(mut self, worker: NodeId) -> Self {
+        self.status.state = TaskState::Assigned;
+        self.node(worker)
+    }
+
     /// A new task that is to run, without a node, labels and references. The store generates its ID
     /// and sets version and times.
     pub fn new(service: impl Into<String>, slot: u64, spec: impl Into<Bytes>) -> Self {

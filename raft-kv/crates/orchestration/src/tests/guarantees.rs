@@ -208,9 +208,9 @@ fn limits_are_inclusive() {
     let tasks = |count: u64| -> Vec<Change> {
         (0..count).map(|slot| Change::CreateTask(task("", "web", slot, None), None)).collect()
     };
-    run(orch.batch(tasks(90))).unwrap();
+    run(orch.batch(tasks(97))).unwrap();
     read_state(&world).unwrap();
-    let large = run(orch.batch(tasks(97)));
+    let large = run(orch.batch(tasks(800)));
     assert!(matches!(large, Err(Error::Rejected(Rejection::BatchTooLarge { .. }))), "{large:?}");
 
     let mut long = status(TaskState::Running);

@@ -1,0 +1,70 @@
+//! Any number of independent changes, divided among transactions that run at the same time.
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use raft_kv_types::Revision;
+use raft_kv_types::error::{Error, Rejection};
+
+use crate::limits::{MAX_BATCH_COMPARES, MAX_CHANGES_PER_TXN, MAX_PIPELINED_TXNS};
+use crate::store::{Clock, KeyValueStore};
+use crate::{Change, Orchestrator};
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Applies any number of changes that don't depend on each other, in no certain order and in few transactions.
+    /// Returns the highest revision of these; 0 if there are no changes.
+    ///
+    /// # Errors
+    /// Those of [`batch`](Self::batch). If a change is malformed, none is made. After any other error, and if the call
+    /// is cancelled, some may have been made.
+    pub async fn apply_all(&self, mut changes: Vec<Change>) -> Result<Revision, Error> {
+        for change in &mut changes {
+            self.prepare(change)?;
+        }
+        let waiting = Mutex::new(divide(&changes));
+        // Each runs to its end, also if another has failed. So a controller knows of all its writes.
+        let results = join_all([(); MAX_PIPELINED_TXNS].map(|()| self.commit_groups(&waiting))).await;
+        results.into_iter().try_fold(0, |highest, result| Ok(highest.max(result?)))
+    }
+
+    async fn commit_groups(&self, waiting: &Mutex<Vec<&[Change]>>) -> Result<Revision, Error> {
+        let mut last = 0;
+        loop {
+            let Some(group) = waiting.lock().pop() else { return Ok(last) };
+            let _turn = self.commits.pipeline.acquire().await;
+            match self.batch(group.to_vec()).await {
+                Ok((revision, _)) => last = revision,
+                Err(Error::Rejected(Rejection::BatchTooLarge { .. } | Rejection::RequestTooLarge { .. }))
+                    if group.len() > 1 =>
+                {
+                    waiting.lock().extend(group.chunks(group.len().div_ceil(2)).rev());
+                }
+                Err(error) => {
+                    waiting.lock().clear();
+                    return Err(error);
+                }
+            }
+        }
+    }
+}
+
+/// Groups that usually fit into a transaction, the first one last.
+fn divide(mut changes: &[Change]) -> Vec<&[Change]> {
+    let mut groups = Vec::new();
+    while !changes.is_empty() {
+        let mut conditions = 0;
+        let fitting = changes.iter().take(MAX_CHANGES_PER_TXN).take_while(|change| {
+            conditions += match change {
+                Change::CreateTask(task, None) if task.id.is_empty() => 0,
+                Change::CreateTask(..) | Change::SetDesired { .. } | Change::DeleteTask(_) => 1,
+                Change::Assign { .. } => 2,
+                Change::Create(_) | Change::Update(_) | Change::Delete(..) => 3,
+            };
+            conditions < MAX_BATCH_COMPARES
+        });
+        let (group, rest) = changes.split_at(fitting.count());
+        groups.push(group);
+        changes = rest;
+    }
+    groups.reverse();
+    groups
+}

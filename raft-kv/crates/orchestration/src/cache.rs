@@ -11,7 +11,7 @@ use crate::cached_state::FAMILIES;
 use crate::limits::{ORCHESTRATION_PREFIX, ORCHESTRATION_WATCH_RETRY_PAUSE};
 use crate::object_records::opened;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::{CachedState, ChangedItem, Orchestrator, Page, page};
+use crate::{CachedState, ChangedItem, Orchestrator, page};
 
 /// Maximum number of waiting watch batches that one call of [`Cache::catch_up`] takes.
 const MAX_WAITING_BATCHES: usize = 64;
@@ -49,14 +49,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn cache(&self) -> Result<Cache<S, C>, Error> {
-        let mut cache = Cache {
-            orchestrator: self.clone(),
-            state: Arc::default(),
-            needs_listing: true,
-            watch: None,
-            held_back: Vec::new(),
-            unreported: BTreeSet::new(),
-        };
+        let mut cache = Cache::unread(self.clone());
         cache.list().await?;
         cache.report().await?;
         Ok(cache)
@@ -64,6 +57,18 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Cache<S, C> {
+    /// A cache that reads everything when it is first used, and does not report that as changes.
+    pub(crate) fn unread(orchestrator: Orchestrator<S, C>) -> Self {
+        Self {
+            orchestrator,
+            state: Arc::default(),
+            needs_listing: true,
+            watch: None,
+            held_back: Vec::new(),
+            unreported: BTreeSet::new(),
+        }
+    }
+
     /// The current copy. While a clone of the `Arc` exists, the next change copies the whole state.
     pub fn state(&self) -> &Arc<CachedState> {
         &self.state
@@ -129,15 +134,21 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
 
     async fn list(&mut self) -> Result<(), Error> {
         let store = self.orchestrator.store();
-        let mut revision = 0;
-        let mut listed = Vec::new();
+        let mut listed = CachedState::default();
         for family in FAMILIES {
-            let page = if revision == 0 { Page::all() } else { Page::at(revision) };
-            let found = page::items(store, family.keys(), page, |key| Some([key.clone()])).await?;
-            revision = found.revision;
-            listed.extend(found.items.into_iter().flatten().flatten());
+            let scan = page::scan(store, family.keys(), listed.revision(), |revision, kvs| {
+                listed.advance(
+                    revision,
+                    kvs.into_iter().map(|kv| (kv.key.clone(), Some(kv))),
+                    &mut Vec::new(),
+                );
+            });
+            scan.await?;
         }
-        self.unreported.extend(Arc::make_mut(&mut self.state).replace(revision, listed));
+        if self.state.revision() > 0 {
+            self.unreported.extend(listed.not_in(&self.state).chain(self.state.not_in(&listed)));
+        }
+        self.state = Arc::new(listed);
         self.needs_listing = false;
         Ok(())
     }
@@ -168,7 +179,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         }
         let write = |event: Event| (event.kv.key.clone(), (event.kind == EventKind::Put).then_some(event.kv));
         let writes = self.held_back.drain(..).map(write);
-        self.unreported.extend(Arc::make_mut(&mut self.state).advance(revision, writes));
+        Arc::make_mut(&mut self.state).advance(revision, writes, &mut self.unreported);
     }
 }
 

@@ -1,16 +1,17 @@
 //! All objects, tasks and workers at one revision, in memory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyFamily, KeyValue, NodeId, Revision};
 
-use crate::stored::{node_of, object_of, task_of};
-use crate::types::{Object, ObjectKey, Task, Worker};
+use crate::cached_tasks::CachedTasks;
+use crate::stored::{node_of, object_of, read, task_of};
+use crate::types::{Availability, Object, ObjectKey, Task, Worker, WorkerState};
 use crate::{Kind, Listing, Typed, layout};
 
-/// The families of the keys that the state is made of.
+/// The families of the keys that the state is made of. Tasks come before their statuses.
 pub(crate) const FAMILIES: [KeyFamily; 5] =
     [KeyFamily::Object, KeyFamily::ObjectStatus, KeyFamily::Task, KeyFamily::TaskStatus, KeyFamily::Worker];
 
@@ -34,34 +35,27 @@ pub enum ChangedItem {
 #[derive(Clone, Debug, Default)]
 pub struct CachedState {
     revision: Revision,
-    /// The stored keys. An item and its status change independently, so both are kept to decode it again.
+    /// The stored keys of objects and workers. An object and its status come and go independently.
     keys: BTreeMap<Bytes, KeyValue>,
     objects: BTreeMap<ObjectKey, Object>,
     /// The secrets that have changed, as they are stored. The cache decrypts them before it reports them.
     pub(crate) sealed: BTreeMap<ObjectKey, Object>,
-    tasks: BTreeMap<String, Task>,
-    /// The service, slot and ID of each task.
-    slots: BTreeSet<(String, u64, String)>,
+    pub(crate) tasks: CachedTasks,
     workers: BTreeMap<NodeId, Worker>,
 }
 
-/// The item that a key belongs to.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Owner {
-    Object(ObjectKey),
-    Task(String),
-    Worker(NodeId),
-}
+impl ChangedItem {
+    fn of_task(task: &Task) -> Self {
+        Self::Task { id: task.id.clone(), service: task.service.clone() }
+    }
 
-impl Owner {
-    fn of(key: &[u8]) -> Option<Self> {
-        let family = KeyFamily::of(key).filter(|family| FAMILIES.contains(family))?;
-        match (family, &layout::parts(key)?[1..]) {
+    /// The object or worker that a key of one of them belongs to.
+    fn of_key(key: &[u8]) -> Option<Self> {
+        match (KeyFamily::of(key)?, &layout::parts(key)?[1..]) {
+            (KeyFamily::Worker, [id]) => u64::from_str_radix(id, 16).ok().map(NodeId).map(Self::Worker),
             (KeyFamily::Object | KeyFamily::ObjectStatus, [kind, id]) => {
                 Some(Self::Object(ObjectKey::new(kind, id)))
             }
-            (KeyFamily::Task | KeyFamily::TaskStatus, [id]) => Some(Self::Task(id.clone())),
-            (KeyFamily::Worker, [id]) => u64::from_str_radix(id, 16).ok().map(NodeId).map(Self::Worker),
             _ => None,
         }
     }
@@ -105,13 +99,35 @@ impl CachedState {
 
     /// All tasks, ordered by ID.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.tasks.values()
+        self.tasks.iter()
     }
 
     /// The tasks of the service with this ID, ordered by slot and ID.
     pub fn tasks_of(&self, service: &str) -> Vec<&Task> {
-        let from_service = self.slots.range((service.to_owned(), 0, String::new())..);
-        from_service.take_while(|(of, ..)| of == service).map(|(.., id)| &self.tasks[id]).collect()
+        self.tasks.of_service(service)
+    }
+
+    /// The tasks of a worker, in no certain order.
+    pub fn tasks_on(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
+        self.tasks.of_worker(worker)
+    }
+
+    /// The number of a worker's tasks that have not ended, and are not to be stopped.
+    pub fn load(&self, worker: NodeId) -> usize {
+        self.tasks.load(worker)
+    }
+
+    /// A worker for each new task: the ready and active one with the least [load](Self::load), counting those returned
+    /// before. It has no end, unless there is no such worker. Each step takes constant time.
+    pub fn least_loaded(&self) -> impl Iterator<Item = NodeId> {
+        let mut unused = self.tasks.available.iter().copied().peekable();
+        let mut used = VecDeque::<(usize, NodeId)>::new();
+        std::iter::from_fn(move || {
+            let next = unused.next_if(|(load, _)| used.front().is_none_or(|(least, _)| load <= least));
+            let (load, worker) = next.or_else(|| used.pop_front())?;
+            used.push_back((load + 1, worker));
+            Some(worker)
+        })
     }
 
     /// Returns a worker.
@@ -130,84 +146,90 @@ impl CachedState {
         self.objects.insert(secret.key.clone(), secret);
     }
 
-    /// Makes this the state that consists of `listed`.
-    pub(crate) fn replace(&mut self, revision: Revision, listed: Vec<KeyValue>) -> Vec<ChangedItem> {
-        let mut writes: BTreeMap<_, _> = self.keys.keys().map(|key| (key.clone(), None)).collect();
-        for kv in listed {
-            if self.keys.get(&kv.key) == Some(&kv) {
-                writes.remove(&kv.key);
-            } else {
-                writes.insert(kv.key.clone(), Some(kv));
-            }
-        }
-        self.advance(revision, writes)
+    /// What is here, and is missing or different in `other`.
+    pub(crate) fn not_in<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = ChangedItem> {
+        let keys = self.keys.values().filter(|kv| other.keys.get(&kv.key) != Some(kv));
+        let tasks = self.tasks().filter(|task| other.task(&task.id) != Some(task));
+        keys.filter_map(|kv| ChangedItem::of_key(&kv.key)).chain(tasks.map(ChangedItem::of_task))
     }
 
-    /// Applies all writes up to `revision`. A key without a value was deleted.
+    /// Applies the writes of `revision`, and adds what they change to `changed`. A key without a value was deleted.
     pub(crate) fn advance(
         &mut self,
         revision: Revision,
-        writes: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
-    ) -> Vec<ChangedItem> {
+        writes: impl Iterator<Item = (Bytes, Option<KeyValue>)>,
+        changed: &mut impl Extend<ChangedItem>,
+    ) {
         self.revision = revision;
-        let mut owners = BTreeSet::new();
-        for (key, kv) in writes {
-            let Some(owner) = Owner::of(&key) else { continue };
-            owners.insert(owner);
-            match kv {
-                Some(kv) => self.keys.insert(key, kv),
-                None => self.keys.remove(&key),
-            };
-        }
-        let mut changed = Vec::new();
-        for owner in owners {
-            match self.decode(owner) {
+        let family_of = |key: &[u8]| KeyFamily::of(key).filter(|family| FAMILIES.contains(family));
+        let mut writes = Vec::from_iter(writes.filter_map(|(key, kv)| Some((family_of(&key)?, key, kv))));
+        writes.sort_by_key(|(family, ..)| *family == KeyFamily::TaskStatus);
+        for (family, key, kv) in writes {
+            match self.write(family, key, kv) {
                 Ok(item) => changed.extend(item),
                 Err(error) => tracing::error!(%error, "the cache ignores a value that it can't read"),
             }
         }
-        changed
     }
 
-    /// Updates an item from its keys. Returns `None` if it exists neither before nor after.
-    fn decode(&mut self, owner: Owner) -> Result<Option<ChangedItem>, Error> {
-        match owner {
-            Owner::Object(key) => {
-                self.sealed.remove(&key);
-                let Some(kv) = self.keys.get(&layout::object(&key)) else {
-                    return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
-                };
-                let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
-                if key.is_secret() && !object.spec.is_empty() {
-                    self.sealed.insert(key.clone(), object.clone());
-                    object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
-                    object.spec = Bytes::new();
-                }
-                self.objects.insert(key.clone(), object);
-                Ok(Some(ChangedItem::Object(key)))
+    /// Returns `None` if the item exists neither before nor after.
+    fn write(
+        &mut self,
+        family: KeyFamily,
+        key: Bytes,
+        kv: Option<KeyValue>,
+    ) -> Result<Option<ChangedItem>, Error> {
+        let id = || layout::last_part(&key);
+        Ok(match (family, kv) {
+            (KeyFamily::Task, Some(kv)) => Some(ChangedItem::of_task(self.tasks.put(task_of(&kv, None)?))),
+            (KeyFamily::Task, None) => {
+                id().and_then(|id| self.tasks.remove(&id)).as_ref().map(ChangedItem::of_task)
             }
-            Owner::Task(id) => {
-                let status = self.keys.get(&layout::task_status(&id));
-                let after = self.keys.get(&layout::task(&id)).map(|kv| task_of(kv, status)).transpose()?;
-                let mut service = None;
-                if let Some(before) = self.tasks.remove(&id) {
-                    self.slots.remove(&(before.service.clone(), before.slot, before.id));
-                    service = Some(before.service);
-                }
-                if let Some(task) = after {
-                    self.slots.insert((task.service.clone(), task.slot, id.clone()));
-                    service = Some(task.service.clone());
-                    self.tasks.insert(id.clone(), task);
-                }
-                Ok(service.map(|service| ChangedItem::Task { id, service }))
+            (KeyFamily::TaskStatus, kv) => {
+                let status = kv.as_ref().map(read).transpose()?;
+                id().and_then(|id| self.tasks.set_status(&id, status)).map(ChangedItem::of_task)
             }
-            Owner::Worker(id) => {
-                let Some(kv) = self.keys.get(&layout::node(id)) else {
-                    return Ok(self.workers.remove(&id).map(|_| ChangedItem::Worker(id)));
-                };
-                self.workers.insert(id, node_of(kv)?);
-                Ok(Some(ChangedItem::Worker(id)))
+            (_, kv) => {
+                self.keys.remove(&key);
+                if let Some(kv) = kv {
+                    // As parts of a log entry, they would keep all of it in memory.
+                    let [key, value] = [&kv.key, &kv.value].map(|part| Bytes::copy_from_slice(part));
+                    self.keys.insert(key.clone(), KeyValue { key, value, ..kv });
+                }
+                match ChangedItem::of_key(&key) {
+                    Some(ChangedItem::Object(key)) => self.decode_object(key)?,
+                    Some(ChangedItem::Worker(id)) => self.decode_worker(id)?,
+                    _ => None,
+                }
             }
+        })
+    }
+
+    fn decode_object(&mut self, key: ObjectKey) -> Result<Option<ChangedItem>, Error> {
+        self.sealed.remove(&key);
+        let Some(kv) = self.keys.get(&layout::object(&key)) else {
+            return Ok(self.objects.remove(&key).map(|_| ChangedItem::Object(key)));
+        };
+        let mut object = object_of(kv, self.keys.get(&layout::object_status(&key)))?;
+        if key.is_secret() && !object.spec.is_empty() {
+            self.sealed.insert(key.clone(), object.clone());
+            object.unreadable = Some(raft_kv_types::Unreadable::Omitted);
+            object.spec = Bytes::new();
         }
+        self.objects.insert(key.clone(), object);
+        Ok(Some(ChangedItem::Object(key)))
+    }
+
+    fn decode_worker(&mut self, id: NodeId) -> Result<Option<ChangedItem>, Error> {
+        let Some(worker) = self.keys.get(&layout::node(id)).map(node_of).transpose()? else {
+            self.tasks.set_available(id, false);
+            return Ok(self.workers.remove(&id).map(|_| ChangedItem::Worker(id)));
+        };
+        self.tasks.set_available(
+            id,
+            worker.state == WorkerState::Ready && worker.availability == Availability::Active,
+        );
+        self.workers.insert(id, worker);
+        Ok(Some(ChangedItem::Worker(id)))
     }
 }

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Error;
-use raft_kv_types::{KeyRange, KeyValue, RangeRequest, Revision};
+use raft_kv_types::{KeyFamily, KeyRange, RangeRequest, Revision};
 
-use crate::layout;
-use crate::limits::{MAX_COUNTED_KINDS, MAX_KEYS_PER_LIST_STEP};
+use crate::limits::MAX_COUNTED_KINDS;
 use crate::orchestrator::Orchestrator;
 use crate::store::{Clock, KeyValueStore};
+use crate::stored::node_of;
 use crate::types::{TaskState, TaskStatus, WorkerState};
+use crate::{layout, page};
 
 /// The result of [`Orchestrator::counts`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -37,6 +37,42 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn counts(&self) -> Result<ObjectCounts, Error> {
+        let mut counts = self.object_counts().await?;
+        // Values that can't be decoded are ignored.
+        let statuses = page::scan(self.store(), layout::statuses(), counts.revision, |_, kvs| {
+            for status in kvs.into_iter().flat_map(|kv| TaskStatus::from_bytes(kv.value)) {
+                *counts.tasks.entry(status.state).or_default() += 1;
+            }
+        });
+        statuses.await?;
+        let workers = page::scan(self.store(), layout::nodes(), counts.revision, |_, kvs| {
+            for worker in kvs.iter().flat_map(node_of) {
+                let place = match worker.state {
+                    WorkerState::Ready => 0,
+                    WorkerState::Down => 1,
+                    WorkerState::Unknown => 2,
+                };
+                counts.nodes[place] += 1;
+            }
+        });
+        workers.await?;
+        Ok(counts)
+    }
+
+    /// The number of tasks, from an index.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn task_count(&self) -> Result<u64, Error> {
+        let request = RangeRequest::new(KeyFamily::TaskBySlot.keys()).count_only();
+        Ok(self.store().range(request).await?.1.count.unsigned_abs())
+    }
+
+    /// Like [`counts`](Self::counts), but only for objects.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn object_counts(&self) -> Result<ObjectCounts, Error> {
         let mut counts = ObjectCounts::default();
         let mut from = layout::all_objects();
         let end = from.upper().unwrap_or_default();
@@ -55,48 +91,6 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let Some(next) = range.upper() else { break };
             from = KeyRange::span(next, end.clone());
         }
-        let revision = counts.revision;
-        self.each(layout::statuses(), revision, |kv| {
-            // Ignore values that can't be decoded.
-            if let Ok(status) = TaskStatus::from_bytes(kv.value) {
-                *counts.tasks.entry(status.state).or_default() += 1;
-            }
-        })
-        .await?;
-        self.each(layout::nodes(), revision, |kv| {
-            if let Ok(node) = crate::stored::node_of(&kv) {
-                let place = match node.state {
-                    WorkerState::Ready => 0,
-                    WorkerState::Down => 1,
-                    WorkerState::Unknown => 2,
-                };
-                counts.nodes[place] += 1;
-            }
-        })
-        .await?;
         Ok(counts)
-    }
-
-    async fn each(
-        &self,
-        range: KeyRange,
-        revision: Revision,
-        mut take: impl FnMut(KeyValue) + Send,
-    ) -> Result<(), Error> {
-        let end = range.upper().unwrap_or_default();
-        let mut from = range;
-        loop {
-            let request = RangeRequest::new(from).at_revision(revision).limit(MAX_KEYS_PER_LIST_STEP as i64);
-            let (_, found) = self.store().range(request).await?;
-            let last = found.kvs.last().map(|kv| kv.key.clone());
-            found.kvs.into_iter().for_each(&mut take);
-            match last {
-                Some(last) if found.more => {
-                    let next: Bytes = [&last[..], &[0]].concat().into();
-                    from = KeyRange::span(next, end.clone());
-                }
-                _ => return Ok(()),
-            }
-        }
     }
 }

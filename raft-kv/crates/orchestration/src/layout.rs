@@ -13,7 +13,10 @@ use crate::types::{ObjectKey, TaskState};
 
 /// Builds the key of a family with these further parts. The family gives the key its class.
 pub fn key(family: KeyFamily, parts: &[&str]) -> Bytes {
-    let mut out = [ORCHESTRATION_PREFIX, family.name()].concat();
+    let start = [ORCHESTRATION_PREFIX, family.name()];
+    let mut out =
+        String::with_capacity(start.iter().chain(parts).map(|part| part.len()).sum::<usize>() + parts.len());
+    out.extend(start);
     for part in parts {
         out.push('/');
         escape(part, &mut out);
@@ -40,7 +43,7 @@ pub fn parts(key: &[u8]) -> Option<Vec<String>> {
 }
 
 pub fn last_part(key: &[u8]) -> Option<String> {
-    parts(key)?.pop()
+    unescape(std::str::from_utf8(key).ok()?.strip_prefix(ORCHESTRATION_PREFIX)?.rsplit('/').next()?)
 }
 
 /// The node in the second of `len` parts, if the key is of `family`.

@@ -11,7 +11,7 @@
 //! | `typed`, `unknown_fields`, `index`, `index_changes` | objects as Rust types, and their indexes |
 //! | `orchestrator`, `large_batch`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
 //! | `change_stream`, `page`, `selection` | watches and listings |
-//! | `cache`, `cached_state` | a copy of the state in memory |
+//! | `cache`, `cached_*` | a copy of the state in memory |
 //! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
 //! | [`session`] | the connection of a worker: its tasks, and its reports |
 //! | `store` | the traits [`KeyValueStore`] and [`Clock`] |
@@ -33,6 +33,7 @@
 mod alerts;
 mod cache;
 mod cached_state;
+mod cached_tasks;
 mod change_stream;
 mod commit;
 mod commit_state;

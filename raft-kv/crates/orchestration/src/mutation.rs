@@ -43,4 +43,6 @@ raft_kv_types::mutations! {
     RepeatWithNewKey,
     /// A controller decides before its cache shows its own last write.
     DecideOnStaleCache,
+    /// A new leader decides before its cache shows the writes of the previous one.
+    LeadWithStaleCache,
 }

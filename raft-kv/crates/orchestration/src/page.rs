@@ -148,6 +148,35 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     Ok(items)
 }
 
+/// Passes all keys of a range with their values to `take`, some at a time. Reads at `revision`, or at the current one if
+/// it is 0, and returns that revision.
+pub async fn scan<S: KeyValueStore>(
+    store: &S,
+    mut range: KeyRange,
+    mut revision: Revision,
+    mut take: impl FnMut(Revision, Vec<KeyValue>),
+) -> Result<Revision, Error> {
+    let mut limit = MAX_KEYS_PER_LIST_STEP;
+    loop {
+        let request = RangeRequest::new(range.clone()).at_revision(revision).limit(limit as i64);
+        let (header, found) = match store.range(request).await {
+            // The values may be too large for one response.
+            Err(Error::Rejected(_)) if limit > MAX_ORCHESTRATION_READ_KEYS => {
+                limit = MAX_ORCHESTRATION_READ_KEYS;
+                continue;
+            }
+            response => response?,
+        };
+        if revision == 0 {
+            revision = header.revision;
+        }
+        let next = found.kvs.last().filter(|_| found.more).map(|last| behind(&last.key));
+        take(revision, found.kvs);
+        let Some(next) = next else { return Ok(revision) };
+        range.key = next;
+    }
+}
+
 pub fn behind(key: &Bytes) -> Bytes {
     let mut next = key.to_vec();
     next.push(0);

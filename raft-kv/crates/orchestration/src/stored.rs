@@ -51,7 +51,7 @@ struct StoredNode {
 }
 wire_struct!(StoredNode { id, name, labels, availability, description, state, since as millis });
 
-fn read<T: Wire>(kv: &KeyValue) -> Result<T, Error> {
+pub(crate) fn read<T: Wire>(kv: &KeyValue) -> Result<T, Error> {
     T::from_bytes(kv.value.clone()).map_err(|error| {
         let what = format!("{} ({})", readable(&kv.key), error.what);
         Rejection::Malformed { what }.into()

@@ -29,6 +29,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// As for [`objects`](Self::objects).
     pub async fn workers(&self, page: Page) -> Result<ListPage<Worker>, Error> {
+        if page == Page::all() {
+            let mut all = Vec::new();
+            let revision =
+                page::scan(&self.store, layout::nodes(), 0, |_, kvs| all.extend(kvs.iter().map(node_of)))
+                    .await?;
+            return Ok(ListPage { items: all.into_iter().collect::<Result<_, _>>()?, revision, next: None });
+        }
         let found = page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
         let items = found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
         Ok(ListPage { items, revision: found.revision, next: found.next })

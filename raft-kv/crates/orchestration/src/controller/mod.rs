@@ -13,14 +13,15 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use raft_kv_types::Leadership;
 use raft_kv_types::error::Error;
+use raft_kv_types::{Leadership, RangeRequest};
 use retry_queue::RetryQueue;
 pub use status::ControllerStatus;
 use status::Reporter;
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use watchdog::{Activity, Watchdog};
 
@@ -28,15 +29,18 @@ use crate::leadership::catch_panic;
 use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
 use crate::{
-    CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator, run_while_leader,
+    Cache, CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator, run_while_leader,
 };
 
 /// Interval between checks of the indexes, which a rollback can remove.
 const INDEX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause after the cache of a follower has failed.
+const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Calls a function for each key whose state has changed, on the leader only. A key is the ID of an object.
 ///
-/// - A new leader begins with all keys. Keys are processed one at a time. One that changes often is queued once.
+/// - A new leader begins with all keys. Keys are processed [one at a time](Self::concurrency). One that changes
+///   often is queued once. Followers keep the state in memory, too, so that they can take over at once.
 /// - The function gets a [`Leader`]. Its state shows all earlier writes of the controller, and its writes are
 ///   rejected after another member has taken over. A call is dropped when the member learns of that.
 /// - After an error or a panic, which are logged, the key is repeated after 100 ms. The pause doubles up to 30 s.
@@ -69,6 +73,7 @@ pub struct Controller<S, C> {
     kinds: BTreeMap<&'static str, &'static [Index]>,
     follows_tasks: bool,
     follows_workers: bool,
+    concurrency: usize,
     stall_timeout: Duration,
     activity: Arc<Activity>,
     status: Arc<Mutex<ControllerStatus>>,
@@ -79,6 +84,8 @@ pub struct Controller<S, C> {
 pub enum Next {
     /// When it changes.
     Idle,
+    /// The same, but it waits for no worker: only those that have its tasks wake it.
+    Settled,
     /// When it changes, and after this time at the latest.
     After(Duration),
 }
@@ -126,6 +133,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             kinds: BTreeMap::new(),
             follows_tasks: false,
             follows_workers: false,
+            concurrency: 1,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
             activity: Arc::default(),
             status: Arc::new(Mutex::new(ControllerStatus {
@@ -146,12 +154,18 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         Self { follows_tasks: true, ..self }
     }
 
-    /// Queues all keys when a worker changes.
+    /// When a worker changes, queues the services of its tasks, and all keys that are not [`Next::Settled`].
     pub fn workers(self) -> Self {
         Self { follows_workers: true, ..self }
     }
 
-    /// Sets how long one call may take. The default is 30 seconds.
+    /// Processes up to `keys` keys at once. These calls get the same state, so they don't see each other's writes. The
+    /// next ones begin when all have ended.
+    pub fn concurrency(self, keys: usize) -> Self {
+        Self { concurrency: keys.max(1), ..self }
+    }
+
+    /// Sets how long calls may be in progress without any of them ending. The default is 30 seconds.
     pub fn stalled_after(self, stall_timeout: Duration) -> Self {
         Self { stall_timeout, ..self }
     }
@@ -222,16 +236,42 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         E: Display,
     {
         let Orchestrator { store, clock, .. } = self.orchestrator.clone();
+        let cache = tokio::sync::Mutex::new(Cache::unread(self.orchestrator.clone()));
+        let elected = Notify::new();
         let lead = async |context: crate::LeaderContext| {
+            elected.notify_one();
+            let mut cache = cache.lock().await;
             let reporter = Reporter(self.status.clone());
             let Err(error) = tokio::select! {
                 biased;
                 never = self.keep_indexes(context.fence.clone(), &reporter) => match never {},
-                ended = self.lead(context.fence, &reporter, &reconcile) => ended,
+                ended = self.lead(context.fence, &mut cache, &reporter, &reconcile) => ended,
             };
             tracing::warn!(controller = self.name, %error, "a controller has lost its fence or its cache, and is restarted");
         };
-        run_while_leader(self.leadership.clone(), store, clock, &self.name, lead).await;
+        tokio::select! {
+            biased;
+            () = run_while_leader(self.leadership.clone(), store, clock, &self.name, lead) => {}
+            never = self.follow(&cache, &elected) => match never {},
+        }
+    }
+
+    /// Keeps the cache current while the leader's loop does not have it.
+    async fn follow(&self, cache: &tokio::sync::Mutex<Cache<S, C>>, elected: &Notify) -> Infallible {
+        loop {
+            let mut cache = cache.lock().await;
+            let step = async {
+                if let Err(error) = cache.changed().await {
+                    tracing::debug!(controller = self.name, %error, "the cache of a follower is behind");
+                    self.orchestrator.clock().sleep(FOLLOW_RETRY_PAUSE).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = elected.notified() => {}
+                () = step => {}
+            }
+        }
     }
 
     /// Adds the indexes of the kinds, and reports their conflicts for as long as there are any.
@@ -261,6 +301,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     async fn lead<F, Fut, E>(
         &self,
         fence: Fence,
+        cache: &mut Cache<S, C>,
         reporter: &Reporter,
         reconcile: &F,
     ) -> Result<Infallible, Error>
@@ -270,62 +311,107 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         E: Display,
     {
         let orchestrator = Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
-        let mut cache = orchestrator.cache().await?;
+        // Earlier leaders have written only before the fence was acquired.
+        let (_, acquired) =
+            orchestrator.store().range(RangeRequest::key(crate::layout::fence(&self.name))).await?;
+        for kv in acquired.kvs.iter().filter(|_| !crate::mutation!(LeadWithStaleCache)) {
+            orchestrator.commits.changed_reserved_keys(kv.mod_revision);
+        }
+        cache.catch_up().await?;
         let mut queue = RetryQueue::new(orchestrator.clock().clone());
         queue.extend(self.all_keys(cache.state()));
         loop {
-            let changed = cache.catch_up().await?;
-            self.enqueue(&mut queue, changed, cache.state());
             reporter.0.lock().queue_depth = queue.depth();
-            let Some(key) = queue.pop() else {
+            let keys = Vec::from_iter(std::iter::from_fn(|| queue.pop()).take(self.concurrency));
+            if keys.is_empty() {
                 tokio::select! {
                     biased;
                     changed = cache.changed() => self.enqueue(&mut queue, changed?, cache.state()),
                     () = queue.wait() => {}
                 }
-                continue;
-            };
+            }
+            let seen =
+                Vec::from_iter(keys.iter().map(|key| Some(self.object_of(key, cache.state())?.version)));
             let state = cache.state().clone();
             let leader = Leader { orchestrator: orchestrator.clone(), fence: fence.clone(), state };
-            let began = orchestrator.clock().now();
-            let call = async { reconcile(leader, key.clone()).await.map_err(|error| error.to_string()) };
-            let result = match self.activity.supervise(&key, catch_panic(call)).await {
-                Some(Ok(result)) => result,
-                Some(Err(panic)) => Err(format!("panic: {panic}")),
-                None => Err("the call has stalled".into()),
-            };
-            let took = orchestrator.clock().now().duration_since(began).unwrap_or_default();
-            reporter.0.lock().durations.record(took);
-            match result {
-                Ok(next) => {
-                    reporter.set_problem(&key, None);
-                    queue.succeeded(key, if let Next::After(pause) = next { Some(pause) } else { None });
-                }
-                Err(error) => {
-                    tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
-                    // After a reset, the fence must be acquired again.
-                    if let Err(lost @ Error::Rejected(_)) = fence.check(orchestrator.store()).await {
-                        return Err(lost);
+            let results = self.call(leader, &keys, reporter, reconcile).await;
+            // After a reset, the fence must be acquired again.
+            if results.iter().any(Result::is_err)
+                && let Err(lost @ Error::Rejected(_)) = fence.check(orchestrator.store()).await
+            {
+                return Err(lost);
+            }
+            let changed = cache.catch_up().await?;
+            for ((key, seen), result) in keys.into_iter().zip(seen).zip(results) {
+                let object = self.object_of(&key, cache.state());
+                match result {
+                    Ok(next) => {
+                        reporter.set_problem(&key, None);
+                        // Nothing is remembered about a deleted object.
+                        queue.succeeded(
+                            key,
+                            if next == Next::Settled && object.is_none() { Next::Idle } else { next },
+                        );
                     }
-                    let seen = self.object_of(&key, cache.state()).map(|object| object.version);
-                    let changed = cache.catch_up().await?;
-                    let object = self.object_of(&key, cache.state());
-                    // The call may have written the object.
-                    let written =
-                        object.filter(|object| object.version <= orchestrator.commits.last_revision());
-                    let times = queue.failed(key.clone(), written.map(|object| object.version).or(seen));
-                    let what =
-                        object.map_or(key.clone(), |object| format!("{} {}", object.key.kind, object.name));
-                    reporter.failed(&key, &what, &error, times);
-                    self.enqueue(&mut queue, changed, cache.state());
+                    Err(error) => {
+                        tracing::warn!(
+                            controller = self.name,
+                            key,
+                            error,
+                            "a key has failed and is repeated"
+                        );
+                        // The call may have written the object.
+                        let written =
+                            object.filter(|object| object.version <= orchestrator.commits.last_revision());
+                        let times = queue.failed(key.clone(), written.map(|object| object.version).or(seen));
+                        let what = object
+                            .map_or(key.clone(), |object| format!("{} {}", object.key.kind, object.name));
+                        reporter.failed(&key, &what, &error, times);
+                    }
                 }
             }
+            self.enqueue(&mut queue, changed, cache.state());
         }
+    }
+
+    /// Calls the manager's function for all `keys` at once.
+    async fn call<F, Fut, E>(
+        &self,
+        leader: Leader<S, C>,
+        keys: &[String],
+        reporter: &Reporter,
+        reconcile: &F,
+    ) -> Vec<Result<Next, String>>
+    where
+        F: Fn(Leader<S, C>, String) -> Fut,
+        Fut: Future<Output = Result<Next, E>>,
+        E: Display,
+    {
+        let mut calls = Vec::new();
+        for key in keys {
+            calls.push(async {
+                let began = leader.clock().now();
+                let call =
+                    async { reconcile(leader.clone(), key.clone()).await.map_err(|error| error.to_string()) };
+                let result = self.activity.supervise(key, catch_panic(call)).await;
+                reporter
+                    .0
+                    .lock()
+                    .durations
+                    .record(leader.clock().now().duration_since(began).unwrap_or_default());
+                match result {
+                    Some(Ok(result)) => result,
+                    Some(Err(panic)) => Err(format!("panic: {panic}")),
+                    None => Err("the call has stalled".into()),
+                }
+            });
+        }
+        join_all(calls).await
     }
 
     fn all_keys(&self, state: &CachedState) -> BTreeSet<String> {
         let objects = self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
-        let services = state.tasks().filter(|_| self.follows_tasks).map(|task| &task.service);
+        let services = state.tasks.services().filter(|_| self.follows_tasks);
         objects.chain(services).cloned().collect()
     }
 
@@ -335,19 +421,25 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
 
     fn enqueue(&self, queue: &mut RetryQueue<C>, changed: BTreeSet<ChangedItem>, state: &CachedState) {
         let mut keys = BTreeSet::new();
-        let mut has_worker = false;
+        let mut workers = Vec::new();
         for item in changed {
             match item {
                 ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
                     keys.extend([key.id])
                 }
                 ChangedItem::Task { service, .. } if self.follows_tasks => keys.extend([service]),
-                ChangedItem::Worker(_) => has_worker = true,
-                ChangedItem::Object(_) | ChangedItem::Task { .. } => {}
+                ChangedItem::Worker(id) if self.follows_workers => workers.push(id),
+                _ => {}
             }
         }
-        if has_worker && self.follows_workers {
-            keys.extend(self.all_keys(state));
+        if !workers.is_empty() {
+            let tasks = workers.into_iter().flat_map(|id| state.tasks_on(id));
+            let affected = BTreeSet::from_iter(tasks.map(|task| &task.service));
+            keys.extend(
+                self.all_keys(state)
+                    .into_iter()
+                    .filter(|key| affected.contains(key) || !queue.is_settled(key)),
+            );
         }
         for key in keys {
             queue.changed(key, |key| Some(self.object_of(key, state)?.version));

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use raft_kv_types::Revision;
 
+use super::Next;
 use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
 use crate::store::Clock;
 
@@ -21,6 +22,8 @@ pub struct RetryQueue<C> {
     timer_of: BTreeMap<String, AbortHandle>,
     /// How often each key has failed since its last success, and the version of its object afterwards.
     failures: BTreeMap<String, (u32, Option<Revision>)>,
+    /// The keys whose last call has returned [`Next::Settled`].
+    settled: BTreeSet<String>,
 }
 
 impl<C: Clock> RetryQueue<C> {
@@ -32,6 +35,7 @@ impl<C: Clock> RetryQueue<C> {
             timers: FuturesUnordered::new(),
             timer_of: BTreeMap::new(),
             failures: BTreeMap::new(),
+            settled: BTreeSet::new(),
         }
     }
 
@@ -65,6 +69,7 @@ impl<C: Clock> RetryQueue<C> {
         }
         let key = self.order.pop_front()?;
         self.queued.remove(&key);
+        self.settled.remove(&key);
         Some(key)
     }
 
@@ -76,11 +81,17 @@ impl<C: Clock> RetryQueue<C> {
         }
     }
 
-    pub fn succeeded(&mut self, key: String, again_after: Option<Duration>) {
+    pub fn succeeded(&mut self, key: String, next: Next) {
         self.failures.remove(&key);
-        if let Some(pause) = again_after {
-            self.start_timer(key, pause);
+        match next {
+            Next::Idle => {}
+            Next::Settled => self.settled.extend([key]),
+            Next::After(pause) => self.start_timer(key, pause),
         }
+    }
+
+    pub fn is_settled(&self, key: &str) -> bool {
+        self.settled.contains(key)
     }
 
     /// Returns how often the key has failed in a row.

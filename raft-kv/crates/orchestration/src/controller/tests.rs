@@ -7,7 +7,7 @@ use super::*;
 use crate::session::tests::run;
 use crate::session::tests::test_store::{TestClock, TestStore};
 use crate::tests::Service;
-use crate::{Page, Task, TaskBy, TaskState, TaskStatus, mutation};
+use crate::{Change, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState, mutation};
 
 type TestLeader = Leader<TestStore, TestClock>;
 
@@ -33,10 +33,12 @@ impl Manager {
     {
         let calls = self.calls.clone();
         let controller = Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
-        tokio::spawn(controller.objects::<Service>().tasks().workers().run(move |leader, key| {
-            calls.lock().push((key.clone(), Instant::now()));
-            reconcile(leader, key)
-        }));
+        tokio::spawn(controller.objects::<Service>().tasks().workers().concurrency(2).run(
+            move |leader, key| {
+                calls.lock().push((key.clone(), Instant::now()));
+                reconcile(leader, key)
+            },
+        ));
     }
 
     async fn deploy(&self, name: &str) -> String {
@@ -121,6 +123,70 @@ async fn tasks_with_a_slow_watch() -> usize {
 fn no_decision_is_made_twice() {
     assert_eq!(run(tasks_with_a_slow_watch()), 1);
     assert!(mutation::with(Some(mutation::DecideOnStaleCache), || run(tasks_with_a_slow_watch())) > 1);
+}
+
+/// Whether a new leader with a slow watch knows the last task of the previous one.
+async fn knows_the_last_task() -> bool {
+    let manager = Manager::new();
+    manager.leadership.send_modify(|now| now.ready = false);
+    manager.orchestrator.store().delay_watches(Duration::from_secs(1));
+    let web = manager.deploy("web").await;
+    let (seen, mut calls) = tokio::sync::mpsc::unbounded_channel();
+    manager.start(move |leader, id| {
+        let _ = seen.send(leader.state().tasks_of(&id).len());
+        async { Ok(Next::Idle) }
+    });
+    assert!(manager.keys().await.is_empty());
+    let previous = Orchestrator::new(manager.orchestrator.store().clone(), TestClock::new());
+    previous.create_task(Task::new(web, 1, "")).await.unwrap();
+    manager.leadership.send_modify(|now| now.ready = true);
+    calls.recv().await == Some(1)
+}
+
+#[test]
+fn a_follower_catches_up_before_it_leads() {
+    assert!(run(knows_the_last_task()));
+    assert!(!mutation::with(Some(mutation::LeadWithStaleCache), || run(knows_the_last_task())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_its_own_workers_wake_a_settled_key() {
+    let manager = Manager::new();
+    let web = manager.deploy("web").await;
+    manager.deploy("other").await;
+    manager.orchestrator.create_task(Task::new(&web, 1, "").assigned(NodeId(5))).await.unwrap();
+    manager.start(async |_, _| Ok(Next::Settled));
+    assert_eq!(manager.keys().await.len(), 2);
+    manager.orchestrator.describe_worker(NodeId(5), "five".into(), "".into()).await.unwrap();
+    assert_eq!(manager.keys().await, [web]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_batch_is_divided_and_the_loads_follow_it() {
+    let orchestrator = Manager::new().orchestrator;
+    let mut cache = orchestrator.cache().await.unwrap();
+    for (id, state) in [(1, WorkerState::Ready), (2, WorkerState::Ready), (3, WorkerState::Down)] {
+        orchestrator.describe_worker(NodeId(id), "".into(), "".into()).await.unwrap();
+        orchestrator.set_worker_state(NodeId(id), state).await.unwrap();
+    }
+    // With these, the first group has too many keys.
+    let labels = Vec::from_iter((0..20).map(|name| (name.to_string(), String::new())));
+    let task = |slot| Task::new("web", slot, "spec").labels(labels.clone()).assigned(NodeId(1));
+    let before = orchestrator.store().revision();
+    let created = (0..130).map(|slot| Change::CreateTask(task(slot), None));
+    assert_eq!(orchestrator.apply_all(created.collect()).await, Ok(before + 3));
+    cache.catch_up().await.unwrap();
+    let ids = Vec::from_iter(cache.state().tasks_on(NodeId(1)).map(|task| task.id.clone()));
+    orchestrator.apply_all(ids[4..].iter().cloned().map(Change::DeleteTask).collect()).await.unwrap();
+    orchestrator.set_desired(&ids[0], TaskState::Shutdown).await.unwrap();
+    let failed = TaskStatus::new(TaskState::Failed, orchestrator.clock().now());
+    orchestrator.report(NodeId(1), vec![(ids[1].clone(), failed)]).await.unwrap();
+    cache.catch_up().await.unwrap();
+    let stored = orchestrator.tasks(TaskBy::Service("web".into()), Page::all()).await.unwrap().items;
+    for state in [cache.state(), orchestrator.cache().await.unwrap().state()] {
+        assert_eq!(state.tasks_of("web"), Vec::from_iter(&stored));
+        assert_eq!(Vec::from_iter(state.least_loaded().take(5)), [2, 2, 1, 2, 1].map(NodeId));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,19 +10,19 @@ use tokio::sync::{Notify, watch};
 use crate::Orchestrator;
 use crate::store::{Clock, KeyValueStore};
 
-/// The call that a controller has in progress.
+/// The calls that a controller has in progress.
 #[derive(Debug, Default)]
 pub struct Activity {
-    key: watch::Sender<Option<String>>,
+    keys: watch::Sender<Vec<String>>,
     stalled: Notify,
 }
 
 /// Ends the activity, also if the call is dropped.
-struct InProgress<'a>(&'a Activity);
+struct InProgress<'a>(&'a Activity, &'a str);
 
 impl Drop for InProgress<'_> {
     fn drop(&mut self) {
-        self.0.key.send_replace(None);
+        self.0.keys.send_modify(|keys| keys.retain(|key| key != self.1));
     }
 }
 
@@ -30,8 +30,8 @@ impl Activity {
     /// Runs the call for `key`. Returns `None` if it has stalled.
     pub async fn supervise<T>(&self, key: &str, call: impl Future<Output = T>) -> Option<T> {
         let stalled = self.stalled.notified();
-        self.key.send_replace(Some(key.into()));
-        let _in_progress = InProgress(self);
+        self.keys.send_modify(|keys| keys.push(key.into()));
+        let _in_progress = InProgress(self, key);
         tokio::select! {
             biased;
             value = call => Some(value),
@@ -51,9 +51,9 @@ pub struct Watchdog<S, C> {
 
 impl<S: KeyValueStore, C: Clock> Watchdog<S, C> {
     pub async fn run(self) -> Infallible {
-        let mut current = self.activity.key.subscribe();
+        let mut current = self.activity.keys.subscribe();
         loop {
-            let key = current.borrow_and_update().clone();
+            let key = current.borrow_and_update().last().cloned();
             tokio::select! {
                 biased;
                 _ = current.changed() => {}

@@ -1,0 +1,130 @@
+//! The tasks of a [`CachedState`](crate::CachedState), with indexes by ID, by service and by worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_types::NodeId;
+use slab::Slab;
+
+use crate::types::{Task, TaskState, TaskStatus};
+
+/// Each task is stored once. The indexes have its place in `all`.
+#[derive(Clone, Debug, Default)]
+pub struct CachedTasks {
+    all: Slab<Task>,
+    by_id: BTreeMap<Box<str>, usize>,
+    by_service: BTreeMap<String, ServiceTasks>,
+    by_worker: BTreeSet<(NodeId, usize)>,
+    /// Has no zeros.
+    loads: BTreeMap<NodeId, usize>,
+    /// The workers that accept new tasks, each after its load.
+    pub available: BTreeSet<(usize, NodeId)>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct ServiceTasks {
+    slots: BTreeSet<(u64, usize)>,
+    /// The last two different specs, as a deployment has them. Tasks share their memory.
+    specs: [Bytes; 2],
+}
+
+/// The worker for whose load a task counts.
+fn loaded_by(task: &Task) -> Option<NodeId> {
+    task.node.filter(|_| !task.status.state.is_final() && task.desired <= TaskState::Running)
+}
+
+impl CachedTasks {
+    pub fn get(&self, id: &str) -> Option<&Task> {
+        self.by_id.get(id).map(|place| &self.all[*place])
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Task> {
+        self.by_id.values().map(|place| &self.all[*place])
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = &String> {
+        self.by_service.keys()
+    }
+
+    pub fn of_service(&self, service: &str) -> Vec<&Task> {
+        let slots = self.by_service.get(service).into_iter().flat_map(|tasks| &tasks.slots);
+        let mut tasks = Vec::from_iter(slots.map(|(_, place)| &self.all[*place]));
+        tasks.sort_by_key(|task| (task.slot, &task.id));
+        tasks
+    }
+
+    pub fn of_worker(&self, worker: NodeId) -> impl Iterator<Item = &Task> {
+        self.by_worker.range((worker, 0)..=(worker, usize::MAX)).map(|(_, place)| &self.all[*place])
+    }
+
+    pub fn load(&self, worker: NodeId) -> usize {
+        self.loads.get(&worker).copied().unwrap_or(0)
+    }
+
+    pub fn set_available(&mut self, worker: NodeId, is_available: bool) {
+        let entry = (self.load(worker), worker);
+        self.available.remove(&entry);
+        self.available.extend(is_available.then_some(entry));
+    }
+
+    /// Adds a task, or changes all of it but its status.
+    pub fn put(&mut self, mut task: Task) -> &Task {
+        if let Some(before) = self.remove(&task.id) {
+            task.status = before.status;
+        }
+        let place = self.all.vacant_key();
+        let ServiceTasks { slots, specs } = self.by_service.entry(task.service.clone()).or_default();
+        if !specs.contains(&task.spec) {
+            // The spec is a part of a log entry or a response, which it would keep in memory.
+            *specs = [Bytes::copy_from_slice(&task.spec), specs[0].clone()];
+        }
+        task.spec = specs[usize::from(specs[0] != task.spec)].clone();
+        slots.insert((task.slot, place));
+        self.by_id.insert(task.id.as_str().into(), place);
+        self.by_worker.extend(task.node.map(|worker| (worker, place)));
+        self.add_load(loaded_by(&task), 1);
+        self.all.vacant_entry().insert(task)
+    }
+
+    /// `None` is the status of a task that has no stored one.
+    pub fn set_status(&mut self, id: &str, status: Option<TaskStatus>) -> Option<&Task> {
+        let place = *self.by_id.get(id)?;
+        let task = &mut self.all[place];
+        let before = loaded_by(task);
+        task.status = status.unwrap_or(TaskStatus::new(TaskState::New, task.created));
+        let after = loaded_by(task);
+        if before != after {
+            self.add_load(before, -1);
+            self.add_load(after, 1);
+        }
+        Some(&self.all[place])
+    }
+
+    pub fn remove(&mut self, id: &str) -> Option<Task> {
+        let place = self.by_id.remove(id)?;
+        let task = self.all.remove(place);
+        let slots = &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
+        slots.remove(&(task.slot, place));
+        if slots.is_empty() {
+            self.by_service.remove(&task.service);
+        }
+        if let Some(worker) = task.node {
+            self.by_worker.remove(&(worker, place));
+        }
+        self.add_load(loaded_by(&task), -1);
+        Some(task)
+    }
+
+    fn add_load(&mut self, worker: Option<NodeId>, tasks: isize) {
+        let Some(worker) = worker else { return };
+        let before = self.load(worker);
+        let after = before.saturating_add_signed(tasks);
+        match after {
+            0 => self.loads.remove(&worker),
+            _ => self.loads.insert(worker, after),
+        };
+        if self.available.remove(&(before, worker)) {
+            self.available.insert((after, worker));
+        }
+    }
+}

@@ -106,7 +106,8 @@ impl DialAttempt<'_> {
         addr: SocketAddr,
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let mut config = client_config(self.purpose, self.credentials, self.verifier.clone())?;
-        config.transport_config(Arc::new(outgoing_transport()));
+        let role = self.credentials.map(Credentials::identity).transpose()?.map(|identity| identity.role);
+        config.transport_config(Arc::new(outgoing_transport(role == Some(raft_kv_types::Role::Worker))));
         if self.purpose == ConnectionPurpose::Peer {
             let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
             config.initial_dst_cid_provider(Arc::new(id));

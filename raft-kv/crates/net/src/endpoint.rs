@@ -315,9 +315,9 @@ impl quinn::ConnectionIdGenerator for RandomIds {
     }
 }
 
-fn transport() -> TransportConfig {
+fn transport(idle: Duration) -> TransportConfig {
     let mut transport = TransportConfig::default();
-    let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("the timeout is in range");
+    let idle = IdleTimeout::try_from(idle).expect("the timeout is in range");
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
     transport
@@ -334,7 +334,8 @@ fn transport() -> TransportConfig {
 /// Transport settings for accepted connections: the peer can't open any stream before it is
 /// verified.
 fn incoming_transport() -> TransportConfig {
-    let mut transport = transport();
+    // The shorter timeout of the two ends counts.
+    let mut transport = transport(limits::WORKER_IDLE_TIMEOUT);
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .receive_window(VarInt::from_u32(limits::UNVERIFIED_WINDOW_BYTES));
@@ -343,12 +344,12 @@ fn incoming_transport() -> TransportConfig {
 
 /// Transport settings for outgoing connections: the listener may open one stream, on which it
 /// confirms the admission.
-pub(crate) fn outgoing_transport() -> TransportConfig {
-    let mut transport = transport();
+pub(crate) fn outgoing_transport(is_worker: bool) -> TransportConfig {
+    let mut transport = transport(if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT });
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .receive_window(VarInt::from_u32(limits::VERIFIED_WINDOW_BYTES))
-        .keep_alive_interval(Some(limits::KEEP_ALIVE));
+        .keep_alive_interval(Some(if is_worker { limits::WORKER_KEEP_ALIVE } else { limits::KEEP_ALIVE }));
     transport
 }
 

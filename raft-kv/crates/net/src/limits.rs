@@ -87,6 +87,10 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PACKETS_PER_ACK: u32 = 8;
 /// Interval of the keep-alive packets that the side which opened a connection sends.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// Interval between the keep-alive packets of a worker. A member has thousands of them.
+pub const WORKER_KEEP_ALIVE: Duration = Duration::from_secs(6);
+/// The QUIC connection of a worker ends after this time without a packet.
+pub const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// If a member has sent no packet for this long, its clients move their reads and watches to
 /// another member. Writes in progress wait for [`IDLE_TIMEOUT`], because they must not be sent
 /// twice.

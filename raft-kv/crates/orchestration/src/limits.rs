@@ -80,7 +80,7 @@ pub const MAX_RECONCILE_PAUSE: Duration = Duration::from_secs(30);
 /// Default for the time that a controller can spend on one key before the leadership moves.
 pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tasks whose status one transaction takes from their node.
-pub const MAX_REPORTS_PER_TXN: usize = 32;
+pub const MAX_REPORTS_PER_TXN: usize = 64;
 /// Maximum number of tasks of a slot that are searched for finished ones.
 pub const MAX_SLOT_SCAN: usize = 256;
 /// Maximum number of finished tasks of a slot that one transaction removes.
@@ -94,6 +94,9 @@ pub const MAX_NODE_TASK_SCAN: usize = 4096;
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
 /// Number of missed heartbeats after which a worker is down. One whose member is lost can miss twice as many.
 pub const MISSED_HEARTBEATS: u32 = 3;
+/// From this number of ready workers on, the leader waits one more heartbeat before a worker is down. If more than half are
+/// missing by then, it suspects the network, and marks only one each second.
+pub const LARGE_FLEET_WORKERS: usize = 100;
 /// Random variation of the heartbeat interval, in percent.
 pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;
 /// How long a worker waits for a response of its manager, in percent of the heartbeat interval.
@@ -120,7 +123,7 @@ const _: () = {
         3 * (MAX_LABEL_NAME_BYTES + MAX_LABEL_VALUE_BYTES + 5 * MAX_ORCHESTRATION_NAME_BYTES) < MAX_KEY_BYTES
     );
     assert!(MAX_REFS + 4 <= MAX_BATCH_COMPARES && 4 * MAX_LABELS + 2 * MAX_REFS + 8 <= MAX_BATCH_WRITES);
-    assert!(2 * MAX_REPORTS_PER_TXN < MAX_BATCH_COMPARES && MAX_TRIMMED_PER_TXN * 2 <= MAX_BATCH_COMPARES);
+    assert!(MAX_REPORTS_PER_TXN < MAX_BATCH_COMPARES && MAX_TRIMMED_PER_TXN * 2 <= MAX_BATCH_COMPARES);
     assert!(
         2 * MAX_REPORTS_PER_TXN * MAX_STATUS_TEXT_BYTES + MAX_SPEC_BYTES + MAX_OBJECT_STATUS_BYTES
             < MAX_REQUEST_BYTES

@@ -55,8 +55,12 @@ fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task, before: Opt
     txn.put(layout::task(&task.id), task_bytes(task));
     let by_node = task.node.map(|node| layout::task_by_node(node, &task.id));
     for key in after {
-        // The index by node is written with every change, because the node's session watches it.
-        if Some(&key) == by_node.as_ref() || !had.contains(&key) {
+        // The index by node is written with every change, because the node's session watches it. With the
+        // references, a session resumes without reading the tasks.
+        let is_by_node = Some(&key) == by_node.as_ref();
+        if is_by_node && !task.refs.is_empty() {
+            txn.put(key, task.refs.to_bytes());
+        } else if is_by_node || !had.contains(&key) {
             txn.put(key, Bytes::new());
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 #[cfg(doc)]
@@ -10,7 +11,9 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
 
 use crate::commit_state::OnUnknown;
-use crate::limits::{MAX_ORCHESTRATION_ATTEMPTS, MAX_REPORTS_PER_TXN, MAX_TRIMMED_PER_TXN};
+use crate::limits::{
+    MAX_ORCHESTRATION_ATTEMPTS, MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MAX_TRIMMED_PER_TXN,
+};
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
@@ -117,8 +120,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 
     /// Stores a node's status reports and returns one result for each, in the same order. They are
-    /// committed when this returns. Up to [`MAX_REPORTS_PER_TXN`] tasks need one read and one
-    /// transaction.
+    /// committed when this returns. Up to [`MAX_REPORTS_PER_TXN`] tasks share a transaction.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] for a status that a node can't report, with nothing written;
@@ -140,8 +142,10 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// The caller has checked that a node can report these statuses.
     pub(crate) async fn report_of_many(&self, all: &[NodeReport]) -> Result<Vec<Reported>, Error> {
         let mut answers = Vec::with_capacity(all.len());
-        for reports in all.chunks(MAX_REPORTS_PER_TXN) {
-            answers.extend(self.report_some(reports).await?);
+        for reports in all.chunks(MAX_REPORTS_PER_TXN * MAX_PIPELINED_TXNS) {
+            let commits =
+                Vec::from_iter(reports.chunks(MAX_REPORTS_PER_TXN).map(|some| self.report_some(some)));
+            answers.extend(try_join_all(commits).await?.concat());
         }
         Ok(answers)
     }
@@ -172,7 +176,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 }
                 answers.push(Reported::Committed);
                 if *known != *status {
-                    txn.require_same_existence(&layout::task(id)).await?;
+                    // A task is created and deleted together with its status.
                     txn.require_unchanged(&layout::task_status(id)).await?;
                     txn.put(layout::task_status(id), status.to_bytes());
                     *known = status.clone();

@@ -1,5 +1,7 @@
 //! The records of workers.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
@@ -74,8 +76,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         .await
     }
 
-    /// Sets whether a worker is connected. This is called by the leader. Writes nothing if the state
-    /// is unchanged.
+    /// Sets whether a worker is connected. Writes nothing if the state is unchanged.
     ///
     /// # Errors
     /// [`Rejection::ObjectNotFound`], and errors of the store.
@@ -86,6 +87,30 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             Ok(Worker { state, since, ..before })
         })
         .await
+    }
+
+    /// The same for up to [`MAX_ORCHESTRATION_READ_KEYS`](crate::limits::MAX_ORCHESTRATION_READ_KEYS) workers. Returns
+    /// those that have a record, and since when they have the state.
+    pub(crate) async fn set_worker_states(
+        &self,
+        ids: &[NodeId],
+        state: WorkerState,
+    ) -> Result<Vec<(NodeId, SystemTime)>, Error> {
+        let plan = self.run(OnUnknown::Fail, async |tx| {
+            let keys = ids.iter().copied().map(layout::node).collect();
+            tx.builder.fetch(keys).await?;
+            let mut found = Vec::new();
+            for id in ids {
+                let Some(mut worker) = tx.worker(*id).await? else { continue };
+                if worker.state != state {
+                    worker = Worker { state, since: self.now(), ..worker };
+                    tx.builder.put(layout::node(*id), node_bytes(&worker));
+                }
+                found.push((*id, worker.since));
+            }
+            Ok(found)
+        });
+        Ok(plan.await?.1)
     }
 
     /// Deletes a worker's record.

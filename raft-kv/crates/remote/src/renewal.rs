@@ -35,6 +35,8 @@ use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 const NEXT_KEY: &str = "next-key.pem";
 /// Interval between checks of the files, because another process may have renewed them.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The same for a worker, which has its files to itself.
+const WORKER_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// The same if only other processes renew them. A rejected certificate is retried for longer.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two renewals.
@@ -250,6 +252,7 @@ impl ClientRenewer {
         self.status.send_if_modified(|status| status.failed.take().is_some());
         let mut message = opened.first;
         let mut stream = opened.stream;
+        let interval = if is_worker { WORKER_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
             let is_replaced = self.handle_message(&remote, &message).await?;
@@ -259,7 +262,7 @@ impl ClientRenewer {
                 return Ok(());
             }
             drop(remote);
-            match self.next(&mut stream, message.clone()).await? {
+            match self.next(&mut stream, message.clone(), interval).await? {
                 Some(Response::Trust(CaResponse::Managers(managers))) => self.learn(managers).await?,
                 Some(next) => message = next,
                 None => {
@@ -301,9 +304,14 @@ impl ClientRenewer {
 
     /// The next message of the cluster, or `told` again when it is time for a check. `None` if the
     /// member shut down or the connection broke.
-    async fn next(&self, stream: &mut ResponseStream, message: Response) -> Result<Option<Response>, Error> {
+    async fn next(
+        &self,
+        stream: &mut ResponseStream,
+        message: Response,
+        interval: Duration,
+    ) -> Result<Option<Response>, Error> {
         let left = self.due.duration_since(SystemTime::now()).unwrap_or_default();
-        match tokio::time::timeout(left.min(FILE_CHECK_INTERVAL), stream.next()).await {
+        match tokio::time::timeout(left.min(interval), stream.next()).await {
             Err(_) => Ok(Some(message)),
             Ok(Ok(Some(frame))) => Ok(Some(decode_response(frame)?.1)),
             Ok(_) => Ok(None),

@@ -11,7 +11,7 @@ use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::dispatcher_state::{DispatcherInner, SessionRecord};
-use super::registry::{SessionId, SessionRegistry};
+use super::registry::{SessionId, SessionRegistry, TaskChange};
 use super::report_queue::ReportQueue;
 use super::types::SessionSettings;
 use super::worker_session::Session;
@@ -39,7 +39,16 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         let reports = ReportQueue::default();
         let sealer = Mutex::new(None);
         let writes = WriteLimiter::default();
-        Self(Arc::new(DispatcherInner { orchestrator, settings, id, registry, reports, writes, sealer }))
+        Self(Arc::new(DispatcherInner {
+            orchestrator,
+            settings,
+            id,
+            registry,
+            reports,
+            writes,
+            sealer,
+            delayed: Arc::default(),
+        }))
     }
 
     /// The limits and intervals.
@@ -122,22 +131,27 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                 batch = objects.next() => batch?,
                 batch = tasks.next() => batch?,
             };
+            let is_whole = matches!(batch, Some(WatchBatch::Changes(_)));
             let changes = match batch {
                 Some(WatchBatch::Changes(changes)) => changes,
                 Some(WatchBatch::Part(change)) => vec![change],
                 Some(WatchBatch::Progress(_)) => continue,
                 Some(WatchBatch::Compacted(_)) | None => return Ok(()),
             };
+            let mut of_tasks = Vec::new();
             for event in changes.into_iter().flat_map(|change| change.events) {
                 let key = &event.kv.key;
                 if let Some(node) = layout::task_node_of(key) {
-                    self.0.registry.tasks_changed(node);
+                    let revision = event.kv.mod_revision;
+                    let change = |id| TaskChange { id, revision, exists: event.kind == EventKind::Put };
+                    of_tasks.push((node, layout::last_part(key).filter(|_| is_whole).map(change)));
                 } else if let Some(object) = layout::object_key_of(key) {
                     self.0.registry.object_changed(&object);
                 } else if event.kind == EventKind::Put {
                     self.recorded(&event.kv);
                 }
             }
+            self.0.registry.tasks_changed(of_tasks);
         }
     }
 

@@ -32,6 +32,8 @@ pub(super) struct DispatcherInner<S, C> {
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
+    /// Each session that collects changes for its next update holds a clone.
+    pub delayed: Arc<()>,
 }
 
 impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {

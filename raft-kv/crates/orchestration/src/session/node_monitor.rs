@@ -12,11 +12,12 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::types::SessionSettings;
+use crate::limits::{LARGE_FLEET_WORKERS, MAX_ORCHESTRATION_READ_KEYS};
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::types::{Task, TaskState, TaskStatus, WorkerState};
 use crate::{Orchestrator, Page, TaskBy, layout};
 
-/// Maximum number of nodes or tasks in one read.
+/// Maximum number of tasks in one read.
 const PAGE: usize = 500;
 /// For how many session timeouts a new monitor gives up no task. The stored time since when a node is down
 /// may be from before an outage or a restore, and its worker could not connect in the meantime.
@@ -48,6 +49,12 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     /// Nodes whose first session no monitor has seen, with the time since when. It may have ended already.
     unknown: BTreeMap<NodeId, SystemTime>,
     ready: BTreeSet<NodeId>,
+    /// Nodes that have a session, and are not stored as ready yet.
+    arrived: BTreeSet<NodeId>,
+    /// Nodes that have had no session since this time, and are not stored as down yet.
+    missing: BTreeMap<NodeId, SystemTime>,
+    /// When a node was last marked as down.
+    last_loss: SystemTime,
     /// Nodes that were down for so long that their tasks were given up.
     orphaned: BTreeSet<NodeId>,
     /// When this monitor first knew which nodes are connected. A failed step does not reset it.
@@ -59,8 +66,20 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
 impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// A monitor that has read nothing yet.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
-        let (down, unknown, ready, orphaned) = Default::default();
-        Self { orchestrator, settings, down, unknown, ready, orphaned, began: None, alive: None }
+        let (down, unknown, ready, arrived, missing, orphaned) = Default::default();
+        Self {
+            orchestrator,
+            settings,
+            down,
+            unknown,
+            ready,
+            arrived,
+            missing,
+            last_loss: SystemTime::UNIX_EPOCH,
+            orphaned,
+            began: None,
+            alive: None,
+        }
     }
 
     /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has failed or was
@@ -87,10 +106,11 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         for event in changes.into_iter().flat_map(|change| change.events) {
             let Some(node) = layout::node_with_session(&event.kv.key) else { continue };
             match event.kind {
-                EventKind::Put => self.node_connected(node).await?,
-                EventKind::Delete => self.node_disconnected(node).await?,
+                EventKind::Put => self.node_connected(node),
+                EventKind::Delete => self.node_disconnected(node),
             }
         }
+        self.store_states().await?;
         self.orphan_tasks().await?;
         self.alive = Some(alive);
         Ok(())
@@ -99,73 +119,85 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// Reads the stored node states and corrects them according to the existing liveness keys. Returns the
     /// watch for later changes of these keys.
     async fn look(&mut self) -> Result<S::Watch, Error> {
-        (self.down, self.unknown, self.ready, self.orphaned) = Default::default();
+        (self.down, self.unknown, self.ready, self.arrived, self.missing, self.orphaned) = Default::default();
         let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, found) = self.orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
             found.kvs.iter().filter_map(|kv| layout::node_with_session(&kv.key)).collect();
-        let mut page = Page::first(PAGE);
-        loop {
-            let listed = self.orchestrator.workers(page).await?;
-            for record in listed.items {
-                match record.state {
-                    WorkerState::Ready => drop(self.ready.insert(record.id)),
-                    WorkerState::Down => drop(self.down.insert(record.id, record.since)),
-                    WorkerState::Unknown => drop(self.unknown.insert(record.id, record.since)),
-                }
+        for record in self.orchestrator.workers(Page::all()).await?.items {
+            match record.state {
+                WorkerState::Ready => drop(self.ready.insert(record.id)),
+                WorkerState::Down => drop(self.down.insert(record.id, record.since)),
+                WorkerState::Unknown => drop(self.unknown.insert(record.id, record.since)),
             }
-            let Some(next) = listed.next else { break };
-            page = Page { after: Some(next), limit: PAGE };
         }
         for node in &there {
-            self.node_connected(*node).await?;
+            self.node_connected(*node);
         }
         let gone: Vec<NodeId> = self.ready.difference(&there).copied().collect();
         for node in gone.into_iter().filter(|_| !crate::mutation!(MonitorSkipsEndedSessions)) {
-            self.node_disconnected(node).await?;
+            self.node_disconnected(node);
         }
+        self.store_states().await?;
         let request = WatchRequest::new(layout::all_alive()).from_revision(header.revision + 1);
         self.orchestrator.store().watch(request).await
     }
 
-    async fn node_connected(&mut self, node: NodeId) -> Result<(), Error> {
+    fn node_connected(&mut self, node: NodeId) {
         self.orphaned.remove(&node);
         self.unknown.remove(&node);
         self.down.remove(&node);
-        if !self.ready.contains(&node) && self.write(node, WorkerState::Ready).await?.is_some() {
-            self.ready.insert(node);
+        self.missing.remove(&node);
+        if !self.ready.contains(&node) {
+            self.arrived.insert(node);
         }
-        Ok(())
     }
 
-    async fn node_disconnected(&mut self, node: NodeId) -> Result<(), Error> {
-        self.ready.remove(&node);
+    fn node_disconnected(&mut self, node: NodeId) {
+        self.arrived.remove(&node);
         self.unknown.remove(&node);
-        if let Some(since) = self.write(node, WorkerState::Down).await? {
-            self.down.insert(node, since);
+        self.missing.insert(node, self.orchestrator.clock().now());
+    }
+
+    async fn store_states(&mut self) -> Result<(), Error> {
+        for nodes in Vec::from_iter(std::mem::take(&mut self.arrived)).chunks(MAX_ORCHESTRATION_READ_KEYS) {
+            let stored = self.orchestrator.set_worker_states(nodes, WorkerState::Ready).await?;
+            self.ready.extend(stored.into_iter().map(|(node, _)| node));
+        }
+        for nodes in self.take_lost().chunks(MAX_ORCHESTRATION_READ_KEYS) {
+            self.down.extend(self.orchestrator.set_worker_states(nodes, WorkerState::Down).await?);
         }
         Ok(())
     }
 
-    /// Returns the time of the last state change; `None` if the node has no record.
-    async fn write(&mut self, node: NodeId, state: WorkerState) -> Result<Option<SystemTime>, Error> {
-        match self.orchestrator.set_worker_state(node, state).await {
-            Ok(record) => Ok(Some(record.since)),
-            Err(error) => ignore_missing(error).map(|()| None),
+    /// The nodes that are to be marked as down now; see [`LARGE_FLEET_WORKERS`].
+    fn take_lost(&mut self) -> Vec<NodeId> {
+        let now = self.orchestrator.clock().now();
+        // An unknown node is missing once its session would have ended.
+        let late = self.unknown.iter().filter(|(_, since)| **since + self.settings.ttl() <= now);
+        for node in Vec::from_iter(late.map(|(node, _)| *node)) {
+            self.node_disconnected(node);
         }
+        let mut lost = Vec::from_iter(self.missing.keys().copied());
+        if self.ready.len() >= LARGE_FLEET_WORKERS {
+            // If the clock was set back, the time counts as over.
+            let is_within = |since, time| now.duration_since(since).is_ok_and(|passed| passed < time);
+            lost.retain(|node| !is_within(self.missing[node], self.settings.heartbeat));
+            if self.missing.len() > self.ready.len() / 2 {
+                lost.truncate(usize::from(!is_within(self.last_loss, self.settings.tick)));
+            }
+        }
+        for node in &lost {
+            self.missing.remove(node);
+            self.ready.remove(node);
+            self.last_loss = now;
+        }
+        lost
     }
 
-    /// Marks unknown nodes as down once their session would have ended, and gives up the tasks of nodes that
-    /// are down for too long.
+    /// Gives up the tasks of nodes that are down for too long.
     async fn orphan_tasks(&mut self) -> Result<(), Error> {
         let now = self.orchestrator.clock().now();
-        let is_late =
-            |since: SystemTime| now.duration_since(since).unwrap_or_default() >= self.settings.ttl();
-        let late: Vec<NodeId> =
-            self.unknown.iter().filter(|(_, since)| is_late(**since)).map(|(id, _)| *id).collect();
-        for node in late {
-            self.node_disconnected(node).await?;
-        }
         let began = self.began.map_or(now, |began| began.min(now));
         self.began = Some(began);
         if now < began + self.settings.ttl() * RECONNECT_TIMEOUTS {

@@ -1,14 +1,14 @@
 //! The sessions of a member, and which of them to notify of a change. All sessions share one watch
 //! of each kind.
 //!
-//! A notification only makes a session read its state again (see `worker_state`). An unnecessary
-//! one costs a read, and a missing one causes a delay, but neither leads to a wrong state.
+//! The registry collects the changes of each session's tasks. Whenever it may lack one, the session reads its whole
+//! state again (see `worker_state`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::Mutex;
-use raft_kv_types::NodeId;
 use raft_kv_types::error::Rejection;
+use raft_kv_types::{NodeId, Revision};
 use tokio::sync::watch;
 
 use crate::types::ObjectKey;
@@ -25,8 +25,21 @@ pub struct SessionSignal {
     pub replaced: bool,
 }
 
+/// Maximum number of changes that are collected for one session.
+const MAX_COLLECTED: usize = 256;
+
+/// A write in the index of tasks by node.
+#[derive(Debug)]
+pub struct TaskChange {
+    pub id: String,
+    pub revision: Revision,
+    pub exists: bool,
+}
+
 #[derive(Debug)]
 struct SessionEntry {
+    /// All changes since the session has last taken them; `None` if there are others.
+    collected: Option<Vec<TaskChange>>,
     id: SessionId,
     signal: watch::Sender<SessionSignal>,
     needs: BTreeSet<ObjectKey>,
@@ -38,6 +51,14 @@ struct SessionEntry {
 }
 
 impl SessionEntry {
+    fn notify(&mut self, change: Option<TaskChange>) {
+        match (&mut self.collected, change) {
+            (Some(all), Some(change)) if all.len() < MAX_COLLECTED => all.push(change),
+            _ => self.collected = None,
+        }
+        self.signal.send_modify(|signal| signal.changes += 1);
+    }
+
     /// Ends the session if another one was recorded after it.
     fn compare(&self) {
         if self.recorded.is_some_and(|recorded| self.other > recorded) {
@@ -73,7 +94,8 @@ impl SessionRegistry {
         }
         sessions.drop_of(node);
         let (signal, listen) = watch::channel(SessionSignal::default());
-        let entry = SessionEntry { id, signal, needs: BTreeSet::new(), recorded: None, other: 0 };
+        let entry =
+            SessionEntry { collected: None, id, signal, needs: BTreeSet::new(), recorded: None, other: 0 };
         sessions.of_node.insert(node, entry);
         Ok(listen)
     }
@@ -106,24 +128,32 @@ impl SessionRegistry {
             needing.entry(new.clone()).or_default().insert(node);
         }
         if !now.is_subset(&entry.needs) {
-            entry.signal.send_modify(|signal| signal.changes += 1);
+            entry.notify(None);
         }
         entry.needs = now;
     }
 
-    /// Notifies the node's session of a change in its tasks.
-    pub fn tasks_changed(&self, node: NodeId) {
-        if let Some(entry) = self.0.lock().of_node.get(&node) {
-            entry.signal.send_modify(|signal| signal.changes += 1);
+    /// Notifies sessions of the changes of their tasks. Those of an incomplete revision are `None`.
+    pub fn tasks_changed(&self, changes: Vec<(NodeId, Option<TaskChange>)>) {
+        let mut sessions = self.0.lock();
+        for (node, change) in changes {
+            if let Some(entry) = sessions.of_node.get_mut(&node) {
+                entry.notify(change);
+            }
         }
+    }
+
+    /// All changes for a session since the last call; `None` if it must read its whole state.
+    pub fn take_changes(&self, node: NodeId, id: SessionId) -> Option<Vec<TaskChange>> {
+        self.0.lock().of_node.get_mut(&node).filter(|entry| entry.id == id)?.collected.replace(Vec::new())
     }
 
     /// Notifies all sessions whose worker needs this object.
     pub fn object_changed(&self, key: &ObjectKey) {
-        let sessions = self.0.lock();
-        for node in sessions.needing.get(key).into_iter().flatten() {
-            if let Some(entry) = sessions.of_node.get(node) {
-                entry.signal.send_modify(|signal| signal.changes += 1);
+        let Sessions { of_node, needing } = &mut *self.0.lock();
+        for node in needing.get(key).into_iter().flatten() {
+            if let Some(entry) = of_node.get_mut(node) {
+                entry.notify(None);
             }
         }
     }
@@ -144,8 +174,8 @@ impl SessionRegistry {
 
     /// Notifies all sessions, because any of their data may have changed.
     pub fn all_changed(&self) {
-        for entry in self.0.lock().of_node.values() {
-            entry.signal.send_modify(|signal| signal.changes += 1);
+        for entry in self.0.lock().of_node.values_mut() {
+            entry.notify(None);
         }
     }
 
@@ -187,7 +217,7 @@ mod tests {
         registry.needs(NodeId(1), [1, 0], [object("a"), object("b")].iter());
         registry.needs(NodeId(2), [2, 0], [object("b")].iter());
         assert_eq!(changes(), (1, 1), "new objects are read once more");
-        registry.tasks_changed(NodeId(1));
+        registry.tasks_changed(vec![(NodeId(1), None)]);
         assert_eq!(changes(), (2, 1));
         registry.object_changed(&object("b"));
         assert_eq!(changes(), (3, 2));

@@ -16,15 +16,11 @@ use raft_kv_types::NodeId;
 use raft_kv_types::error::Error;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::limits::{MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL};
+use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL};
 use crate::store::{Clock, KeyValueStore};
 use crate::tasks::NodeReport;
 use crate::types::TaskStatus;
 use crate::{Orchestrator, Reported, mutation, rules};
-
-/// Maximum number of concurrent transactions. More of them would only be smaller, because reports
-/// collect while a transaction runs.
-const MAX_TRANSACTIONS: usize = 1;
 
 type ReportResults = Result<Vec<Reported>, Error>;
 
@@ -46,7 +42,7 @@ pub struct ReportQueue {
 impl Default for ReportQueue {
     fn default() -> Self {
         let began = Mutex::new(SystemTime::UNIX_EPOCH);
-        Self { queue: Mutex::default(), permits: Semaphore::new(MAX_TRANSACTIONS), began }
+        Self { queue: Mutex::default(), permits: Semaphore::new(1), began }
     }
 }
 
@@ -108,7 +104,7 @@ impl ReportQueue {
         *self.began.lock() = clock.now();
     }
 
-    /// Takes reports from the front of the queue that fit one transaction, but at least one.
+    /// Takes reports from the front of the queue that fit one batch, but at least one.
     fn next_batch(&self) -> Vec<QueuedReport> {
         let mut queue = self.queue.lock();
         let mut group = Vec::new();
@@ -119,7 +115,7 @@ impl ReportQueue {
                 continue;
             }
             statuses += next.reports.len();
-            if statuses > MAX_REPORTS_PER_TXN && !group.is_empty() {
+            if statuses > MAX_REPORTS_PER_TXN * MAX_PIPELINED_TXNS && !group.is_empty() {
                 queue.push_front(next);
                 break;
             }

@@ -22,6 +22,8 @@ use crate::{Reported, layout, rules};
 /// What the stored status of a task costs in the [`WriteLimiter`](super::write_limiter::WriteLimiter)
 /// besides its texts.
 const STATUS_COST: usize = 128;
+/// While many sessions have changes, a member sends an update this often. Each then has several tasks.
+const UPDATE_INTERVAL: Duration = Duration::from_millis(3);
 
 /// A worker session. It ends when dropped. The node still counts as connected until its heartbeats
 /// time out.
@@ -34,6 +36,8 @@ pub struct Session<S: KeyValueStore, C: Clock> {
     token: Bytes,
     held: WorkerView,
     seen_changes: u64,
+    /// Whether `held` has all changes that were taken from the registry.
+    is_current: bool,
     more: bool,
     begun: bool,
     sent: SystemTime,
@@ -92,6 +96,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
             token: Bytes::new(),
             held: WorkerView::default(),
             seen_changes: 0,
+            is_current: false,
             more: false,
             begun: false,
             sent: SystemTime::UNIX_EPOCH,
@@ -128,7 +133,9 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
             if self.begun && !self.more {
                 let left = self.until_refresh();
                 if signalled {
-                    self.clock().sleep(settings.batch_delay).await;
+                    let delayed = self.handle.0.inner.delayed.clone();
+                    let queue = UPDATE_INTERVAL * Arc::strong_count(&delayed) as u32;
+                    self.clock().sleep(settings.batch_delay.max(queue.min(settings.heartbeat))).await;
                 } else if !left.is_zero() {
                     let clock = self.clock().clone();
                     tokio::select! {
@@ -156,7 +163,10 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     async fn step(&mut self, changes: u64) -> Result<Option<SessionUpdate>, Error> {
         let context = self.handle.0.clone();
         let store = context.inner.orchestrator.store();
-        let step = self.held.step(store, context.node, &context.inner.settings).await?;
+        let was_current = std::mem::take(&mut self.is_current);
+        let mut known = context.inner.registry.take_changes(context.node, context.id).unwrap_or_default();
+        known.retain(|change| was_current && change.revision > self.position.seen);
+        let step = self.held.step(store, context.node, &context.inner.settings, known).await?;
         if step.revision < self.position.seen {
             // The read was served by a member that is behind. A worker's state must never go back.
             return Err(Error::NotDone(NotDone::NoState));
@@ -185,6 +195,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         self.token = results_in;
         self.held = step.held;
         self.more = step.more;
+        self.is_current = !step.more;
         self.begun = true;
         self.sent = now;
         self.update_needs();

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, TxnOpResponse};
 
+use super::registry::TaskChange;
 use super::token::SyncPosition;
 use super::types::{AssignedTask, RequiredObject, SessionSettings};
 use crate::limits::MAX_PAGE_BYTES;
@@ -17,7 +18,7 @@ use crate::store::KeyValueStore;
 use crate::stored::{object_of, task_of};
 use crate::types::Object;
 use crate::types::ObjectKey;
-use crate::{layout, mutation};
+use crate::{layout, mutation, page, stored};
 
 /// Maximum number of tasks or objects that one transaction reads with their values.
 const READ_AT_ONCE: usize = 16;
@@ -74,16 +75,13 @@ impl WorkerView {
         node: NodeId,
         position: SyncPosition,
     ) -> Result<Self, Error> {
-        let (_, index) = node_index(store, node, position.seen).await?;
-        let ids: Vec<&String> = index.keys().collect();
         let mut held = Self::default();
-        for ids in ids.chunks(READ_AT_ONCE) {
-            for (id, read) in ids.iter().zip(read_tasks(store, ids, position.seen).await?) {
-                let changed = index[*id];
-                let changed = if changed <= position.base { changed } else { 0 };
-                let refs = read.map(|task| task.refs).unwrap_or_default();
-                held.tasks.insert((*id).clone(), SentTask { changed, refs });
-            }
+        let mut entries = Vec::new();
+        page::scan(store, layout::tasks_of_node(node), position.seen, |_, kvs| entries.extend(kvs)).await?;
+        for kv in entries {
+            let changed = if kv.mod_revision <= position.base { kv.mod_revision } else { 0 };
+            let refs = if kv.value.is_empty() { Vec::new() } else { stored::read(&kv)? };
+            held.tasks.extend(layout::last_part(&kv.key).map(|id| (id, SentTask { changed, refs })));
         }
         let sent = |task: &&SentTask| task.changed != 0;
         let certain: Vec<ObjectKey> =
@@ -97,7 +95,8 @@ impl WorkerView {
         Ok(held)
     }
 
-    /// Returns the next changes for the worker. All removals are in the first step.
+    /// Returns the next changes for the worker. All removals are in the first step. With `known`, which are all
+    /// changes since this view in their order, the index is not read.
     ///
     /// # Errors
     /// Errors of the store.
@@ -106,11 +105,28 @@ impl WorkerView {
         store: &S,
         node: NodeId,
         settings: &SessionSettings,
+        known: Vec<TaskChange>,
     ) -> Result<StateChanges, Error> {
-        let (revision, index) = node_index(store, node, 0).await?;
+        let (revision, index, mut removed): (_, BTreeMap<_, _>, _) =
+            match known.last().map(|last| last.revision) {
+                Some(revision) => {
+                    let newest = BTreeMap::from_iter(known.iter().map(|change| (&change.id, change)));
+                    let existing = newest.values().filter(|change| change.exists);
+                    let index = existing.map(|change| (change.id.clone(), change.revision)).collect();
+                    (
+                        revision,
+                        index,
+                        Vec::from_iter(newest.into_keys().filter(|id| self.tasks.contains_key(*id))),
+                    )
+                }
+                None => {
+                    let (revision, index) = node_index(store, node).await?;
+                    (revision, index, self.tasks.keys().collect())
+                }
+            };
+        removed.retain(|id| !index.contains_key(*id));
+        let removed = Vec::from_iter(removed.into_iter().cloned());
         let mut held = self.clone();
-        let gone = |id: &&String| !index.contains_key(*id);
-        let removed: Vec<String> = self.tasks.keys().filter(gone).cloned().collect();
         for id in &removed {
             held.tasks.remove(id);
         }
@@ -208,22 +224,20 @@ impl UpdateBudget {
     }
 }
 
-/// Returns the node's tasks with the revision of their last change. Reads at `revision`, or at the
-/// current one if it is 0, and returns that revision.
+/// Returns the node's tasks with the revision of their last change, after the current revision.
 async fn node_index<S: KeyValueStore>(
     store: &S,
     node: NodeId,
-    revision: Revision,
 ) -> Result<(Revision, BTreeMap<String, Revision>), Error> {
     let mut range = layout::tasks_of_node(node);
     if mutation!(SessionLeaksOthers) {
         range = KeyRange::prefix(range.key.slice(..range.key.len() - 2));
     }
-    let request = RangeRequest { range, revision, keys_only: true, ..Default::default() };
+    let request = RangeRequest::new(range).keys_only();
     let (header, found) = store.range(request).await?;
     let index =
         found.kvs.iter().filter_map(|kv| Some((layout::last_part(&kv.key)?, kv.mod_revision))).collect();
-    Ok((if revision == 0 { header.revision } else { revision }, index))
+    Ok((header.revision, index))
 }
 
 async fn read_tasks<S: KeyValueStore>(
@@ -278,14 +292,20 @@ async fn read_revisions<S: KeyValueStore>(
     Ok(there)
 }
 
-/// Reads individual keys in one transaction.
+/// Reads individual keys in one transaction, at a revision that this member has.
 async fn read<S: KeyValueStore>(
     store: &S,
     keys: impl Iterator<Item = Bytes>,
     revision: Revision,
     keys_only: bool,
 ) -> Result<Vec<Option<KeyValue>>, Error> {
-    let request = |key| RangeRequest { range: KeyRange::key(key), revision, keys_only, ..Default::default() };
+    let request = |key| RangeRequest {
+        range: KeyRange::key(key),
+        revision,
+        keys_only,
+        serializable: true,
+        ..Default::default()
+    };
     let success: Vec<TxnOp> = keys.map(|key| TxnOp::Range(request(key))).collect();
     if success.is_empty() {
         return Ok(Vec::new());

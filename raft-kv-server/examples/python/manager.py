@@ -3,6 +3,7 @@
 import itertools
 import json
 import logging
+import queue
 import sys
 import threading
 import time
@@ -15,16 +16,6 @@ from connection import connect
 NAME = "scheduler"
 TTL = 5
 TIMEOUT = 10
-
-
-def list_all(call, request, field):
-    items = []
-    while True:
-        page = call(request, timeout=TIMEOUT)
-        items += getattr(page, field)
-        if not page.next:
-            return items
-        request.after = page.next
 
 
 def decide(services, tasks, nodes):
@@ -70,7 +61,7 @@ def decide(services, tasks, nodes):
 def lead(channel):
     """Waits for the election, and then schedules tasks until any call fails."""
     state, tasks, leases = rpc.StateStub(channel), rpc.TasksStub(channel), lease_pb2_grpc.LeaseStub(channel)
-    changed = threading.Event()
+    steps = queue.SimpleQueue()
 
     def follow(stream, on_message):
         """Reads a stream in a thread. Its end closes the channel, which fails all other calls."""
@@ -81,7 +72,7 @@ def lead(channel):
             except Exception as error:
                 logging.debug("a stream has ended: %s", error)
             channel.close()
-            changed.set()
+            steps.put(None)
 
         threading.Thread(target=run, daemon=True).start()
 
@@ -94,20 +85,24 @@ def lead(channel):
     state.AcquireFence(pb.AcquireFenceRequest(name=NAME, term=term), timeout=TIMEOUT)
     logging.info("leading in term %d", term)
 
-    services = state.Watch(pb.WatchObjectsRequest(kind="service"))
-    for watch in services, tasks.Watch(pb.WatchTasksRequest()), tasks.WatchNodes(pb.WatchNodesRequest()):
-        follow(watch, lambda _: changed.set() or True)
-    while changed.wait():
-        changed.clear()
-        # Lists are linearizable, so they show the changes of the previous round.
-        changes = decide(
-            list_all(state.List, pb.ListObjectsRequest(kind="service"), "objects"),
-            list_all(tasks.List, pb.ListTasksRequest(), "tasks"),
-            list_all(tasks.ListNodes, pb.ListNodesRequest(), "nodes"),
-        )
-        if changes:
-            # A batch has a limited size. It is a change itself, so the rest follows in the next round.
-            state.Apply(pb.ApplyRequest(changes=changes[:32], fence_name=NAME, fence=term), timeout=TIMEOUT)
+    # Each watch sends everything, and then the changes.
+    follow(state.Watch(pb.WatchObjectsRequest(kind="service")), lambda step: not steps.put(("objects", step)))
+    follow(tasks.Watch(pb.WatchTasksRequest()), lambda step: not steps.put(("tasks", step)))
+    follow(tasks.WatchNodes(pb.WatchNodesRequest()), lambda step: not steps.put(("nodes", step)))
+    known = {"objects": {}, "tasks": {}, "nodes": {}}
+    revisions, written = dict.fromkeys(known, 0), 0
+    for kind, step in iter(steps.get, None):
+        known[kind].update((getattr(item, "key", item).id, item) for item in getattr(step, kind))
+        for removed in step.removed:
+            known[kind].pop(getattr(removed, "id", removed), None)
+        revisions[kind] = 0 if step.more else step.revision
+        # Decide only on a complete state that shows the previous decision.
+        if not steps.empty() or 0 in revisions.values() or revisions["tasks"] < written:
+            continue
+        if changes := decide(*(items.values() for items in known.values())):
+            # A message has a limited size. It is a change itself, so the rest follows in the next round.
+            batch = pb.ApplyRequest(changes=changes[:256], independent=True, fence_name=NAME, fence=term)
+            written = state.Apply(batch, timeout=TIMEOUT).revision
             time.sleep(0.2)  # a task that keeps failing is not restarted at full speed
 
 

@@ -18,8 +18,7 @@ use crate::certificates::CaStatus;
 use crate::cluster::Member;
 use crate::feeds::FeedState;
 use crate::limits::{
-    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
-    TASK_ROUND_TIMEOUT,
+    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
 use crate::member::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
@@ -238,15 +237,10 @@ fn first_few(kind: AlertKind, mut each: Vec<(String, String)>) -> ActiveAlerts {
 
 async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, Error> {
     let mut down = Vec::new();
-    let mut page = Page::first(MAX_KEYS_PER_LIST_STEP);
-    loop {
-        let listed = orchestrator.workers(page).await?;
-        for node in listed.items.into_iter().filter(|node| node.state == WorkerState::Down) {
-            let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
-            down.push((node.id.to_string(), text));
-        }
-        let Some(after) = listed.next else { break };
-        page = Page { after: Some(after), limit: MAX_KEYS_PER_LIST_STEP };
+    let workers = orchestrator.workers(Page::all()).await?.items;
+    for node in workers.into_iter().filter(|node| node.state == WorkerState::Down) {
+        let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
+        down.push((node.id.to_string(), text));
     }
     Ok(combine(AlertKind::NodeDown, down, "nodes", "nodes are down; `raft-kv worker ls` lists them"))
 }

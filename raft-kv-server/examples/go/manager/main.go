@@ -89,29 +89,40 @@ func decide(services []*pb.StateObject, tasks []*pb.TaskRecord, nodes []*pb.Node
 	return changes
 }
 
-// listAll reads the pages of a list until one has no successor.
-func listAll[T any](read func(after []byte) ([]T, []byte, error)) (all []T, err error) {
-	var items []T
-	var next []byte
-	for {
-		items, next, err = read(next)
-		all = append(all, items...)
-		if err != nil || len(next) == 0 {
-			return all, err
-		}
+// mirror is a copy of what one watch has sent.
+type mirror[T any] struct {
+	items    map[string]T
+	revision int64 // 0 while it is incomplete
+}
+
+func (m *mirror[T]) update(revision int64, more bool, items []T, id func(T) string, removed ...string) {
+	if m.items == nil {
+		m.items = map[string]T{}
+	}
+	for _, item := range items {
+		m.items[id(item)] = item
+	}
+	for _, id := range removed {
+		delete(m.items, id)
+	}
+	if m.revision = revision; more {
+		m.revision = 0
 	}
 }
 
-// follow signals each message of a watch. When the watch ends, so does the leadership.
-func follow[T any](watch grpc.ServerStreamingClient[T], changed chan struct{}, end context.CancelCauseFunc) {
+func (m *mirror[T]) all() []T { return slices.Collect(maps.Values(m.items)) }
+
+// follow passes on the messages of a watch, and then its error.
+func follow[T any](ctx context.Context, watch grpc.ServerStreamingClient[T], steps chan<- any, end func(error)) {
 	for {
-		if _, err := watch.Recv(); err != nil {
+		step, err := watch.Recv()
+		if err != nil {
 			end(err)
 			return
 		}
 		select {
-		case changed <- struct{}{}:
-		default:
+		case steps <- step:
+		case <-ctx.Done():
 		}
 	}
 }
@@ -140,38 +151,40 @@ func lead(client *clientv3.Client) error {
 		return err
 	}
 	log.Printf("leading in term %d", term)
-	changed := make(chan struct{}, 1)
-	go follow(serviceWatch, changed, end)
-	go follow(taskWatch, changed, end)
-	go follow(nodeWatch, changed, end)
-	for {
+	steps := make(chan any, 1000)
+	go follow(ctx, serviceWatch, steps, end)
+	go follow(ctx, taskWatch, steps, end)
+	go follow(ctx, nodeWatch, steps, end)
+	services, known, nodes := mirror[*pb.StateObject]{}, mirror[*pb.TaskRecord]{}, mirror[*pb.NodeInfo]{}
+	for written := int64(1); ; {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-changed:
+		case step := <-steps:
+			switch step := step.(type) {
+			case *pb.ObjectsChanged:
+				services.update(step.Revision, step.More, step.Objects, func(it *pb.StateObject) string { return it.Key.Id })
+				for _, key := range step.Removed {
+					delete(services.items, key.Id)
+				}
+			case *pb.TasksChanged:
+				known.update(step.Revision, step.More, step.Tasks, (*pb.TaskRecord).GetId, step.Removed...)
+			case *pb.NodesChanged:
+				nodes.update(step.Revision, step.More, step.Nodes, (*pb.NodeInfo).GetId, step.Removed...)
+			}
 		}
-		// Lists are linearizable, so they show the changes of the previous round.
-		services, serviceErr := listAll(func(after []byte) ([]*pb.StateObject, []byte, error) {
-			page, err := state.List(ctx, &pb.ListObjectsRequest{Kind: "service", After: after})
-			return page.GetObjects(), page.GetNext(), err
-		})
-		all, taskErr := listAll(func(after []byte) ([]*pb.TaskRecord, []byte, error) {
-			page, err := tasks.List(ctx, &pb.ListTasksRequest{After: after})
-			return page.GetTasks(), page.GetNext(), err
-		})
-		nodes, nodeErr := listAll(func(after []byte) ([]*pb.NodeInfo, []byte, error) {
-			page, err := tasks.ListNodes(ctx, &pb.ListNodesRequest{After: after})
-			return page.GetNodes(), page.GetNext(), err
-		})
-		if err := errors.Join(serviceErr, taskErr, nodeErr); err != nil {
-			return err
+		// Decide only on a complete state that shows the previous decision.
+		if len(steps) > 0 || services.revision == 0 || nodes.revision == 0 || known.revision < written {
+			continue
 		}
-		if changes := decide(services, all, nodes); len(changes) > 0 {
-			// A batch has a limited size. It is a change itself, so the rest follows in the next round.
-			batch := &pb.ApplyRequest{Changes: changes[:min(len(changes), 32)], FenceName: name, Fence: term}
-			if _, err := state.Apply(ctx, batch); err != nil {
+		if changes := decide(services.all(), known.all(), nodes.all()); len(changes) > 0 {
+			// A message has a limited size. It is a change itself, so the rest follows in the next round.
+			batch := &pb.ApplyRequest{Changes: changes[:min(len(changes), 256)], Independent: true, FenceName: name, Fence: term}
+			response, err := state.Apply(ctx, batch)
+			if err != nil {
 				return err
 			}
+			written = response.Revision
 			time.Sleep(200 * time.Millisecond) // a task that keeps failing is not restarted at full speed
 		}
 	}

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_kv::orchestration::{Availability, Clock, Kind, Leader, Next, Task, TaskState, WorkerState};
+use raft_kv::orchestration::{Availability, Change, Clock, Kind, Leader, Next, Task, TaskState, WorkerState};
 use raft_kv::{Config, Error, Node};
 use raft_kv_server::listener::ClientListener;
 
@@ -23,11 +23,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let state = leader.state();
     let tasks = state.tasks_of(&id);
+    let delete = |task: &Task| Change::DeleteTask(task.id.clone());
     let Some(service) = state.get::<Service>(&id)? else {
-        for task in tasks {
-            leader.delete_task(&task.id).await?;
-        }
-        return Ok(Next::Idle);
+        return leader.apply_all(tasks.into_iter().map(delete).collect()).await.map(|_| Next::Idle);
     };
     let Service { image, replicas } = &service.spec;
     let count =
@@ -47,43 +45,34 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     }
 
     // Delete the tasks that have ended, or whose worker is down or drained.
-    let mut workers: Vec<_> = state.workers().filter(|worker| worker.state == WorkerState::Ready).collect();
-    workers.retain(|worker| worker.availability != Availability::Drain);
-    let mut running = Vec::new();
-    for task in &tasks {
-        let is_running = task.status.state == TaskState::Running;
-        let has_ended = task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now();
-        let is_lost = workers.iter().all(|worker| task.node != Some(worker.id));
-        if (task.spec != image && !is_running) || task.slot > *replicas || has_ended || is_lost {
-            leader.delete_task(&task.id).await?;
-        } else if is_running {
-            running.push(task);
-        }
-    }
+    let (mut gone, kept): (Vec<&Task>, Vec<_>) = tasks.iter().partition(|task| {
+        let worker = task.node.and_then(|id| state.worker(id)).filter(|it| it.state == WorkerState::Ready);
+        worker.is_none_or(|worker| worker.availability == Availability::Drain)
+            || task.slot > *replicas
+            || (task.spec != image && task.status.state != TaskState::Running)
+            || (task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now())
+    });
 
     // Replace one outdated task at a time, while all others run.
-    workers.retain(|worker| worker.availability == Availability::Active);
-    let may_stop = running.len() as u64 == *replicas && !workers.is_empty();
-    if let Some(outdated) = running.iter().find(|task| may_stop && task.spec != image) {
-        leader.delete_task(&outdated.id).await?;
-    }
+    let running = kept.iter().filter(|task| task.status.state == TaskState::Running).count() as u64;
+    let outdated = kept.iter().find(|task| task.spec != image);
+    gone.extend(outdated.filter(|_| running == *replicas && state.least_loaded().next().is_some()));
+    leader.apply_all(gone.into_iter().map(delete).collect()).await?;
 
-    // Fill one empty slot. This is a change, so the function is called again.
-    let slot = (1..=*replicas).find(|slot| tasks.iter().all(|task| task.slot != *slot));
-    let load = |worker| state.tasks().filter(|task| task.node == Some(worker)).count();
-    if let Some((slot, worker)) = slot.zip(workers.iter().min_by_key(|worker| load(worker.id))) {
-        let start = leader.transact(async |tx| {
-            let task = tx.create_task(Task::new(&id, slot, image.clone())).await?;
-            tx.assign(&task, worker.id).await
-        });
-        start.await?;
+    // Fill empty slots. This is a change, so the function is called again for the rest.
+    let empty = (1..=*replicas).filter(|slot| kept.binary_search_by_key(slot, |task| task.slot).is_err());
+    let start = |(slot, to)| Change::CreateTask(Task::new(&id, slot, image.clone()).assigned(to), None);
+    leader.apply_all(empty.zip(state.least_loaded()).take(1000).map(start).collect()).await?;
+
+    if kept.iter().any(|task| task.status.state.is_final()) {
+        return Ok(Next::After(RESTART_DELAY));
     }
-    Ok(Next::After(RESTART_DELAY))
+    Ok(if kept.len() as u64 == *replicas && outdated.is_none() { Next::Settled } else { Next::Idle })
 }
 
 /// Schedules tasks whenever this member leads.
 pub fn schedule(node: &Node) {
-    node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
+    node.controller("scheduler").objects::<Service>().tasks().workers().concurrency(8).spawn(reconcile);
 }
 
 /// Runs until the member stops.

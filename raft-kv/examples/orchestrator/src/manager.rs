@@ -15,7 +15,6 @@ use serde_json::json;
 use crate::compose::{FailureAction, Service};
 use crate::program::{BoxError, name_of, shutdown_signal};
 use crate::schedule::ClusterState;
-use crate::state::BATCH;
 use crate::{control, state};
 
 #[derive(clap::Args, Debug)]
@@ -87,9 +86,7 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         failed.deploy.update_config.failure_action = FailureAction::Pause;
         decision = known.decide(leader.clock().now());
     }
-    for changes in decision.changes.chunks(BATCH) {
-        leader.batch(changes.to_vec()).await?;
-    }
+    leader.apply_all(decision.changes).await?;
     let Some(service) = service else {
         return leader.alerts().end(AlertKind::NoCapacity, &id).await.map(|()| Next::Idle);
     };
@@ -105,5 +102,6 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         let text = format!("a task of {} does not fit on any node", service.name);
         leader.alerts().keep_active(AlertKind::NoCapacity, &id, &text).await?;
     }
-    Ok(decision.next_delay.map_or(Next::Idle, Next::After))
+    let otherwise = if decision.no_room.is_empty() { Next::Settled } else { Next::Idle };
+    Ok(decision.next_delay.map_or(otherwise, Next::After))
 }

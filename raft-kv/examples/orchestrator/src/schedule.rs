@@ -28,8 +28,8 @@ pub struct ClusterState {
     pub services: BTreeMap<String, Service>,
     pub tasks: BTreeMap<String, Task>,
     pub nodes: BTreeMap<NodeId, Worker>,
-    /// For each node, the number of active tasks that are not in `tasks`.
-    pub other_tasks: BTreeMap<NodeId, usize>,
+    /// For each node, the number of active tasks of all services.
+    pub loads: BTreeMap<NodeId, usize>,
 }
 
 /// The necessary actions.
@@ -57,17 +57,16 @@ impl Decision {
 impl ClusterState {
     /// What matters for the service `id`, which has no spec if it was deleted.
     pub fn of(state: &CachedState, id: &str, service: Option<Service>) -> Self {
-        let mut other_tasks = BTreeMap::new();
-        for task in state.tasks().filter(|task| task.service != id && is_wanted(task)) {
-            if let Some(node) = task.node {
-                *other_tasks.entry(node).or_default() += 1;
-            }
-        }
+        let tasks = state.tasks_of(id);
+        let nodes: Vec<_> = match tasks.iter().any(|task| is_wanted(task) && task.node.is_none()) {
+            true => state.workers().collect(),
+            false => tasks.iter().filter_map(|task| state.worker(task.node?)).collect(),
+        };
         Self {
             services: service.map(|service| (id.to_owned(), service)).into_iter().collect(),
-            tasks: state.tasks_of(id).into_iter().map(|task| (task.id.clone(), task.clone())).collect(),
-            nodes: state.workers().map(|node| (node.id, node.clone())).collect(),
-            other_tasks,
+            tasks: tasks.into_iter().map(|task| (task.id.clone(), task.clone())).collect(),
+            loads: nodes.iter().map(|node| (node.id, state.load(node.id))).collect(),
+            nodes: nodes.into_iter().map(|node| (node.id, node.clone())).collect(),
         }
     }
 
@@ -94,43 +93,33 @@ impl ClusterState {
                 Slot::of(number, slots.remove(&(name, number)).unwrap_or_default(), &run, &self.nodes)
             });
             update_service((name, service, &run), rows.collect(), now, &mut decision);
+            self.place(name, service, &mut decision);
         }
-        self.place(&mut decision);
         decision
     }
 
     /// Assigns each task without a node to a matching node. It chooses the node with the fewest
     /// tasks of the same service, and then with the fewest tasks in total.
-    fn place(&self, decision: &mut Decision) {
-        let wanted = |task: &&Task| is_wanted(task);
-        let mut load: BTreeMap<NodeId, BTreeMap<&str, usize>> = BTreeMap::new();
-        for task in self.tasks.values().filter(wanted) {
-            if let Some(node) = task.node {
-                *load.entry(node).or_default().entry(&task.service).or_default() += 1;
-            }
+    fn place(&self, id: &str, service: &Service, decision: &mut Decision) {
+        let tasks = self.tasks.values().filter(|task| task.service == id && is_wanted(task));
+        let mut same = BTreeMap::<NodeId, usize>::new();
+        for node in tasks.clone().filter_map(|task| task.node) {
+            *same.entry(node).or_default() += 1;
         }
-        for task in self.tasks.values().filter(wanted).filter(|task| task.node.is_none()) {
-            let service = self.services.get(&task.service);
-            let Some(service) = service.filter(|service| task.slot <= service.deploy.replicas) else {
-                continue;
+        let fits = |node: &&Worker| {
+            node.state == WorkerState::Ready
+                && node.availability == Availability::Active
+                && service.deploy.placement.constraints.iter().all(|it| matches_constraint(it, node))
+        };
+        let weight = |Worker { id, .. }: &Worker| {
+            (*same.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
+        };
+        let mut nodes = BTreeSet::from_iter(self.nodes.values().filter(fits).map(weight));
+        for task in tasks.filter(|task| task.node.is_none() && task.slot <= service.deploy.replicas) {
+            let Some((same, load, node)) = nodes.pop_first() else {
+                return decision.no_room.extend([id.to_owned()]);
             };
-            let constraints = &service.deploy.placement.constraints;
-            let fits = |node: &&Worker| {
-                node.state == WorkerState::Ready
-                    && node.availability == Availability::Active
-                    && constraints.iter().all(|constraint| matches_constraint(constraint, node))
-            };
-            let weight = |node: &&Worker| {
-                let has = load.get(&node.id);
-                let same = has.and_then(|has| has.get(task.service.as_str())).unwrap_or(&0);
-                let others = self.other_tasks.get(&node.id).unwrap_or(&0);
-                (*same, others + has.map_or(0, |has| has.values().sum()), node.id)
-            };
-            let Some(node) = self.nodes.values().filter(fits).min_by_key(weight).map(|node| node.id) else {
-                decision.no_room.insert(task.service.clone());
-                continue;
-            };
-            *load.entry(node).or_default().entry(&task.service).or_default() += 1;
+            nodes.insert((same + 1, load + 1, node));
             decision.changes.push(Change::Assign { id: task.id.clone(), node });
         }
     }

@@ -11,7 +11,7 @@ use raft_kv::{Client, Error, Rejection};
 use crate::compose::Service;
 
 /// The maximum number of changes in one transaction.
-pub const BATCH: usize = 32;
+const BATCH: usize = 32;
 /// A rollback point keeps the history since its revision, so it must not stay forever.
 const POINT_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The number of deployments, of all projects together, that can be rolled back.

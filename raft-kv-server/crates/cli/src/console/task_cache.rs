@@ -17,6 +17,8 @@ use crate::failure::Failure;
 
 /// How long the tasks are shown before they are read again.
 const MAX_AGE: Duration = Duration::from_secs(4);
+/// With more tasks than this, the overview shows none.
+const MAX_TASKS: u64 = 10_000;
 /// The number of changed objects that are shown.
 const DEPLOYMENTS: usize = 10;
 
@@ -25,7 +27,10 @@ const DEPLOYMENTS: usize = 10;
 pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
 pub struct Orchestration {
+    /// All tasks, unless there are too many.
     pub tasks: Vec<Task>,
+    /// Their number in that case.
+    pub unread_tasks: Option<u64>,
     pub workers: BTreeMap<NodeId, Worker>,
     /// The objects that tasks can belong to, by ID.
     pub objects: BTreeMap<String, Object>,
@@ -58,11 +63,16 @@ impl TaskCache {
             return Ok(state.clone());
         }
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-        let (tasks, workers, counts) = tokio::try_join!(
-            orchestrator.tasks(TaskBy::All, Page::all()),
+        let (task_count, workers, counts) = tokio::try_join!(
+            orchestrator.task_count(),
             orchestrator.workers(Page::all()),
-            orchestrator.counts(),
+            orchestrator.object_counts(),
         )?;
+        let unread_tasks = (task_count > MAX_TASKS).then_some(task_count);
+        let tasks = match unread_tasks {
+            Some(_) => Vec::new(),
+            None => orchestrator.tasks(TaskBy::All, Page::all()).await?.items,
+        };
         let mut objects = Vec::new();
         for kind in counts.objects.keys() {
             objects.extend(orchestrator.objects(kind, ObjectBy::All, Page::all()).await?.items);
@@ -81,7 +91,7 @@ impl TaskCache {
         let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
         let mut alerts = all_alerts(client).await?;
         alerts.retain(|alert| alert.ended.is_none());
-        let state = Arc::new(Orchestration { tasks: tasks.items, workers, objects, alerts, deployments });
+        let state = Arc::new(Orchestration { tasks, unread_tasks, workers, objects, alerts, deployments });
         *cached = Some((Instant::now(), state.clone()));
         Ok(state)
     }

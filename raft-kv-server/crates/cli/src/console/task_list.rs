@@ -217,6 +217,7 @@ mod tests {
                 task(2, 2, TaskState::Running),
             ],
             workers: [worker(1, WorkerState::Ready), worker(2, WorkerState::Down)].into(),
+            unread_tasks: None,
             objects: Default::default(),
             alerts: Vec::new(),
             deployments: Vec::new(),

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, Orchestrator, SystemClock, Task, Worker, WorkerState};
+use raft_kv::orchestration::{Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState};
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};
@@ -56,7 +56,11 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     };
     let service_row = |(id, replicas): &(&str, Replicas)| {
         let changed = state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
-        [service_link(state, id), replicas.show(state.problem_of(id)), changed]
+        let running = match (state.unread_tasks, state.problem_of(id)) {
+            (None, problem) => replicas.show(problem),
+            (Some(_), problem) => text(problem.map_or("-", |kind| kind.as_str())),
+        };
+        [service_link(state, id), running, changed]
     };
     let worker_row = |worker: &&Worker| {
         let running = of_worker.get(&Some(worker.id)).copied().unwrap_or_default();
@@ -64,7 +68,7 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             worker_link(Some(worker)),
             status(worker.state.as_str()),
             text(worker.availability.as_str()),
-            text(running),
+            if state.unread_tasks.is_some() { text("-") } else { text(running) },
         ]
     };
     let deployment_row = |(object, by): &(Object, Option<Attribution>)| {
@@ -72,13 +76,17 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             if by.is_some() { revision_link(object.version, by.as_ref(), b"") } else { time(object.updated) };
         [text(&object.key.kind), text(&object.name), change]
     };
+    let tasks = match state.unread_tasks {
+        Some(count) => ("Tasks", count.to_string()),
+        None => ("Tasks running", Replicas::of(state, &state.tasks).to_string()),
+    };
     let ready = state.workers.values().filter(|worker| worker.state == WorkerState::Ready).count();
     html! {
         h1 { "Tasks and state" }
         #summary data-live="5" {
             (alerts(state, |_| true))
             (facts([
-                ("Tasks running", Replicas::of(state, &state.tasks).to_string()),
+                tasks,
                 ("Services", service_count.to_string()),
                 ("Workers ready", format!("{ready} of {}", state.workers.len())),
             ]))
@@ -90,7 +98,11 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             h2 { "Workers" }
             (first_rows(["Name", "Status", "Availability", "Tasks running"], &workers, worker_row, "No workers."))
             h2 { "Tasks" }
-            (task_table(state, state.tasks.iter().filter(is_found).collect(), "tasks", fields))
+            @if state.unread_tasks.is_some() {
+                p.dim { "There are too many to count or list here. Open a service or a worker." }
+            } @else {
+                (task_table(state, state.tasks.iter().filter(is_found).collect(), "tasks", fields))
+            }
             h2 { "Latest deployments" }
             (first_rows(["Kind", "Name", "Last change"], &state.deployments, deployment_row, "No objects."))
         }
@@ -106,11 +118,12 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
     let id = fields.text("id");
     // The cache may be older than the changes on this page.
     let current = match state.objects.get(id) {
-        Some(cached) => Orchestrator::new(console.client.clone(), SystemClock).object(&cached.key).await?,
+        Some(cached) => store(console).object(&cached.key).await?,
         None => None,
     };
     let object = current.as_ref();
-    let tasks: Vec<_> = state.tasks.iter().filter(|task| task.service == id).collect();
+    let tasks = store(console).tasks(TaskBy::Service(id.into()), Page::all()).await?.items;
+    let tasks = Vec::from_iter(&tasks);
     if object.is_none() && tasks.is_empty() {
         return Err(Failure::not_found(format!("no service has the ID {id:?}")));
     }
@@ -153,13 +166,13 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
 }
 
 pub async fn task(console: Shared, fields: Fields) -> Response {
-    let state = console.tasks.get(&console.client).await;
-    console.page(TASKS, state.and_then(|state| task_content(&state, fields.text("id"))))
+    console.page(TASKS, task_content(&console, fields.text("id")).await)
 }
 
-fn task_content(state: &Orchestration, id: &str) -> Result<Markup, Failure> {
-    let task = state.tasks.iter().find(|task| task.id == id);
-    let task = task
+async fn task_content(console: &Console, id: &str) -> Result<Markup, Failure> {
+    let state = &console.tasks.get(&console.client).await?;
+    let task = store(console).task(id).await?;
+    let task = &task
         .ok_or_else(|| Failure::not_found(format!("no task has the ID {id:?}; it may have been deleted")))?;
     let worker = state.worker_of(task);
     Ok(html! {
@@ -181,15 +194,16 @@ fn task_content(state: &Orchestration, id: &str) -> Result<Markup, Failure> {
 }
 
 pub async fn worker(console: Shared, fields: Fields) -> Response {
-    let state = console.tasks.get(&console.client).await;
-    console.page(TASKS, state.and_then(|state| worker_content(&state, &fields)))
+    console.page(TASKS, worker_content(&console, &fields).await)
 }
 
-fn worker_content(state: &Orchestration, fields: &Fields) -> Result<Markup, Failure> {
+async fn worker_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    let state = &console.tasks.get(&console.client).await?;
     let id = fields.text("id");
     let worker = state.workers.values().find(|worker| worker.id.to_string() == id);
     let worker = worker.ok_or_else(|| Failure::not_found(format!("no worker has the ID {id:?}")))?;
-    let tasks: Vec<_> = state.tasks.iter().filter(|task| task.node == Some(worker.id)).collect();
+    let tasks = store(console).tasks(TaskBy::Worker(worker.id), Page::all()).await?.items;
+    let tasks = Vec::from_iter(&tasks);
     Ok(html! {
         h1 { "Worker " (text(&worker.name)) }
         #worker data-live="5" {
@@ -207,6 +221,10 @@ fn worker_content(state: &Orchestration, fields: &Fields) -> Result<Markup, Fail
             (content("Description", &worker.description))
         }
     })
+}
+
+fn store(console: &Console) -> Orchestrator<raft_kv::Client, SystemClock> {
+    Orchestrator::new(console.client.clone(), SystemClock)
 }
 
 fn labels(labels: &[(String, String)]) -> Markup {

@@ -12,6 +12,8 @@ pub mod counts;
 pub mod data;
 pub mod error;
 #[cfg(feature = "measurements")]
+mod fleet_processes;
+#[cfg(feature = "measurements")]
 pub mod host;
 pub mod hot_paths;
 #[cfg(feature = "measurements")]
@@ -28,10 +30,6 @@ mod standbys;
 mod stats;
 #[cfg(feature = "measurements")]
 mod wait;
-#[cfg(feature = "measurements")]
-mod worker;
-#[cfg(feature = "measurements")]
-mod workers;
 
 /// The allocator of the program `raft-kv`.
 #[cfg(feature = "jemalloc")]

@@ -8,8 +8,18 @@ use crate::workspace::{Workspace, run};
 use crate::{server, setup};
 
 /// The subcommands that start processes of the server.
-const WITH_SERVER: [&str; 9] =
-    ["compare", "kubernetes", "resume", "scale", "catchup", "slow-member", "handover", "standbys", "steady"];
+const WITH_SERVER: [&str; 10] = [
+    "compare",
+    "fleet",
+    "kubernetes",
+    "resume",
+    "scale",
+    "catchup",
+    "slow-member",
+    "handover",
+    "standbys",
+    "steady",
+];
 /// The subcommands that start etcd.
 const WITH_ETCD: [&str; 5] = ["compare", "kubernetes", "resume", "catchup", "slow-member"];
 

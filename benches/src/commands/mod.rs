@@ -4,6 +4,7 @@ mod backup_speed;
 mod catchup;
 mod client;
 mod compare;
+mod fleet;
 mod handover;
 mod kubernetes;
 mod resume;
@@ -13,7 +14,6 @@ mod slow_member;
 mod stall;
 mod standbys;
 mod steady;
-mod workers;
 
 use crate::error::Result;
 use crate::program::run_measurement;
@@ -26,6 +26,7 @@ pub enum Measurement {
     Catchup(catchup::Args),
     Client(client::Args),
     Compare(compare::Args),
+    Fleet(fleet::Args),
     Handover(handover::Args),
     Kubernetes(kubernetes::Args),
     Resume(resume::Args),
@@ -35,7 +36,8 @@ pub enum Measurement {
     Stall(stall::Args),
     Standbys(standbys::Args),
     Steady(steady::Args),
-    Workers(workers::Args),
+    #[command(flatten)]
+    FleetProcess(crate::fleet_processes::FleetProcess),
 }
 
 impl Measurement {
@@ -62,7 +64,8 @@ impl Measurement {
             Self::Stall(args) => run_measurement(all, stall::run(args)),
             Self::Standbys(args) => run_measurement(half, standbys::run(args)),
             Self::Steady(args) => run_measurement(half, steady::run(args)),
-            Self::Workers(args) => run_measurement(all, workers::run(args)),
+            Self::Fleet(args) => run_measurement(half, fleet::run(args)),
+            Self::FleetProcess(process) => run_measurement(process.threads(all), process.run()),
         }
     }
 }

@@ -56,6 +56,11 @@ impl Simulation {
     /// Lets the manager and the nodes act in turn until neither has anything to do.
     fn settle(&mut self) -> &mut Self {
         for _ in 0..200 {
+            self.known.loads.clear();
+            for node in self.known.tasks.values().filter(|task| is_wanted(task)).filter_map(|task| task.node)
+            {
+                *self.known.loads.entry(node).or_default() += 1;
+            }
             let decision = self.known.decide(self.now);
             let said = !decision.changes.is_empty() || decision.roll_back.is_some();
             self.no_room = decision.no_room;

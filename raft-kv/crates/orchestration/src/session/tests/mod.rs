@@ -489,10 +489,18 @@ async fn opening_a_session_reads_only_the_nodes_own_tasks() {
     for number in 0..300 {
         give(&orch, &format!("t{number:03}"), if number < 10 { NODE } else { NODES[2] }, &[]).await;
     }
-    let mut session = member(&orch).open(NODE, None).await.unwrap();
+    let dispatcher = member(&orch);
+    tokio::spawn(dispatcher.watch().await.unwrap());
+    let mut session = dispatcher.open(NODE, None).await.unwrap();
     world.read();
     assert_eq!(session.next().await.unwrap().tasks.len(), 10);
     assert!(world.read() <= 40, "only the node's own tasks are read");
+    for id in ["a", "b", "c"] {
+        give(&orch, id, NODE, &[]).await;
+        world.read();
+        assert_eq!(session.next().await.unwrap().tasks.len(), 1);
+    }
+    assert_eq!(world.read(), 2, "only the new task is read");
 }
 
 #[tokio::test(start_paused = true)]
@@ -522,6 +530,28 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     session.handle().heartbeat().await.unwrap();
     until(WorkerState::Ready).await;
     duty.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_loss_of_most_workers_of_a_large_fleet_is_slowed_down() {
+    for (returning, expected) in [(70, 50..=50), (50, 1..=6)] {
+        let (world, orch) = orchestrator();
+        let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
+        let connect = async |workers| {
+            for id in 1..=workers {
+                dispatcher.open(NodeId(id), None).await.unwrap();
+            }
+            tokio::time::sleep(Duration::from_secs(10)).await;
+        };
+        let duty = tokio::spawn(monitor_nodes(orch.clone(), SessionSettings::default()));
+        connect(120).await;
+        world.expire_leases();
+        connect(returning).await;
+        let workers = orch.workers(crate::Page::all()).await.unwrap().items;
+        let down = workers.iter().filter(|worker| worker.state == WorkerState::Down).count();
+        assert!(expected.contains(&down), "{down} are down after {returning} have returned");
+        duty.abort();
+    }
 }
 
 #[tokio::test(start_paused = true)]

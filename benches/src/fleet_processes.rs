@@ -1,0 +1,130 @@
+//! The managers and workers of `bench fleet`. They are this program, started again in the directory of the run. Each
+//! keeps its [`Progress`] in a file.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use raft_kv::Node;
+use raft_kv_server::listener::ClientListener;
+use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+
+use crate::error::Result;
+
+/// How many workers of a process enroll at once.
+const ENROLLMENTS: usize = 8;
+
+/// A process of `bench fleet`.
+#[derive(clap::Subcommand)]
+pub enum FleetProcess {
+    /// The README's manager
+    #[command(hide = true)]
+    Manager { name: String, member_addr: SocketAddr, client_addr: SocketAddr, token_and_member: Vec<String> },
+    /// Workers whose tasks do nothing
+    #[command(hide = true)]
+    Host { name: String, workers: u64, token: String, addresses: Vec<String> },
+}
+
+/// What a process has done so far.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub struct Progress {
+    pub leads: bool,
+    /// Calls of `reconcile`.
+    pub calls: u64,
+    /// Tasks that workers have started.
+    pub started: u64,
+    /// Tasks that were taken from workers.
+    pub stopped: u64,
+}
+
+impl Progress {
+    pub fn of(dir: &Path, name: &str) -> Result<Self> {
+        Ok(serde_json::from_slice(&fs::read(dir.join(format!("{name}.json")))?)?)
+    }
+
+    async fn publish(name: &str, current: impl Fn() -> Result<Self>) -> Result {
+        loop {
+            fs::write(format!("{name}.new"), serde_json::to_vec(&current()?)?)?;
+            fs::rename(format!("{name}.new"), format!("{name}.json"))?;
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+}
+
+impl FleetProcess {
+    pub fn threads(&self, processors: usize) -> usize {
+        if matches!(self, Self::Manager { .. }) { processors } else { 1 }
+    }
+
+    /// Runs until it is killed.
+    pub async fn run(self) -> Result {
+        let _log = raft_kv::logging::init();
+        match self {
+            Self::Manager { name, member_addr, client_addr, token_and_member } => {
+                let mut config = raft_kv::Config::new(&name, &name, member_addr).client_addr(client_addr);
+                if let [token, member] = &token_and_member[..] {
+                    config = config.join(token.clone(), [member.clone()]);
+                }
+                manager(Node::start(config).await?).await
+            }
+            Self::Host { name, workers, token, addresses } => host(&name, workers, &token, &addresses).await,
+        }
+    }
+}
+
+async fn manager(node: Node) -> Result {
+    let _listener = ClientListener::open(&node)?;
+    raft_kv_manager_example::schedule(&node);
+    let current = || {
+        let calls = node
+            .local()
+            .controllers()?
+            .iter()
+            .flat_map(|it| it.durations.buckets())
+            .map(|(_, calls)| calls)
+            .sum();
+        Ok(Progress { leads: node.leadership().borrow().ready, calls, ..Progress::default() })
+    };
+    Progress::publish(node.name(), current).await
+}
+
+#[derive(Default)]
+struct Counters {
+    started: AtomicU64,
+    stopped: AtomicU64,
+}
+
+async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Result {
+    let counters = Arc::new(Counters::default());
+    let start = async |number| -> Result {
+        let config = Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
+        let config = addresses.chunks(2).fold(config, |config, pair| config.manager(&pair[0], &pair[1]));
+        tokio::spawn(work(Agent::start(config).await?, counters.clone()));
+        Ok(())
+    };
+    stream::iter(0..workers).map(Ok).try_for_each_concurrent(ENROLLMENTS, start).await?;
+    let current = || {
+        let [started, stopped] = [&counters.started, &counters.stopped].map(|it| it.load(Ordering::Relaxed));
+        Ok(Progress { started, stopped, ..Progress::default() })
+    };
+    Progress::publish(name, current).await
+}
+
+async fn work(mut agent: Agent, counters: Arc<Counters>) {
+    let mut running = std::collections::HashSet::new();
+    loop {
+        let changes = agent.next().await.expect("no worker is removed");
+        if changes.complete || !changes.removed.is_empty() {
+            let stopped = running.extract_if(|id| !agent.tasks().contains_key(id)).count();
+            counters.stopped.fetch_add(stopped as u64, Ordering::Relaxed);
+        }
+        for id in changes.tasks.into_iter().filter(|id| running.insert(id.clone())) {
+            counters.started.fetch_add(1, Ordering::Relaxed);
+            agent.reporter().report(id, TaskStatus::new(TaskState::Running, SystemTime::now()));
+        }
+    }
+}

@@ -95,8 +95,8 @@ pub use service::node::Node;
 
 /// Users, roles and permissions.
 pub mod auth {
-    pub use crate::service::auth::hash_password;
-    pub use crate::service::token_uses::TokenInUse;
+    pub use crate::service::access::auth::hash_password;
+    pub use crate::service::access::token_uses::TokenInUse;
     pub use raft_kv_types::error::AuthRejection;
     pub use raft_kv_types::{
         AuthChange, AuthQuery, AuthQueryResponse, Caller, PasswordHash, Permission, PermissionKind,
@@ -118,10 +118,10 @@ pub mod backups {
     pub use crate::backup::secrets::Encryption;
     pub use crate::backup::summary::BackupSummary;
     pub use crate::backup::verify::verify_backup;
-    pub use crate::service::convert::convert_etcd_directory;
-    pub use crate::service::etcd_folders::{holds_etcd, members_of_converted};
-    pub use crate::service::from_etcd::{ClusterFromEtcd, restore_etcd_snapshot};
-    pub use crate::service::snapshot::{Snapshot, SnapshotBlock};
+    pub use crate::service::handlers::snapshot::{Snapshot, SnapshotBlock};
+    pub use crate::service::start::convert::convert_etcd_directory;
+    pub use crate::service::start::etcd_folders::{holds_etcd, members_of_converted};
+    pub use crate::service::start::from_etcd::{ClusterFromEtcd, restore_etcd_snapshot};
     #[cfg(feature = "cloud-storage")]
     pub use object_store;
     pub use raft_kv_formats::messages::{BackupInfo, KeyedContent};
@@ -133,7 +133,7 @@ pub mod backups {
 pub mod certificates {
     pub use crate::ca::custom_root::read_custom_root;
     pub use crate::client::NewRotation;
-    pub use crate::member::unlock::{is_locked, running_unlock_key, unlock};
+    pub use crate::member::disk::unlock::{is_locked, running_unlock_key, unlock};
     pub use crate::service::node::{credentials_of, credentials_unlocked};
     pub use raft_kv_net::pki::{ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey};
     pub use raft_kv_net::{
@@ -160,11 +160,11 @@ pub mod cluster {
 
 /// The less common settings of a member, and checks that a program can make before it starts one.
 pub mod config {
-    pub use crate::member::addresses::check_advertised;
     pub use crate::member::config::{
         ClusterToJoin, ExternalSigner, FreeSpace, Overrides, Peers, Readmission, UnlockMode,
     };
-    pub use crate::member::data_dir::holds_member;
+    pub use crate::member::disk::data_dir::holds_member;
+    pub use crate::member::network::addresses::check_advertised;
     pub use crate::service::node::stored_config;
     pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
@@ -191,8 +191,8 @@ pub mod history {
 /// The less common parts of requests for keys and leases, and of their responses.
 pub mod kv {
     pub use crate::client::RangeStream;
-    pub use crate::service::ranges::RangeChunk;
-    pub use crate::service::watch_set::WatchSet;
+    pub use crate::service::handlers::ranges::RangeChunk;
+    pub use crate::service::handlers::watch_set::WatchSet;
     pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::{
         CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef, LeaseStatus,
@@ -207,7 +207,7 @@ pub mod locks {
 
 /// What a member reports about itself, and what it measures.
 pub mod monitoring {
-    pub use crate::member::metrics::MemberMetrics;
+    pub use crate::member::health::metrics::MemberMetrics;
     pub use crate::runtime::{EventCounts, StageDurations};
     pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
     pub use raft_kv_net::PeerTraffic;
@@ -260,8 +260,8 @@ pub mod serving {
     pub use raft_kv_types::log_limit::LogLimit;
 
     pub use crate::client::AdminAction;
-    pub use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
-    pub use crate::member::local_socket;
-    pub use crate::member::task_health::TaskError;
+    pub use crate::member::disk::local_socket;
+    pub use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
+    pub use crate::member::health::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
 }

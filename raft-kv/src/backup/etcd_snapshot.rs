@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::location::{Location, invalid_backup};
 use super::summary::backup_error;
-use crate::member::files::failed;
+use crate::member::disk::files::failed;
 use crate::member::start_error::StartError;
 
 /// What a snapshot in etcd's format contains.

@@ -25,7 +25,7 @@ use super::partial_file::PartialFile;
 use super::restore::{Rebuilt, RestorePlan, rebuild};
 use crate::ca::data_keys::password_of;
 use crate::member::config::{Tuning, state_options};
-use crate::member::files::{make_folder, remove_folder};
+use crate::member::disk::files::{make_folder, remove_folder};
 use crate::member::memory::Memory;
 use crate::member::start_error::StartError;
 

@@ -47,9 +47,9 @@ use crate::ca::tokens::cluster_token_record;
 use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning, state_options};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
-use crate::member::files::{make_folder, remove_folder};
-use crate::member::keystore::Keystore;
+use crate::member::disk::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
+use crate::member::disk::files::{make_folder, remove_folder};
+use crate::member::disk::keystore::Keystore;
 use crate::member::numbering::{unused_revision, unused_term};
 use crate::member::start_error::StartError;
 

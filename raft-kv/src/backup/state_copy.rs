@@ -26,7 +26,7 @@ use super::secrets::keyed_content;
 use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
-use crate::member::files::{failed, make_folder, unless_missing};
+use crate::member::disk::files::{failed, make_folder, unless_missing};
 
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
 const TAR_UNIT: u64 = 512;

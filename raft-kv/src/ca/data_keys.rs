@@ -19,10 +19,10 @@ use zeroize::Zeroizing;
 
 use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
 use crate::limits::{MAX_RESEALED_SECRETS_PER_CHANGE, NEXT_ENDPOINT_DELAY, TOKEN_KEY_BYTES};
-use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
-use crate::member::keystore::Keystore;
-use crate::member::unlock::serve_key;
+use crate::member::disk::keystore::Keystore;
+use crate::member::disk::unlock::serve_key;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
 use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// The name of a data key in errors.

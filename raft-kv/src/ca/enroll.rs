@@ -18,9 +18,9 @@ use raft_kv_types::{
 
 use super::issue::{Ca, CertificateSpec};
 use super::tokens::AcceptedToken;
-use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::random;
+use crate::member::network::addresses::hosts_of;
 
 fn bad<T>(why: impl Into<String>) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())

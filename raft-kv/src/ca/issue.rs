@@ -19,9 +19,9 @@ use raft_kv_types::{
 
 use super::external_signer::{LeafRequest, Signer};
 use super::join_rate_limit::JoinRateLimiter;
-use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
+use crate::member::network::addresses::hosts_of;
 
 /// The encryption context of the CA key.
 pub(crate) const CA_KEY: &str = "ca key";

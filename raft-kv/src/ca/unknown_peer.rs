@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::member::context::MemberContext;
-use crate::member::transport::MemberTransport;
+use crate::member::network::transport::MemberTransport;
 use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// Timeout for asking one member.

@@ -34,7 +34,7 @@ use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
-use crate::service::backup::OUTDATED_KEY;
+use crate::service::handlers::backup::OUTDATED_KEY;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);

@@ -9,7 +9,7 @@ use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Client, ClientBackend};
-use crate::service::backup::BlockReceiver;
+use crate::service::handlers::backup::BlockReceiver;
 use raft_kv_remote::connection::OpenStream;
 use raft_kv_remote::outgoing::{decode_response, unexpected};
 

@@ -26,7 +26,7 @@ use super::range_stream::RangeStream;
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
-use crate::service::origin::RequestOrigin;
+use crate::service::access::origin::RequestOrigin;
 use raft_kv_remote::connection::{RemoteConnection, follow_members};
 use raft_kv_remote::outgoing::content_of;
 use raft_kv_remote::renewal;

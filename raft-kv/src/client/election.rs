@@ -16,7 +16,7 @@ use raft_kv_types::{
 use super::client::Client;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
-use crate::service::origin::Counted;
+use crate::service::access::origin::Counted;
 
 /// TTL of a lease that is granted to a candidate without one. It is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);

@@ -23,14 +23,14 @@ use tokio::sync::watch;
 use super::client::{Client, ClientBackend};
 use super::opaque::Opaque;
 use super::weak_service::WeakService;
-use crate::member::background_tasks::BackgroundTasks;
+use crate::member::health::background_tasks::BackgroundTasks;
+use crate::member::health::metrics::MemberMetrics;
 use crate::member::memory::Memory;
-use crate::member::metrics::MemberMetrics;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::token_uses::TokenInUse;
+use crate::service::handlers::snapshot::Snapshot;
+use crate::service::handlers::watch_set::WatchSet;
 use crate::service::node::Node;
-use crate::service::origin::RequestOrigin;
-use crate::service::snapshot::Snapshot;
-use crate::service::token_uses::TokenInUse;
-use crate::service::watch_set::WatchSet;
 
 /// What an administrator is about to do: see [`LocalMember::may_perform`].
 #[derive(Clone, Debug)]

@@ -16,7 +16,7 @@ use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::service::watch::LocalWatch;
+use crate::service::handlers::watch::LocalWatch;
 use raft_kv_remote::connection::{OpenStream, RemoteConnection};
 use raft_kv_remote::outgoing::{decode_response, unexpected};
 

@@ -8,8 +8,8 @@ use raft_kv_types::Leadership;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::watch;
 
-use crate::member::background_tasks::TaskRegistry;
-use crate::member::freshness::Freshness;
+use crate::member::health::background_tasks::TaskRegistry;
+use crate::member::health::freshness::Freshness;
 use crate::service::context::Service;
 
 /// Reference to a member that may have ended.

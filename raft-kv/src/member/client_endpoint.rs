@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use raft_kv_formats::node_config::{NodeConfig, check_client_url};
 use raft_kv_types::error::Rejection;
 
-use super::addresses::{advertised_client, client_url, host_of};
 use super::config::{Config, Overrides};
-use super::data_dir::DataDir;
 use super::start_error::StartError;
+use crate::member::disk::data_dir::DataDir;
+use crate::member::network::addresses::{advertised_client, client_url, host_of};
 
 /// The socket of the etcd API and its advertised address.
 pub(crate) struct ClientEndpoint {

@@ -16,10 +16,10 @@ use raft_kv_store::{validate_kind, validate_labels};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, MemberLabels, Retention, SecretString, setters};
 
-use super::addresses::advertised;
 use super::memory::Memory;
 use super::start_error::StartError;
 use crate::limits;
+use crate::member::network::addresses::advertised;
 
 /// The configuration of a member.
 ///

@@ -19,11 +19,11 @@ use raft_kv_types::{
 };
 use rand::RngCore;
 
-use super::background_tasks::TaskRegistry;
-use super::disk_monitor::DiskMonitor;
-use super::freshness::Freshness;
-use super::keystore::Keystore;
-use super::other_members::OtherMembers;
+use crate::member::disk::disk_monitor::DiskMonitor;
+use crate::member::disk::keystore::Keystore;
+use crate::member::health::background_tasks::TaskRegistry;
+use crate::member::health::freshness::Freshness;
+use crate::member::network::other_members::OtherMembers;
 use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.

@@ -20,7 +20,7 @@ use crate::feeds::FeedState;
 use crate::limits::{
     MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
-use crate::member::alerts::{ALERTS_TASK, task_alert};
+use crate::member::health::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
 use crate::quota::Usage;
 use crate::{Client, Error, LocalMember, NodeId, NotDone};

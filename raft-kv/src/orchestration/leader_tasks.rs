@@ -14,8 +14,8 @@ use super::SystemClock;
 use super::alert_reconciler::AlertReconciler;
 use crate::cluster::{MemberRole, RaftRole};
 use crate::limits::ALERT_CHECK_INTERVAL;
-use crate::member::alerts::ALERTS_TASK;
-use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
+use crate::member::health::alerts::ALERTS_TASK;
+use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
 /// Starts the tasks that do the leader's work whenever this member leads: they mark workers without heartbeats

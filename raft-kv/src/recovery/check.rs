@@ -12,16 +12,16 @@ use raft_kv_rocks::check::{StateSummary, check_log, check_state};
 use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
-use crate::member::data_dir::{
+use crate::member::disk::data_dir::{
     DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, RECOVERED_FOLDER, is_unfinished,
 };
-use crate::member::keyring_file::KEYRING_FILE;
-use crate::member::keystore::Keystore;
-use crate::member::local_socket::MONITORING_SOCKET;
-use crate::member::metadata_copies;
-use crate::member::metadata_copies::COPIES_FILE;
+use crate::member::disk::keyring_file::KEYRING_FILE;
+use crate::member::disk::keystore::Keystore;
+use crate::member::disk::local_socket::MONITORING_SOCKET;
+use crate::member::disk::metadata_copies;
+use crate::member::disk::metadata_copies::COPIES_FILE;
+use crate::member::disk::unlock;
 use crate::member::start_error::StartError;
-use crate::member::unlock;
 
 /// Expected names in a data directory.
 const KNOWN_NAMES: [&str; 10] = [

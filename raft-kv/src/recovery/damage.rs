@@ -17,8 +17,8 @@ use raft_kv_rocks::check::{check_files, check_log, locate};
 use raft_kv_types::error::{Error, StorageFailure};
 
 use crate::member::context::MemberContext;
-use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
-use crate::member::files::{failed, make_folder, remove_folder, unless_missing};
+use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
+use crate::member::disk::files::{failed, make_folder, remove_folder, unless_missing};
 use crate::member::start_error::StartError;
 
 /// What is kept of a damaged member.

@@ -35,13 +35,13 @@ use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
 use crate::limits::MAX_RAISED_REVISION;
-use crate::member::addresses::client_url;
 use crate::member::config::{log_options, state_options};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, create_log, log_files, write_config_in};
-use crate::member::files::{failed, make_folder};
-use crate::member::keyring_file::KEYRING_FILE;
-use crate::member::keystore::Keystore;
+use crate::member::disk::data_dir::{DataDir, create_log, log_files, write_config_in};
+use crate::member::disk::files::{failed, make_folder};
+use crate::member::disk::keyring_file::KEYRING_FILE;
+use crate::member::disk::keystore::Keystore;
+use crate::member::network::addresses::client_url;
 use crate::member::numbering::{unused_revision, unused_term};
 use crate::member::start_error::StartError;
 

@@ -15,9 +15,9 @@ use raft_kv_rocks::scrub::{ScrubControl, ScrubRound};
 use raft_kv_types::error::StorageFailure;
 
 use crate::limits::TASK_ROUND_TIMEOUT;
-use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 
 /// Maximum wait before the first round.
 const MAX_FIRST_PAUSE: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Caller, Role};
 
 use super::context::Service;
-use super::origin::RequestOrigin;
-use super::worker_access::filter_response;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::worker_access::filter_response;
 
 /// How long the last response of a request may take to arrive.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,17 +6,17 @@ use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_types::error::{Error, Rejection};
 
-use super::audit::AuditLog;
-use super::auth::AccessControl;
-use super::costly_writes::CostlyWrites;
-use super::origin::RequestOrigin;
-use super::rate_limits::TenantRates;
-use super::request_queue::RequestQueue;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::member::config::Peers;
 use crate::member::context::MemberContext;
 use crate::member::memory::Memory;
+use crate::service::access::audit::AuditLog;
+use crate::service::access::auth::AccessControl;
+use crate::service::access::costly_writes::CostlyWrites;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::rate_limits::TenantRates;
+use crate::service::access::request_queue::RequestQueue;
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {

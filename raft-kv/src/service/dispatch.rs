@@ -15,17 +15,25 @@ use raft_kv_types::{
     NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, TrustChange, Txn, TxnOp,
 };
 
-use super::auth::read_authorized;
 use super::context::{Service, needs_connection};
-use super::gate::wait_for_voters;
-use super::origin::RequestOrigin;
-use super::{history, info, leases, maintenance, quota, retention, rollback_points, secret_objects, tenants};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageInProgress;
+use crate::service::access::auth::read_authorized;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::handlers::history;
+use crate::service::handlers::info;
+use crate::service::handlers::leases;
+use crate::service::handlers::maintenance;
+use crate::service::handlers::quota;
+use crate::service::handlers::retention;
+use crate::service::handlers::rollback_points;
+use crate::service::handlers::secret_objects;
+use crate::service::handlers::tenants;
+use crate::service::start::gate::wait_for_voters;
 
 impl Service {
     /// Checks the caller's share and permissions, then handles the request.

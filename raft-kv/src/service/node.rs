@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use super::context::Service;
 use crate::ca::readmit::LOST_CLUSTER;
 use crate::limits;
-use crate::member::background_tasks::BackgroundTasks;
 use crate::member::config::{Tuning, state_options};
-use crate::member::data_dir::{DataDir, read_config_from};
-use crate::member::keystore::Keystore;
+use crate::member::disk::data_dir::{DataDir, read_config_from};
+use crate::member::disk::keystore::Keystore;
+use crate::member::health::background_tasks::BackgroundTasks;
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
 

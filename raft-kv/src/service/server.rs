@@ -16,14 +16,15 @@ use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
 use super::context::Service;
-use super::gate::wait_for_voters;
-use super::join::{RequestedMember, join, join_as_peer, rejoin};
-use super::origin::RequestOrigin;
-use super::peers::prove_to_peer;
-use super::renewals::{ConnectionLimits, follow, renew};
-use super::{backup, worker_access};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
-use crate::member::receive_snapshot::receive_snapshot;
+use crate::member::network::receive_snapshot::receive_snapshot;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::worker_access;
+use crate::service::handlers::backup;
+use crate::service::handlers::join::{RequestedMember, join, join_as_peer, rejoin};
+use crate::service::handlers::peers::prove_to_peer;
+use crate::service::handlers::renewals::{ConnectionLimits, follow, renew};
+use crate::service::start::gate::wait_for_voters;
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
 /// several workers could otherwise keep all turns from the clients.

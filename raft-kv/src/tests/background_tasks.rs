@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use super::support::{cluster, eventually, new_client, shut_down, until};
 use crate::certificates::IssuedFor;
-use crate::member::alerts::ALERTS_TASK;
+use crate::member::health::alerts::ALERTS_TASK;
 use crate::orchestration::session::SessionSettings;
 use crate::orchestration::{AlertKind, start_leader_tasks};
 use crate::serving::{BackgroundTasks, NextRound, TaskError};

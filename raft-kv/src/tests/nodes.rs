@@ -16,11 +16,11 @@ use crate::ca::issue::{CertificateSpec, root_key};
 use crate::limits::MAX_WAITING_BYTES;
 use crate::member::clock::now_seconds;
 use crate::member::config::{Overrides, Readmission};
-use crate::member::data_dir::DataDir;
-use crate::member::keystore::Keystore;
-use crate::member::metadata_copies::COPIES_FILE;
-use crate::service::create_member::{NewMember, store_joined_member};
+use crate::member::disk::data_dir::DataDir;
+use crate::member::disk::keystore::Keystore;
+use crate::member::disk::metadata_copies::COPIES_FILE;
 use crate::service::node::Node;
+use crate::service::start::create_member::{NewMember, store_joined_member};
 use crate::tests::support;
 use crate::tests::support::{
     block_on, config, connect, end, eventually, join, open, put, retried, tuning, until, voters,

@@ -9,7 +9,7 @@ use raft_kv_types::{MemberRole, NodeStanding};
 
 use super::support::{block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters};
 use crate::config::Peers;
-use crate::service::create_member::NewMember;
+use crate::service::start::create_member::NewMember;
 use crate::{Config, Node, StartError, mutation};
 
 fn with_peers(config: Config, members: &[String]) -> Config {

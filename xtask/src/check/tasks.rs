@@ -10,7 +10,7 @@ const PRODUCT: &[&str] =
 /// The files that may call `spawn` without `log_panic`, and how often.
 const ALLOWED: &[(&str, usize)] = &[
     // These report the failure of what they start, or abort the process.
-    ("raft-kv/src/member/background_tasks.rs", 1),
+    ("raft-kv/src/member/health/background_tasks.rs", 1),
     ("raft-kv/src/runtime/apply_thread.rs", 1),
     ("raft-kv/src/runtime/mod.rs", 3),
     ("raft-kv/src/runtime/peer_runtime.rs", 1),
@@ -26,10 +26,10 @@ const ALLOWED: &[(&str, usize)] = &[
     // Tasks that end with their connection, request or transfer.
     ("raft-kv/crates/net/src/peers.rs", 1),
     ("raft-kv/src/client/election.rs", 2),
-    ("raft-kv/src/member/transport.rs", 3),
-    ("raft-kv/src/service/forming_listener.rs", 1),
+    ("raft-kv/src/member/network/transport.rs", 3),
+    ("raft-kv/src/service/start/forming_listener.rs", 1),
     ("raft-kv/src/service/server.rs", 4),
-    ("raft-kv/src/service/watch_history.rs", 1),
+    ("raft-kv/src/service/handlers/watch_history.rs", 1),
     ("raft-kv-server/crates/cli/src/console/mod.rs", 1),
     ("raft-kv-server/src/etcd/election.rs", 1),
     ("raft-kv-server/src/etcd/rollback.rs", 1),
@@ -43,13 +43,13 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/backup/object.rs", 6),
     ("raft-kv/src/ca/external_signer.rs", 4),
     ("raft-kv/src/ca/unknown_peer.rs", 1),
-    ("raft-kv/src/member/find_members.rs", 1),
-    ("raft-kv/src/member/membership.rs", 1),
-    ("raft-kv/src/member/receive_snapshot.rs", 1),
+    ("raft-kv/src/member/network/find_members.rs", 1),
+    ("raft-kv/src/member/network/membership.rs", 1),
+    ("raft-kv/src/member/network/receive_snapshot.rs", 1),
     ("raft-kv/src/runtime/client_probe.rs", 1),
     ("raft-kv/src/runtime/stages.rs", 2),
-    ("raft-kv/src/service/costly_writes.rs", 1),
-    ("raft-kv/src/service/form_cluster.rs", 3),
+    ("raft-kv/src/service/access/costly_writes.rs", 1),
+    ("raft-kv/src/service/start/form_cluster.rs", 3),
     ("raft-kv-server/crates/cli/src/migration/copy.rs", 1),
     ("raft-kv-server/crates/grpc/src/worker_client.rs", 1),
 ];
@@ -90,6 +90,6 @@ mod tests {
         assert_eq!(found(new, "tokio::spawn(run());"), 1);
         assert_eq!(found(new, "tokio::spawn(log_panic(name, run())); command.spawn(); fn spawn(a: A) {}"), 0);
         assert_eq!(found(new, "#[cfg(test)] mod tests { tokio::spawn(run()); }"), 0);
-        assert_eq!(found("raft-kv/src/member/background_tasks.rs", "a.spawn(b); a.spawn(c);"), 1);
+        assert_eq!(found("raft-kv/src/member/health/background_tasks.rs", "a.spawn(b); a.spawn(c);"), 1);
     }
 }

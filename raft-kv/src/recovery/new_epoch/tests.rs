@@ -9,7 +9,7 @@ use test_kit::copy;
 
 use super::*;
 use crate::member::config::{Config, Overrides};
-use crate::member::data_dir::is_unfinished;
+use crate::member::disk::data_dir::is_unfinished;
 use crate::service::node::Node;
 use crate::tests::support::{cluster, config, eventually, open, put, tuning, value};
 

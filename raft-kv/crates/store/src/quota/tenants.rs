@@ -2,7 +2,7 @@
 //!
 //! As with the quota, a command is rejected only if it increases a number and the result exceeds its
 //! limit. Of a rollback, only the bytes are checked, and only for users. Rates depend on time, so each member
-//! enforces them by itself, in `service/rate_limits.rs`.
+//! enforces them by itself, in `service/access/rate_limits.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,0 +1,84 @@
+//! Releases the space of removed records while the disk is short of it. Once writes are rejected, nothing else would.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_kv_rocks::state::{ReclaimStep, StateDb};
+use raft_kv_store::read;
+use raft_kv_types::Revision;
+use raft_kv_types::error::{Error, StorageFailure};
+
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Less than this is not worth the work.
+const MIN_GAIN: u64 = 8 << 20;
+/// The size of a key's records besides the key and the value.
+const KEY_OVERHEAD: u64 = 64;
+
+pub(crate) struct ReclaimTask {
+    member: Arc<MemberContext>,
+    steps: VecDeque<ReclaimStep>,
+    /// What the state needed at the last attempt, and the size of its files afterwards.
+    last_needed: u64,
+    last_files: u64,
+    /// The revisions of the rollback points then. What they keep is not known.
+    last_pins: Vec<Revision>,
+}
+
+impl ReclaimTask {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, steps: VecDeque::new(), last_needed: 0, last_files: 0, last_pins: Vec::new() }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let disk =
+            self.member.disk.last().filter(|disk| disk.is_short() && self.member.check_has_keys().is_ok());
+        let Some(disk) = disk else {
+            *self = Self::new(self.member.clone());
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        };
+        let state = self.member.runtime.state().clone();
+        let (usage, history, points, is_collected) = self.member.read(|view| {
+            Ok((
+                read::usage(view)?,
+                read::history_usage(view)?,
+                read::point_space(view)?,
+                read::is_collected(view)?,
+            ))
+        })?;
+        let files = state.disk_bytes();
+        let needed = usage.bytes + usage.keys * KEY_OVERHEAD + history.bytes;
+        // A write that fails would stop the member.
+        let most_written = needed.saturating_add(points.at_most).min(files).min(disk.reserve / 2);
+        if most_written + state.unflushed_bytes() + MIN_GAIN > disk.free {
+            *self = Self::new(self.member.clone());
+        } else if let Some(step) = self.steps.pop_front() {
+            blocking(&state, move |state| state.reclaim(&step)).await?;
+            self.last_files = state.disk_bytes();
+            return Ok(NextRound::now());
+        } else {
+            let has_changed = needed + MIN_GAIN <= self.last_needed
+                || files >= self.last_files + MIN_GAIN
+                || self.last_pins.iter().any(|pin| !points.pins.contains(pin));
+            if is_collected && has_changed && files >= needed + MIN_GAIN {
+                self.steps = blocking(&state, StateDb::reclaim_steps).await?.into();
+                self.last_needed = needed;
+                self.last_pins = points.pins;
+                return Ok(NextRound::now());
+            }
+        }
+        Ok(NextRound::after(CHECK_INTERVAL))
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    state: &StateDb,
+    work: impl FnOnce(&StateDb) -> Result<T, StorageFailure> + Send + 'static,
+) -> Result<T, Error> {
+    let state = state.clone();
+    let done = tokio::task::spawn_blocking(move || work(&state)).await.expect("RocksDB does not panic");
+    done.map_err(|failed| Error::Stopped(failed.to_string()))
+}

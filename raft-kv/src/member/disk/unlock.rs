@@ -1,0 +1,138 @@
+//! Unlocks a locked member. At its start the member waits, without serving anything, for the
+//! cluster's unlock key on a Unix socket in its data directory. Only users with access to the
+//! directory can connect. A running member tells them the key, in case it was lost or a thief has replaced it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raft_kv_net::pki::UnlockKey;
+use raft_kv_types::error::Rejection;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::keystore::Keystore;
+use super::local_socket;
+use crate::member::config::UnlockMode;
+use crate::member::start_error::StartError;
+
+/// The socket's name in the data directory.
+pub(crate) const SOCKET: &str = "unlock";
+/// Maximum length of a message on the socket.
+const MAX_TEXT: u64 = 256;
+/// Timeout of a connection to the socket.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const OPENED: &str = "opened";
+/// The request for the key, and the response of a running member to everything else.
+const SHOW: &str = "show";
+const RUNNING: &str = "running";
+
+fn failed(dir: &Path, error: &std::io::Error) -> StartError {
+    let why = format!("its socket `{SOCKET}` can't be used: {error}");
+    StartError::data_dir(dir, why)
+}
+
+/// Opens the keyring in `dir`, as `unlocking` says. The directory must be locked by this process.
+pub(crate) async fn open_keystore(dir: &Path, unlocking: &UnlockMode) -> Result<Keystore, StartError> {
+    match unlocking {
+        UnlockMode::Fail => Keystore::open(dir, None),
+        UnlockMode::Key(key) => Keystore::open(dir, Some(key)),
+        UnlockMode::Wait if !Keystore::is_locked(dir)? => Keystore::open(dir, None),
+        UnlockMode::Wait => {
+            let waited = wait(dir).await;
+            let _ = std::fs::remove_file(dir.join(SOCKET));
+            waited
+        }
+    }
+}
+
+async fn wait(dir: &Path) -> Result<Keystore, StartError> {
+    let listener = local_socket::listen(dir, SOCKET).map_err(|error| failed(dir, &error))?;
+    tracing::warn!(
+        "this member is locked and waits for the unlock key; run `raft-kv autolock unlock --data-dir {}`",
+        dir.display()
+    );
+    loop {
+        let (mut stream, _) = listener.accept().await.map_err(|error| failed(dir, &error))?;
+        let handed = async {
+            let mut text = zeroize::Zeroizing::new(String::new());
+            (&mut stream).take(MAX_TEXT).read_to_string(&mut text).await.ok()?;
+            let keystore = text
+                .parse::<UnlockKey>()
+                .map_err(StartError::from)
+                .and_then(|key| Keystore::open(dir, Some(&key)));
+            let answer = match &keystore {
+                Ok(_) => OPENED.to_owned(),
+                Err(error) => error.to_string(),
+            };
+            // Errors are ignored, because the client may have disconnected.
+            let _ = stream.write_all(answer.as_bytes()).await;
+            let _ = stream.shutdown().await;
+            Some(keystore)
+        };
+        match tokio::time::timeout(TIMEOUT, handed).await {
+            Ok(Some(Ok(keystore))) => return Ok(keystore),
+            Ok(Some(Err(error @ StartError::Storage(_)))) => return Err(error),
+            Ok(Some(Err(error))) => tracing::warn!(%error, "still locked"),
+            Ok(None) | Err(_) => {}
+        }
+    }
+}
+
+/// Sends the unlock key to the locked member that is waiting in `data_dir`.
+///
+/// # Errors
+/// [`StartError`]: no member is waiting there, or the key is wrong.
+pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), StartError> {
+    let wrong = |why: &str| Err(StartError::data_dir(data_dir, why));
+    match ask(data_dir, &key.to_text()).await {
+        Ok(answer) if answer == OPENED => Ok(()),
+        Ok(answer) if answer.is_empty() => wrong("the member does not respond"),
+        Ok(answer) if answer != RUNNING => Err(Rejection::invalid("unlock key", answer).into()),
+        _ => wrong("no member is waiting to be unlocked; it may be running already, or not started"),
+    }
+}
+
+/// Sends a request to the socket. The response is empty if there is none in time.
+async fn ask(data_dir: &Path, request: &str) -> std::io::Result<String> {
+    let mut stream = local_socket::connect(data_dir, SOCKET).await?;
+    let mut answer = String::new();
+    let asked = async {
+        stream.write_all(request.as_bytes()).await?;
+        stream.shutdown().await?;
+        (&mut stream).take(4096).read_to_string(&mut answer).await
+    };
+    let is_complete = matches!(tokio::time::timeout(TIMEOUT, asked).await, Ok(Ok(_)));
+    Ok(if is_complete { answer } else { String::new() })
+}
+
+/// Responds on the socket of a running member. `current` returns the unlock key, if there is one.
+pub(crate) async fn serve_key(dir: &Path, current: impl Fn() -> Option<UnlockKey>) -> std::io::Result<()> {
+    let listener = local_socket::listen(dir, SOCKET)?;
+    loop {
+        let (mut stream, _) = listener.accept().await?;
+        let answered = async {
+            let mut request = zeroize::Zeroizing::new(String::new());
+            (&mut stream).take(MAX_TEXT).read_to_string(&mut request).await?;
+            let key = current().filter(|_| *request == SHOW);
+            if key.is_some() {
+                tracing::info!(target: "audit", action = "unlock-key-show", caller = "owner of the data directory", from = "local", result = "ok");
+            }
+            stream.write_all(key.map_or(RUNNING.into(), |key| key.to_text()).as_bytes()).await
+        };
+        // The client may have disconnected.
+        let _ = tokio::time::timeout(TIMEOUT, answered).await;
+    }
+}
+
+/// Asks the running member in `data_dir` for the cluster's unlock key. It needs no quorum and no certificate, only
+/// access to the directory. Returns `None` if no member runs there, or if autolock is off.
+pub async fn running_unlock_key(data_dir: &Path) -> Option<UnlockKey> {
+    ask(data_dir, SHOW).await.ok()?.parse().ok()
+}
+
+/// Whether the member in `data_dir` needs the unlock key to start.
+///
+/// # Errors
+/// [`StartError`]: the directory holds no member, or is damaged.
+pub fn is_locked(data_dir: &Path) -> Result<bool, StartError> {
+    Keystore::is_locked(data_dir)
+}

@@ -1,0 +1,70 @@
+//! What a running member measures. Servers convert it to the format of their monitoring.
+
+use std::time::SystemTime;
+
+use raft_kv_net::{PeerTraffic, pki};
+use raft_kv_orchestration::ControllerStatus;
+use raft_kv_replica::pending_requests::ProposalCounts;
+use raft_kv_rocks::state::StateDurations;
+use raft_kv_store::read;
+use raft_kv_types::error::Error;
+use tokio::task::spawn_blocking;
+
+use crate::member::context::MemberContext;
+use crate::member::disk::data_dir::DAMAGED_FOLDER;
+use crate::runtime::{EventCounts, StageDurations};
+
+/// What a member has measured since its start. The histograms are those that it records into.
+#[derive(Clone, Debug)]
+pub struct MemberMetrics {
+    /// The write requests of this member's clients.
+    pub proposals: ProposalCounts,
+    /// How long the stages of a request take.
+    pub stages: StageDurations,
+    /// How often things have happened.
+    pub counts: std::sync::Arc<EventCounts>,
+    /// How long changes of the state take.
+    pub state: StateDurations,
+    /// The traffic with each of the other members.
+    pub peers: Vec<PeerTraffic>,
+    /// When the first certificate of the active CA expires; `None` while this member has no state.
+    pub ca_expires: Option<SystemTime>,
+    /// When each rollback point was created.
+    pub points: Vec<SystemTime>,
+    /// Whether the data directory still contains damaged data that was replaced.
+    pub damaged_data: bool,
+    /// The controllers that run in this process.
+    pub controllers: Vec<ControllerStatus>,
+    /// The name of each background task, and whether it is failing.
+    pub background_tasks: Vec<(&'static str, bool)>,
+}
+
+impl MemberContext {
+    pub(crate) fn controller_statuses(&self) -> Vec<ControllerStatus> {
+        self.controllers.lock().iter().filter_map(|observe| observe()).collect()
+    }
+
+    /// What this member has measured.
+    pub(crate) async fn metrics(&self) -> Result<MemberMetrics, Error> {
+        let (_, proposals) = self.runtime.status().await?;
+        let damaged = self.disk.folder.join(DAMAGED_FOLDER);
+        let damaged_data = spawn_blocking(move || damaged.exists()).await.unwrap_or_default();
+        let (ca_expires, points) = match self.read(|view| Ok((read::trusted(view)?, read::points(view)?))) {
+            Ok((trusted, points)) => (Some(pki::latest_leaf_expiry(trusted.active_root())?), points),
+            // A member that has just joined has no state yet.
+            Err(_) => (None, Vec::new()),
+        };
+        Ok(MemberMetrics {
+            proposals,
+            counts: self.runtime.counts.clone(),
+            stages: self.runtime.durations().clone(),
+            state: self.runtime.state().durations().clone(),
+            peers: self.others.upgrade().map(|others| others.peers.traffic()).unwrap_or_default(),
+            ca_expires,
+            points: points.into_iter().map(|point| point.created).collect(),
+            damaged_data,
+            controllers: self.controller_statuses(),
+            background_tasks: self.tasks.health().iter().map(|(name, it)| (*name, it.is_some())).collect(),
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! The leader compares the keys of all members at a common revision. Checksums find a damaged disk, but not a member
+//! that has computed or stored something else, because of a bug or of faulty memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use raft_kv_formats::messages::call;
+use raft_kv_store::read;
+use raft_kv_types::error::Error;
+use raft_kv_types::{MemberRole, NodeId, Revision, StateHash};
+
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+
+/// A member may take this long to read all its keys.
+pub(crate) const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A comparison that did not include all members is repeated after this part of the interval.
+const RETRY_DIVISOR: u32 = 4;
+
+pub(crate) struct CompareTask {
+    member: Arc<MemberContext>,
+    interval: Duration,
+    /// It also passes on a follower, so that frequent elections do not prevent comparisons.
+    due: Instant,
+}
+
+impl CompareTask {
+    pub(crate) fn new(member: Arc<MemberContext>, interval: Duration) -> Self {
+        Self { member, interval, due: Instant::now() + interval }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        if !self.member.leads() {
+            self.member.differing_members.lock().clear();
+        } else if Instant::now() >= self.due {
+            let is_complete = self.compare().await?;
+            self.due =
+                Instant::now() + if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
+        }
+        Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
+    }
+
+    /// Returns whether all hashes could be compared. A member may be down, or compact in between.
+    async fn compare(&self) -> Result<bool, Error> {
+        let (mut members, revision) =
+            self.member.read(|view| Ok((read::members(view)?, read::current_revision(view)?)))?;
+        members.retain(|member| !matches!(member.role, MemberRole::Witness | MemberRole::Learner));
+        if members.len() < 2 {
+            return Ok(true);
+        }
+        let hashes = join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
+        let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (member, hash) in members.iter().zip(hashes) {
+            match hash {
+                Ok(StateHash { hash, compacted, .. }) => {
+                    by_compaction.entry(compacted).or_default().push((member, hash))
+                }
+                Err(error) => {
+                    tracing::warn!(member = member.record.name, %error, "the keys of a member were not compared")
+                }
+            }
+        }
+        let is_complete = by_compaction.values().any(|hashes| hashes.len() == members.len());
+        let mut differing = self.member.differing_members.lock();
+        for hashes in by_compaction.values().filter(|hashes| hashes.len() > 1) {
+            let votes = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();
+            let has_majority = hashes.iter().any(|(_, hash)| 2 * votes(*hash) > hashes.len());
+            for (member, hash) in hashes {
+                if 2 * votes(*hash) > hashes.len() {
+                    differing.remove(&member.record.id);
+                } else {
+                    let text = describe(&member.record.name, revision, has_majority);
+                    tracing::error!("{text}");
+                    differing.insert(member.record.id, text);
+                }
+            }
+        }
+        Ok(is_complete)
+    }
+
+    async fn hash_of(&self, id: NodeId, revision: Revision) -> Result<StateHash, Error> {
+        if id != self.member.me {
+            return self.member.ask_member(id, call::HashKv(revision), HASH_TIMEOUT).await;
+        }
+        let runtime = self.member.runtime.clone();
+        let own = tokio::task::spawn_blocking(move || runtime.read(|view| read::hash_kv(view, revision)));
+        Ok(own.await.expect("reading does not panic")??)
+    }
+}
+
+fn describe(name: &str, revision: Revision, has_majority: bool) -> String {
+    let repair = format!("`raft-kv member rm {name}`, and start it with an empty data directory");
+    let which = if has_majority {
+        "Stop it"
+    } else {
+        "No majority agrees, so compare it with a backup. If it is wrong, stop it"
+    };
+    format!("member {name} has other keys than other members at revision {revision}. {which}, run {repair}")
+}

@@ -1,0 +1,217 @@
+//! Frames and snapshots that other members send to this one.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use raft_kv_consensus::check::{Problem, Severity};
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_net::{BulkConn, PeerEvent};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_rocks::check::check_files;
+use raft_kv_types::NodeId;
+use raft_kv_types::Role;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::log_limit::LogLimit;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+
+use crate::limits;
+use crate::member::context::MemberContext;
+use crate::runtime::IncomingSnapshot;
+
+/// Maximum size of a snapshot.
+const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
+/// Files of a snapshot that are verified concurrently.
+const MAX_CONCURRENT_CHECKS: usize = 2;
+
+/// Passes frames of other members to the Raft loop. The reference is weak, because this runs on a
+/// thread that ends only after the member.
+pub(crate) async fn forward_frames(member: Weak<MemberContext>, mut events: mpsc::Receiver<PeerEvent>) {
+    while let Some(event) = events.recv().await {
+        let Some(member) = member.upgrade() else { return };
+        match event {
+            PeerEvent::Frame { from, role, frame } => {
+                let bytes = frame.len();
+                match PeerFrame::from_bytes(frame) {
+                    // A snapshot has a stream of its own, with its files.
+                    Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
+                        warn_of_invalid_frame(from, "it is a snapshot message without files");
+                    }
+                    // The certificate decides, because a new member has no state that names the witness.
+                    Ok(frame) if role == Role::Witness && !frame.may_come_from_witness(from) => {
+                        warn_of_invalid_frame(from, "a witness may not send it");
+                    }
+                    Ok(frame) => member.runtime.frame(from, frame, bytes).await,
+                    Err(error) => warn_of_invalid_frame(from, error.what),
+                }
+            }
+            PeerEvent::Unreachable(id) | PeerEvent::Disconnected(id) => member.runtime.unreachable(id),
+            PeerEvent::Connected(id) => tracing::debug!(%id, "connected"),
+        }
+    }
+}
+
+fn warn_of_invalid_frame(from: NodeId, why: &str) {
+    static DROPPED: LogLimit = LogLimit::new();
+    if let Some(omitted) = DROPPED.admit() {
+        tracing::warn!(%from, why, omitted, "dropped an invalid frame");
+    }
+}
+
+/// Receives a snapshot, checks it and installs it.
+pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: BulkConn) {
+    let Ok(incoming) = connection.incoming().await else {
+        return;
+    };
+    let from = incoming.from;
+    let message = PeerMessage::from_bytes(incoming.header.clone()).ok().filter(PeerMessage::is_snapshot);
+    let Some(message) = message else {
+        return incoming.refuse(Rejection::invalid("header", "it is not a snapshot message").into()).await;
+    };
+    let Some(folder) = member.runtime.incoming().start() else {
+        return incoming.refuse(Error::NotDone(NotDone::Busy)).await;
+    };
+    let index = message.snapshot_meta().map_or(0, |meta| meta.index);
+    if let Err(rejection) = check_disk_space(&member, incoming.bytes, folder.clone()).await {
+        tracing::warn!(%from, index, bytes = incoming.bytes, %rejection, "rejected a snapshot");
+        // Files of an earlier attempt are kept, so that the next one transfers less.
+        let forget =
+            remove_partial_snapshot_later(member.runtime.incoming(), member.runtime.incoming().broken(true));
+        incoming.refuse(rejection.into()).await;
+        drop(member);
+        return forget.await;
+    }
+    tracing::info!(%from, index, bytes = incoming.bytes, "receiving a snapshot");
+    let transfer = member.transfers.receive(from);
+    let mut ended = member.runtime.ended();
+    // Each file is verified while the next one is transferred.
+    let mut checks = SstChecks::default();
+    let mut check_file = |file: &Path| checks.at(file);
+    let received = tokio::select! {
+        received = incoming.receive_into(&folder, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file) => received,
+        // The member has ended and can't install the snapshot. Dropping the connection stops the
+        // transfer.
+        _ = ended.wait_for(Option::is_some) => Err(Error::NotDone(NotDone::ShuttingDown).into()),
+    };
+    let (bytes, reused, took) = transfer.totals();
+    drop(transfer);
+    if let Some(others) = member.others.upgrade() {
+        others.peers.count_received(from, bytes);
+    }
+    match received {
+        Ok(()) => {
+            tracing::info!(%from, index, bytes, reused, ?took, "received a snapshot");
+            if let Some(damage) = checks.found().await {
+                // Raft sends another snapshot, because this member's progress is unchanged. The
+                // sender's scrub will find the damage there.
+                tracing::error!(
+                    %from, index, %damage,
+                    "rejected a damaged snapshot; the sender's disk is damaged"
+                );
+                member.runtime.incoming().broken(false);
+                return;
+            }
+            member.runtime.snapshot_arrived(from, message, folder);
+        }
+        Err(error) => {
+            tracing::warn!(%from, index, bytes, reused, ?took, %error, "failed to receive a snapshot");
+            let incoming = member.runtime.incoming();
+            let counter = incoming.broken(error.is_resumable());
+            let forget = remove_partial_snapshot_later(incoming, counter);
+            drop(member);
+            forget.await;
+        }
+    }
+}
+
+/// Whether a snapshot of `bytes` fits on the disk, given the part that an earlier attempt has left
+/// in `folder`.
+async fn check_disk_space(member: &Arc<MemberContext>, bytes: u64, folder: PathBuf) -> Result<(), Rejection> {
+    let disk = member.disk.clone();
+    let look = move || {
+        let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        let here: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+        disk.check_space(bytes.saturating_sub(here))
+    };
+    tokio::task::spawn_blocking(look).await.expect("the check does not panic")
+}
+
+/// Verifies received files. They are byte-for-byte copies, so they include any corruption on the
+/// sender's disk.
+#[derive(Default)]
+struct SstChecks(JoinSet<Option<Problem>>);
+
+impl SstChecks {
+    fn at(&mut self, file: &Path) {
+        static PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_CHECKS);
+        let file = file.to_owned();
+        self.0.spawn(async move {
+            let _permit = PERMITS.acquire().await;
+            tokio::task::spawn_blocking(move || damage_in(&file)).await.expect("the check does not panic")
+        });
+    }
+
+    /// One of the problems found, if there are any.
+    async fn found(self) -> Option<Problem> {
+        self.0.join_all().await.into_iter().flatten().next()
+    }
+}
+
+/// The damage in a received file, if it is an SST file.
+fn damage_in(file: &Path) -> Option<Problem> {
+    if crate::mutation!(InstallDamaged) || file.extension().is_none_or(|it| it != "sst") {
+        return None;
+    }
+    let found = check_files(&[file.to_owned()], &mut |_| true).unwrap_or_default();
+    found.into_iter().find(|problem| problem.severity >= Severity::Unseen)
+}
+
+/// Removes a partly received snapshot after [`limits::PARTIAL_SNAPSHOT_RETENTION`], unless another
+/// attempt has continued it.
+pub(crate) fn remove_partial_snapshot_later(
+    incoming: &Arc<IncomingSnapshot>,
+    counter: u64,
+) -> impl Future<Output = ()> + use<> {
+    let incoming = Arc::downgrade(incoming);
+    async move {
+        tokio::time::sleep(limits::PARTIAL_SNAPSHOT_RETENTION).await;
+        if let Some(incoming) = incoming.upgrade() {
+            incoming.forget(counter);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The problem found in a folder with these files.
+    async fn found(files: &[(&str, &[u8])]) -> Option<Problem> {
+        let (folder, mut checks) = (tempfile::tempdir().unwrap(), SstChecks::default());
+        for (name, content) in files {
+            let file = folder.path().join(name);
+            std::fs::write(&file, content).unwrap();
+            checks.at(&file);
+        }
+        checks.found().await
+    }
+
+    #[tokio::test]
+    async fn damaged_tables_are_detected() {
+        let current = ("CURRENT", &b"what is no table is RocksDB's to open"[..]);
+        assert_eq!(found(&[current]).await, None);
+        let damage = found(&[("000007.sst", &[7; 4096]), current]).await.expect("it is not a valid table");
+        assert!(damage.file.ends_with("000007.sst"), "{damage}");
+    }
+
+    #[test]
+    fn mutation_install_damaged_is_detected() {
+        use crate::mutation::{self, with};
+        let folder = tempfile::tempdir().unwrap();
+        let table = folder.path().join("000007.sst");
+        std::fs::write(&table, [7; 4096]).unwrap();
+        assert!(damage_in(&table).is_some());
+        assert_eq!(with(Some(mutation::InstallDamaged), || damage_in(&table)), None);
+    }
+}

@@ -1,0 +1,288 @@
+//! The network effects of the Raft loop: frames over QUIC, snapshots on streams of their own, and
+//! connections that follow the membership.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_net::{
+    BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfers,
+    TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
+};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_store::{read, witness};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
+use tokio::sync::watch;
+
+use super::other_members::OtherMembers;
+use super::witness_checkpoint::reduce_for_witness;
+use crate::limits::NEXT_ENDPOINT_DELAY;
+use crate::member::context::MemberContext;
+use crate::runtime::PeerTransport;
+
+/// The network side of one member.
+pub(crate) struct MemberTransport {
+    pub(crate) others: Arc<OtherMembers>,
+    runtime: tokio::runtime::Handle,
+    addresses: Mutex<BTreeMap<NodeId, String>>,
+    /// Members that are not in the state yet and that another member vouches for.
+    vouched_members: Mutex<BTreeMap<NodeId, String>>,
+    known: watch::Sender<Vec<(NodeId, String)>>,
+    member: OnceLock<Weak<MemberContext>>,
+    /// Total rate limit of outgoing snapshots.
+    pace: Arc<TransferRateLimit>,
+    transfers: Arc<SnapshotTransfers>,
+}
+
+/// Pause before a failed snapshot transfer is retried.
+const SNAPSHOT_PAUSE: Duration = Duration::from_millis(500);
+/// Pause if the receiver has too little disk space, which an operator has to free.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
+
+impl MemberTransport {
+    pub(crate) fn new(others: OtherMembers, snapshot_rate: u64) -> Self {
+        let runtime = tokio::runtime::Handle::current();
+        let (addresses, vouched_members) = Default::default();
+        let known = watch::Sender::default();
+        let member = OnceLock::new();
+        let pace = Arc::new(TransferRateLimit::new(snapshot_rate));
+        let transfers = Arc::default();
+        let others = Arc::new(others);
+        Self { others, runtime, addresses, vouched_members, known, member, pace, transfers }
+    }
+
+    /// The members and their addresses, as they change.
+    pub(crate) fn member_addresses(&self) -> watch::Receiver<Vec<(NodeId, String)>> {
+        self.known.subscribe()
+    }
+
+    pub(crate) fn transfers(&self) -> Arc<SnapshotTransfers> {
+        self.transfers.clone()
+    }
+
+    /// Sets the member that this belongs to. Must be called exactly once.
+    pub(crate) fn connect(&self, member: &Arc<MemberContext>) {
+        self.member.set(Arc::downgrade(member)).expect("called only once");
+    }
+
+    /// Closes the connections of removed members.
+    pub(crate) fn close_removed(&self) {
+        self.others.endpoint.live().note_change();
+        let _runtime = self.runtime.enter();
+        if let Some(member) = self.local() {
+            member.recheck(&self.others.endpoint);
+        }
+    }
+
+    /// Adds the address of a member that is not in the state yet.
+    pub(crate) fn add_vouched_member(&self, member: MemberRecord) {
+        self.vouched_members.lock().insert(member.id, member.addr);
+        self.update_connections();
+    }
+
+    /// The key of the member `id` at the first of `addresses` where it responds. It need not be the
+    /// one in its record.
+    pub(crate) async fn key_at(&self, addresses: &[String], id: NodeId) -> Option<KeyDigest> {
+        let endpoint = &self.others.endpoint;
+        let ask = |at: usize| endpoint.key_at(&addresses[at], id);
+        connect_first(addresses.len(), NEXT_ENDPOINT_DELAY, ask).await.ok()
+    }
+
+    /// Updates the connections to all known members, including those that another member vouches
+    /// for.
+    fn update_connections(&self) {
+        let mut addresses = self.addresses.lock().clone();
+        let mut vouched_members = self.vouched_members.lock();
+        let live = self.others.endpoint.live();
+        vouched_members.retain(|id, _| !addresses.contains_key(id) && live.is_vouched(*id));
+        addresses.extend(vouched_members.clone());
+        self.others.peers.set_peers(addresses.into_iter().collect());
+    }
+
+    fn local(&self) -> Option<Arc<MemberContext>> {
+        self.member.get()?.upgrade()
+    }
+}
+
+impl PeerTransport for MemberTransport {
+    fn send(&self, frames: Vec<(NodeId, PeerFrame)>) {
+        let mut by_peer: BTreeMap<NodeId, Vec<(FramePriority, Bytes)>> = BTreeMap::new();
+        for (to, frame) in frames {
+            let priority = if frame.urgent() { FramePriority::Urgent } else { FramePriority::Append };
+            by_peer.entry(to).or_default().push((priority, frame.to_bytes()));
+        }
+        for (to, frames) in by_peer {
+            self.others.peers.send(to, frames);
+        }
+    }
+
+    fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf) {
+        let endpoint = self.others.endpoint.clone();
+        let addr = self.others.peers.addresses().remove(&to);
+        let pace = self.pace.clone();
+        let transfers = self.transfers.clone();
+        // A weak reference, because the pause below may outlast the member.
+        let member = self.member.get().cloned().unwrap_or_default();
+        let index = message.snapshot_meta().map_or(0, |meta| meta.index);
+        self.runtime.spawn(async move {
+            let transfer = transfers.send(to);
+            tracing::info!(%to, index, "sending a snapshot");
+            let counted = (&*pace, &transfer);
+            let mut ended = member.upgrade().map(|member| member.runtime.ended());
+            let ended = async {
+                match &mut ended {
+                    Some(ended) => drop(ended.wait_for(Option::is_some).await),
+                    None => std::future::pending().await,
+                }
+            };
+            let sent = async {
+                match addr {
+                    Some(addr) => {
+                        let local = member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
+                        // A removed member has no kind any more.
+                        let is_witness = local
+                            .read(|view| Ok(witness::is_witness(view, to)? || read::removed(view, to)?))?;
+                        drop(local);
+                        let reduced =
+                            if is_witness { Some(reduce_for_witness(&folder).await?) } else { None };
+                        let folder = reduced.as_ref().map_or(folder, |reduced| reduced.checkpoint());
+                        endpoint.send_snapshot(to, &addr, message.to_bytes(), &folder, counted).await
+                    }
+                    None => Err(Error::Rejected(Rejection::MemberNotFound { id: to }).into()),
+                }
+            };
+            let sent = tokio::select! {
+                sent = sent => sent,
+                () = ended => Err(Error::NotDone(NotDone::ShuttingDown).into()),
+            };
+            let (bytes, reused, took) = transfer.totals();
+            drop(transfer);
+            let already_installing = matches!(sent, Err(BulkError::Transfer(Error::NotDone(NotDone::Busy))));
+            match &sent {
+                // Raft checks the member's progress again later.
+                Err(_) if already_installing => tracing::debug!(
+                    %to, index,
+                    "the member is already installing a snapshot"
+                ),
+                Ok(()) => tracing::info!(%to, index, bytes, reused, ?took, "sent a snapshot"),
+                Err(error) => {
+                    tracing::warn!(
+                        %to, index, bytes, reused, ?took, %error,
+                        "failed to send a snapshot; retrying"
+                    );
+                    let disk_full = matches!(
+                        error,
+                        BulkError::Transfer(Error::Rejected(Rejection::InsufficientDiskSpace { .. }))
+                    );
+                    tokio::time::sleep(if disk_full { DISK_FULL_PAUSE } else { SNAPSHOT_PAUSE }).await;
+                }
+            }
+            if let Some(member) = member.upgrade() {
+                if let Some(others) = member.others.upgrade() {
+                    others.peers.count_sent(to, bytes);
+                }
+                member.runtime.snapshot_sent(to, sent.is_ok() || already_installing);
+            }
+        });
+    }
+
+    fn check_process(&self, id: NodeId) {
+        let Some(addr) = self.addresses.lock().get(&id).cloned() else { return };
+        let member = self.member.get().cloned().unwrap_or_default();
+        self.runtime.spawn(async move {
+            if process_has_exited(&addr).await
+                && let Some(member) = member.upgrade()
+            {
+                tracing::info!(leader = %id, "the leader's process has ended");
+                member.runtime.process_exited(id);
+            }
+        });
+    }
+
+    fn members(&self, members: &[Member]) {
+        let addresses: BTreeMap<_, _> =
+            members.iter().map(|member| (member.record.id, member.record.addr.clone())).collect();
+        let known = addresses.contains_key(&self.others.own.0);
+        self.known.send_replace(addresses.iter().map(|(id, addr)| (*id, addr.clone())).collect());
+        *self.addresses.lock() = addresses;
+        self.update_connections();
+        self.close_removed();
+        if !known && let Some(member) = self.local() {
+            member.runtime.fail(Error::Stopped(removed_message()));
+        }
+    }
+}
+
+/// The error that a removed member gets.
+pub(crate) fn removed_message() -> String {
+    "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a recovery that started a new \
+     epoch without it; to join again, move or empty its data directory and use a join token or `etcdctl member add`"
+        .into()
+}
+
+/// How long connections stay open after their root is no longer trusted.
+const GRACE: Duration = Duration::from_millis(400);
+
+impl MemberContext {
+    /// Closes connections of removed nodes now. Connections that are no longer trusted are closed
+    /// after [`GRACE`], so that nodes with a newer certificate can reconnect first.
+    pub(crate) fn recheck(self: &Arc<Self>, endpoint: &Endpoint) {
+        self.close_untrusted(endpoint, false);
+        // Weak references, so that this task does not keep a stopped node alive.
+        let member = Arc::downgrade(self);
+        let endpoint = endpoint.downgrade();
+        tokio::spawn(async move {
+            tokio::time::sleep(GRACE).await;
+            if let (Some(member), Some(endpoint)) = (member.upgrade(), endpoint.upgrade()) {
+                member.close_untrusted(&endpoint, true);
+            }
+        });
+    }
+
+    fn close_untrusted(&self, endpoint: &Endpoint, chains: bool) {
+        static CLOSED: LogLimit = LogLimit::new();
+        let rejoining = self.rejoining.lock().clone();
+        let live = endpoint.live();
+        let keep_open = |info: &ConnectionInfo| {
+            let Some(identity) = info.peer.as_ref().map(VerifiedPeer::identity) else { return true };
+            info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node)
+                || !chains && live.standing(&identity) != NodeStanding::Removed
+        };
+        let ended = endpoint.recheck(keep_open);
+        if ended > 0
+            && let Some(omitted) = CLOSED.admit()
+        {
+            tracing::info!(ended, omitted, "closed connections that are no longer trusted");
+        }
+    }
+}
+
+/// Closes all connections of a node as soon as its removal is applied here: those over QUIC, and
+/// those of other listeners, which are notified. Runs until the node ends. Must not wait for
+/// anything slow.
+pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
+    let mut changes = member.runtime.trust_changes();
+    let last_purge = || member.read(read::sealing).map(|sealing| sealing.stolen).ok();
+    let mut known_purge = last_purge();
+    while changes.changed().await.is_ok() {
+        // A thief could keep a connection open with a request that it never completes.
+        let purge = last_purge();
+        if std::mem::replace(&mut known_purge, purge) != purge {
+            member.rejoining.lock().clear();
+        }
+        member.trust.note_change();
+        member.recheck(&endpoint);
+        // After a purge, the others no longer send it the entry that removes it.
+        if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
+            member.runtime.fail(Error::Stopped(removed_message()));
+        }
+        tokio::time::sleep(endpoint.pause_after_pass()).await;
+    }
+}

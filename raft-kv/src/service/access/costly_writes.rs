@@ -1,0 +1,173 @@
+//! Writes whose cost depends on the stored keys: transactions and deletes with ranges, the end of
+//! leases, and rollbacks.
+//!
+//! Every member applies all commands one after another. So the cost of such a write is checked
+//! before it gets into the log, and all those of one member together are limited.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_kv_net::FairQueue;
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_store::{Command, CommandResponse, Origin, StateView};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{Header, NodeId};
+
+use super::origin::RequestOrigin;
+use crate::limits::MAX_TXN_READ_KEYS;
+use crate::member::context::MemberContext;
+use crate::member::read_limiter::read_state;
+use crate::runtime::stages::StageRecorder;
+
+/// Limits the costly writes in progress.
+pub(crate) struct CostlyWrites {
+    member: Arc<MemberContext>,
+    /// One turn for each key that they read or delete.
+    turns: FairQueue<Option<NodeId>>,
+}
+
+impl CostlyWrites {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize) }
+    }
+
+    /// Checks the cost of a command, then waits until it is applied. The limits of `sender` apply.
+    ///
+    /// # Errors
+    /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other costly
+    /// writes, and [`NotDone::Deadline`] if the check took too long.
+    pub(crate) async fn apply(
+        &self,
+        sender: &RequestOrigin,
+        origin: Origin,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<(Header, CommandResponse), Error> {
+        // Invalid arguments are reported first, as when the command is applied.
+        raft_kv_store::validate(&command)?;
+        let since = Instant::now();
+        let has_key = origin.idempotency_key.is_some();
+        let node = sender.node;
+        let queue_timeout = || sender.queue_timeout(timeout).saturating_sub(since.elapsed());
+        let left = || queue_timeout().min(timeout);
+        let mut keys = self.cost(node, &origin, &command, queue_timeout()).await;
+        if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
+            // Others may have deleted the keys, which this member may not know yet.
+            self.member.barrier(left()).await?;
+            keys = self.cost(node, &origin, &command, queue_timeout()).await;
+        }
+        let keys = match keys {
+            // The members reject it too, and store the rejection for retries.
+            Err(Error::Rejected(_)) if has_key => MAX_TXN_READ_KEYS,
+            // Members can't reject it, because they differ in the deleted keys that they still have. A
+            // rejection that is not stored would be wrong for a retry that arrives later.
+            Ok(None) if has_key => return Err(Error::NotDone(NotDone::Busy)),
+            keys => keys?.ok_or_else(too_many_skipped)?,
+        };
+        // A delete that has more keys than there are turns waits until it is the only one.
+        let turns = keys.clamp(1, MAX_TXN_READ_KEYS) as usize;
+        let turn = tokio::time::timeout(queue_timeout(), self.turns.turn(node, turns));
+        let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        if command.must_apply_alone() {
+            // More keys may have changed while it waited for its turn.
+            self.member.barrier(left()).await?;
+            let checked = self.cost(node, &origin, &command, queue_timeout()).await;
+            if has_key && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
+                return Err(Error::NotDone(NotDone::Busy));
+            }
+            checked?.ok_or_else(too_many_skipped)?;
+        }
+        let member = self.member.clone();
+        let left = left();
+        if left.is_zero() {
+            // Every member would need as long as this check did.
+            return Err(Error::NotDone(NotDone::Deadline));
+        }
+        // A task of its own, because the write goes on if its client disconnects.
+        let applied = StageRecorder::spawn(async move {
+            let _turn = turn;
+            member.apply(NodeRequest::Command { command, origin }, left).await
+        });
+        applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
+    }
+
+    /// The number of keys that a command reads or deletes; `None` if it skips too many deleted ones.
+    async fn cost(
+        &self,
+        node: Option<NodeId>,
+        origin: &Origin,
+        command: &Command,
+        timeout: Duration,
+    ) -> Result<Option<u64>, Error> {
+        let origin = origin.clone();
+        let command = command.clone();
+        let read = move |view: &dyn StateView| match origin.idempotency_key {
+            // It gets the stored response.
+            Some(key) if raft_kv_store::read::is_repeated(view, key)? => Ok(Ok(Some(1))),
+            _ => raft_kv_store::read::check_cost(view, &origin.caller, &command),
+        };
+        read_state(&self.member.runtime, node, timeout, read).await
+    }
+}
+
+pub(crate) fn too_many_skipped() -> Rejection {
+    let why = "too many keys were deleted from them recently, which every member would have to skip; use \
+               fewer or smaller ranges, or try again in a minute";
+    Rejection::invalid("ranges", why)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::{DeleteRequest, IdempotencyKey, KeyRange, Txn, TxnOp};
+
+    use super::*;
+    use crate::limits::{MAX_TXN_OPS, MAX_TXN_SKIPPED_KEYS};
+    use crate::tests::support::{cluster, put};
+
+    /// Every member would skip the deleted keys once for each range.
+    #[tokio::test]
+    async fn a_transaction_that_skips_many_deleted_keys_is_not_proposed() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = cluster(dir.path(), &["a"]).await.remove(0);
+        let client = node.client();
+        for from in (0..=MAX_TXN_SKIPPED_KEYS as usize / MAX_TXN_OPS).step_by(100) {
+            let puts = (from..from + 100).map(|number| TxnOp::Put(put(&format!("k/{number}"), "")));
+            client.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();
+        }
+        let delete = DeleteRequest::prefix("k/");
+        client.delete_with(delete.clone()).await.unwrap();
+        let txn = |ranges| Txn { success: vec![TxnOp::Delete(delete.clone()); ranges], ..Txn::default() };
+        let refused = client.txn(txn(MAX_TXN_OPS)).await.unwrap_err();
+        let field =
+            matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
+        assert!(field, "{refused}");
+        // With a retry ID, too.
+        let origin =
+            Origin { idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }), ..Origin::default() };
+        let command = Command::Txn(txn(MAX_TXN_OPS));
+        let refused = node
+            .service()
+            .costly_writes
+            .apply(&RequestOrigin::default(), origin, command, Duration::from_secs(20))
+            .await;
+        assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
+        client.txn(txn(1)).await.unwrap();
+        node.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_write_whose_check_takes_too_long_is_not_proposed() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = cluster(dir.path(), &["a"]).await.remove(0);
+        node.client().put("k", "v").await.unwrap();
+        let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
+        let result = node
+            .service()
+            .costly_writes
+            .apply(&RequestOrigin::default(), Origin::default(), delete, Duration::ZERO)
+            .await;
+        assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
+        assert!(node.client().get("k").await.unwrap().is_some());
+        node.shutdown().await.unwrap();
+    }
+}

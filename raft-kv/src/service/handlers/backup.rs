@@ -1,0 +1,152 @@
+//! Streams the content of a backup to a client: over QUIC as one request with many responses, in
+//! the same process over a channel. Only a few blocks are in memory, however slow the client is.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use raft_kv_formats::backup::BlockWriter;
+use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult};
+use raft_kv_net::RequestStream;
+use raft_kv_store::StateView;
+use raft_kv_store::archive::{Page, PageRequest};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use tokio::sync::mpsc;
+
+use crate::backup::secrets::keyed_content;
+use crate::backup::state_copy::{StateCopy, all_keys};
+use crate::member::clock::now_millis;
+use crate::member::read_limiter::read_large;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::connection::{origin, send_response};
+use crate::service::context::Service;
+
+/// Size of a response in bytes.
+const BLOCK: usize = 256 * 1024;
+/// Size of a page of archived records in bytes.
+const RECORDS_PAGE: usize = 8 * 1024 * 1024;
+/// Number of blocks that are read ahead.
+const AHEAD: usize = 4;
+
+/// By how many milliseconds the clock of the machine that has created a backup key may be ahead.
+const CLOCK_LEAD: i64 = 60_000;
+/// What is invalid if a backup key is older than a theft.
+pub(crate) const OUTDATED_KEY: &str = "backup key";
+
+/// The blocks of a backup.
+pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
+
+impl Service {
+    /// Starts a backup. The caller must be an administrator.
+    pub(crate) async fn backup(
+        &self,
+        origin: &RequestOrigin,
+        key_created: Option<i64>,
+    ) -> Result<StartedBackup, Error> {
+        let timeout = self.member.runtime.request_timeout();
+        let origin = self.access.resolve_origin(origin, timeout).await?;
+        let request = Request::Backup { key_created };
+        let mut audit = self.audit.begin(&origin, &request);
+        let started = async {
+            self.access.admit(&origin, &request, timeout).await?;
+            audit.authorized();
+            self.member.barrier(timeout).await?;
+            let copy = self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
+            self.check_backup_key(key_created)?;
+            let info = copy.info.clone();
+            let (blocks, sent) = mpsc::channel(AHEAD);
+            tokio::task::spawn_blocking(move || send(&copy, &blocks));
+            Ok((info, sent))
+        };
+        let started = started.await;
+        audit.end(&started);
+        started
+    }
+
+    /// Rejects a backup key that a thief may have. Call it after reading the data keys, which may follow a purge.
+    fn check_backup_key(&self, created: Option<i64>) -> Result<(), Error> {
+        let purged = self.member.read(raft_kv_store::read::sealing)?.purged;
+        let Some((created, purged)) = created.zip(purged) else { return Ok(()) };
+        if (purged..now_millis() + CLOCK_LEAD).contains(&created) {
+            return Ok(());
+        }
+        let why = "it is from before `ca rotate --stolen` or a restore without the old secrets, or from a machine with a \
+                   wrong clock, so a thief may have it; create another one with `raft-kv backup key FILE`, \
+                   and start a new archive or a full backup with that";
+        Err(Rejection::invalid(OUTDATED_KEY, why).into())
+    }
+
+    /// Serves a [`Request::ArchivedRecords`].
+    pub(crate) async fn archived_records(
+        &self,
+        origin: &RequestOrigin,
+        request: PageRequest,
+        key_created: Option<i64>,
+        timeout: Duration,
+    ) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        let journal = self.member.runtime.journal().clone();
+        let before = self.member.keyring.handed();
+        let read = move |view: &dyn StateView| {
+            let page = Page::read(&journal, view, &request, RECORDS_PAGE)?;
+            Ok(Ok((page, raft_kv_store::read::sealing(view)?, keyed_content(view)?)))
+        };
+        let (page, sealing, needs_key) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let keys = key_created.map(|_| all_keys(before, self.member.keyring.handed()));
+        self.check_backup_key(key_created)?;
+        // A member that was away gets a new key only after it has applied the rotation.
+        if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
+            return Err(Error::NotDone(NotDone::Busy));
+        }
+        Ok((
+            self.member.header(page.position.revision),
+            Response::ArchivedRecords(ArchivedRecords { page, keys, needs_key, time: now_millis() }),
+        ))
+    }
+}
+
+/// The description of a backup and its blocks.
+pub(crate) type StartedBackup = (BackupInfo, BlockReceiver);
+
+fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) {
+    let gone = || std::io::Error::new(std::io::ErrorKind::BrokenPipe, "the reader has gone");
+    let emit = |block| blocks.blocking_send(Ok(block)).map_err(|_| gone());
+    let mut out = BlockWriter { block: BytesMut::with_capacity(BLOCK), size: BLOCK, emit };
+    if let Err(error) = copy.write(&mut out).and_then(|()| out.flush()) {
+        let why = format!("failed to read the backup: {error}; request another one");
+        // If the reader was dropped, this fails and is ignored.
+        let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
+    }
+}
+
+/// Handles a request for a backup.
+pub(crate) async fn serve(service: &Arc<Service>, mut stream: RequestStream, key_created: Option<i64>) {
+    let begun = async {
+        let origin = origin(service, &stream)?;
+        service.backup(&origin, key_created).await
+    };
+    let (info, mut blocks) = match begun.await {
+        Ok(begun) => begun,
+        Err(error) => return send_response(&mut stream, Err(error)).await,
+    };
+    let mut next = Ok(BackupPart::Begin(info));
+    loop {
+        let answered: ServiceResult =
+            next.and_then(|part| Ok((service.member.now()?, Response::Backup(part))));
+        if answered.is_err() {
+            return send_response(&mut stream, answered).await;
+        }
+        if stream.send(answered.to_bytes()).await.is_err() {
+            return;
+        }
+        next = match blocks.recv().await {
+            Some(block) => block.map(BackupPart::Data),
+            None => {
+                let done = service.member.now().map(|header| (header, Response::Done));
+                return send_response(&mut stream, done).await;
+            }
+        };
+    }
+}

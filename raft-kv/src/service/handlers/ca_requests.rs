@@ -1,0 +1,117 @@
+//! Requests to the certificate authority.
+
+use std::time::{Duration, SystemTime};
+
+use raft_kv_formats::messages::ServiceResult;
+use raft_kv_net::pki;
+use raft_kv_store::RotationAction;
+use raft_kv_types::error::Error;
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
+
+use crate::ca::issue::roots_of;
+use crate::member::clock::now_seconds;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::context::{Service, needs_connection};
+
+impl Service {
+    /// Handles a request to the certificate authority. Certificate renewals and the stream of
+    /// changes are handled elsewhere, because they depend on the certificate of the connection.
+    pub(crate) async fn trust_call(
+        &self,
+        origin: &RequestOrigin,
+        call: CaRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
+        // The requesting member may be unable to reach a quorum until it gets that response.
+        if !matches!(call, CaRequest::FindMember(_)) {
+            self.member.barrier(timeout).await?;
+        }
+        let ca = self.ca_for(origin);
+        let reply = match call {
+            CaRequest::Status => CaResponse::Status(self.ca_status()?),
+            CaRequest::Rotate { new, deadline, stolen } => {
+                ca.rotate(new, deadline, stolen).await?;
+                CaResponse::Done
+            }
+            CaRequest::Abort => {
+                ca.abort_rotation().await?;
+                CaResponse::Done
+            }
+            CaRequest::AutolockStatus => ca.lock_status(false)?,
+            CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
+            CaRequest::UnlockKey => ca.lock_status(true)?,
+            CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
+            CaRequest::PurgePlan { purge, root } => {
+                CaResponse::Purge(ca.purge_plan(&purge, root).await?.into())
+            }
+            CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
+            CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
+            CaRequest::Tokens => ca.token_list()?,
+            CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
+                ca.token_create(role, issued_for, label, ttl, uses).await?
+            }
+            CaRequest::TokenAdd(text) => ca.token_add(&text).await?,
+            CaRequest::TokenRotate(id) => ca.token_rotate(id).await?,
+            CaRequest::TokenRevoke(id) => ca.token_revoke(id).await?,
+            CaRequest::Token(id) => ca.with_text(id)?,
+            CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
+            CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
+            CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
+            CaRequest::Renew { .. } | CaRequest::Watch { .. } => return Err(needs_connection()),
+        };
+        self.ca.response(reply)
+    }
+
+    /// The CA rotation in progress as this member knows it, and the number of pending nodes.
+    pub(crate) fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
+        // A member that has just joined has no state yet.
+        self.member.now()?;
+        let now = now_seconds();
+        self.member.read(|view| {
+            let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else { return Ok(None) };
+            let pending = match raft_kv_store::read::rotation_action(view, now)? {
+                RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => {
+                    pending.len()
+                }
+                RotationAction::Stable | RotationAction::Reissue { .. } => 0,
+            };
+            Ok(Some((rotation, pending)))
+        })
+    }
+
+    fn ca_status(&self) -> Result<CaStatus, Error> {
+        let now = now_seconds();
+        let (trusted, nodes, verdict) = self.member.read(|view| {
+            let trusted = raft_kv_store::read::trusted(view)?;
+            let nodes = raft_kv_store::read::nodes(view)?;
+            Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
+        })?;
+        let pending = match verdict {
+            RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => pending,
+            RotationAction::Stable | RotationAction::Reissue { .. } => Vec::new(),
+        };
+        let mut renewing = self.member.renewing.lock().clone();
+        renewing.sort_unstable();
+        renewing.dedup();
+        Ok(CaStatus { nodes, pending, renewing, ..status_without_nodes(trusted, from_seconds(now))? })
+    }
+}
+
+/// The part of the CA's status that every node may know.
+pub(crate) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Result<CaStatus, Error> {
+    Ok(CaStatus {
+        trust_revision: trusted.trust_revision,
+        roots: roots_of(&trusted),
+        digests: trusted.roots.iter().map(|root| root.digest).collect(),
+        replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
+        expires: pki::latest_leaf_expiry(trusted.active_root())?,
+        external: trusted.issuing_root().key.is_none(),
+        rotation: trusted.rotation,
+        rotation_requested: trusted.rotation_requested,
+        nodes: Vec::new(),
+        pending: Vec::new(),
+        renewing: Vec::new(),
+        now,
+    })
+}

@@ -1,0 +1,96 @@
+//! Reads the history of keys on this member, and makes the dry runs of undo and rollback.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::{Command, Origin, StateResult, StateView, read};
+use raft_kv_types::{DiffRequest, HistoryRequest, PointChange, UndoRequest};
+
+use crate::limits::ROLLBACK_TIMEOUT;
+use crate::member::clock::now_millis;
+use crate::member::context::MemberContext;
+use crate::service::access::auth::read_authorized;
+use crate::service::access::costly_writes::too_many_skipped;
+use crate::service::access::origin::RequestOrigin;
+
+pub(crate) async fn history(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: HistoryRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let page = origin.read_latest(member, timeout, move |view, caller| {
+        let page = || read::changes(view, &request);
+        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+    });
+    page.await.map(|(header, page)| (header, Response::History(page)))
+}
+
+pub(crate) async fn diff(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: DiffRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let page = origin.read_latest(member, timeout, move |view, caller| {
+        let page = || read::diff(view, &request);
+        read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+    });
+    page.await.map(|(header, page)| (header, Response::Diff(page)))
+}
+
+pub(crate) async fn undo_preview(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    request: UndoRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    let undo = Command::Undo(request.clone());
+    let logged = origin.for_log(member.me);
+    let preview = origin.read_latest(member, timeout, move |view, caller| {
+        read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
+            let preview = match read::undo_preview(view, &request)? {
+                Ok(preview) => preview,
+                rejected => return Ok(rejected),
+            };
+            // The preview lists the conflicts, and the caller decides about them.
+            let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
+            Ok(dry_run(view, &logged, &forced)?.map(|()| preview))
+        })
+    });
+    preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
+}
+
+pub(crate) async fn rollback_check(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    point: String,
+    prefix: Option<Bytes>,
+    secrets: raft_kv_types::SecretRollback,
+    timeout: Duration,
+) -> ServiceResult {
+    let author = origin.author(member)?;
+    let now = now_millis();
+    let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now, secrets });
+    // Invalid arguments are reported first, as when the command is applied.
+    raft_kv_store::validate(&rollback)?;
+    // Only the check may take long, not the wait for a leader.
+    member.barrier(timeout).await?;
+    let logged = origin.for_log(member.me);
+    let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
+        let check = || dry_run(view, &logged, &rollback);
+        read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
+    });
+    checked.await.map(|(header, ())| (header, Response::Done))
+}
+
+/// Returns the rejection that an authorized command would get, before it is proposed or when it is applied.
+fn dry_run(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
+    match read::check_cost(view, &origin.caller, command)? {
+        Ok(Some(_)) => read::dry_run(view, origin, command),
+        Ok(None) => Ok(Err(too_many_skipped())),
+        Err(rejection) => Ok(Err(rejection)),
+    }
+}

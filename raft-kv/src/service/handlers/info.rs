@@ -1,0 +1,70 @@
+//! What a member reports about itself. It needs no leader.
+
+use std::time::SystemTime;
+
+use raft_kv_consensus::raft::{FollowerProgress, RaftStatus};
+use raft_kv_formats::info::{Follower, Info, ScrubStatus};
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_net::pki;
+use raft_kv_store::read;
+use raft_kv_types::{AlarmKind, Member, NodeId};
+
+use crate::member::context::MemberContext;
+
+pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceResult {
+    let (status, _) = member.runtime.status().await?;
+    // First, so that it is never above the revision.
+    let compacted = member.read(read::compacted)?;
+    let revision = member.read(read::current_revision)?;
+    let disk_low = member.read(read::alarms)?.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
+    let learner = |listed: &Member| listed.record.id == member.me && !listed.role.votes();
+    let leaf = member.trust.credentials().chain.first().cloned().unwrap_or_default();
+    let (from, ends) = pki::certificate_validity(&leaf)?;
+    let stats = member.runtime.log_stats();
+    let disk = member.disk.last().unwrap_or_default();
+    let info = Info {
+        cluster: member.cluster,
+        member: member.me,
+        name: member.name.clone(),
+        addr: member.record()?.addr,
+        leader: status.leader,
+        term: status.term,
+        learner: member.read(read::members)?.iter().any(learner),
+        committed: status.commit,
+        applied: status.applied,
+        revision,
+        compacted: compacted.max(0),
+        state_bytes: member.runtime.state().disk_bytes(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        root_digest: member.read(read::trusted)?.active_root().digest.to_string(),
+        certificate_expires: ends,
+        watchers: member.runtime.watches().len() as u64,
+        log_syncs: stats.fsyncs,
+        proposals: stats.writes,
+        certificate_expires_soon: pki::is_renewal_due(from, ends, SystemTime::now()),
+        usage: member.read(read::usage)?,
+        disk_free: disk.free,
+        log_bytes: disk.log_bytes,
+        disk_low: disk_low.map(|(member, _)| member).collect(),
+        snapshots: member.snapshots(),
+        scrub,
+        log_first: status.first_index,
+        epoch: member.read(read::epoch)?,
+        cluster_version: member.read(read::cluster_version)?,
+        supported_version: raft_kv_store::cluster_version::supported(),
+        placements: member.read(read::placements)?,
+        followers: followers(&status),
+        background_failures: member.tasks.failures(),
+    };
+    Ok((member.header(revision), Response::Info(Box::new(info))))
+}
+
+/// The progress of the other members, if this member leads.
+fn followers(status: &RaftStatus) -> Vec<Follower> {
+    let follower = |(member, progress): (&NodeId, &FollowerProgress)| Follower {
+        member: *member,
+        lag: status.commit.saturating_sub(progress.matched),
+        active: progress.recent_active,
+    };
+    status.progress.iter().filter(|(member, _)| **member != status.id).map(follower).collect()
+}

@@ -1,0 +1,321 @@
+//! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a new ID.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
+use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
+use raft_kv_net::RequestStream;
+use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
+use raft_kv_store::Command;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{
+    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, MemberRole, NodeId,
+    NodeStanding, Placement, Role, SealingKeys, TrustChange, kind_in,
+};
+
+use super::peers::place_of_peer;
+use crate::ca::issue::{CertificateSpec, IssuedCertificate};
+use crate::ca::tokens::AcceptedToken;
+use crate::member::clock::now_seconds;
+use crate::member::context::{MemberContext, random};
+use crate::member::network::addresses::hosts_of;
+use crate::service::context::Service;
+
+/// Attempts to add a member again after its old ID was removed, and the pause between them.
+const REJOIN_TRIES: u32 = 20;
+const REJOIN_PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) async fn join(
+    service: &Arc<Service>,
+    from: IpAddr,
+    session: &TlsSessionId,
+    request: JoinRequest,
+) -> ServiceResult {
+    let unfit = |_: &str, role| match role {
+        Role::Manager => None,
+        Role::Witness if request.kind == Some(MemberKind::Witness) => None,
+        Role::Witness => Some("it admits only a witness; add --witness".into()),
+        _ => Some(format!("it is for the role {role}; a member needs a token for the role manager")),
+    };
+    let token = service.ca.check_token(from, &request.secret, unfit).await?;
+    if token.role == Role::Manager {
+        service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
+        if request.kind == Some(MemberKind::Witness) {
+            tracing::warn!(
+                token = token.id,
+                "the witness has a token that also admits full members; give it one of `raft-kv token create witness`"
+            );
+        }
+    }
+    admit_new(service, request, Admission::Token(token)).await
+}
+
+/// Adds a member that has proven itself as a peer on this connection.
+pub(crate) async fn join_as_peer(
+    service: &Arc<Service>,
+    from: IpAddr,
+    session: &TlsSessionId,
+    request: JoinRequest,
+) -> ServiceResult {
+    let place = place_of_peer(&service.ca, service.peers.as_ref(), &request).await?;
+    service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
+    admit_new(service, request, Admission::Peer(place)).await
+}
+
+/// Why a member may join.
+enum Admission {
+    Token(AcceptedToken),
+    /// It takes the place of this member, in a cluster that has had no purge.
+    Peer(NodeId),
+    Rejoin(OldMember),
+}
+
+async fn admit_new(service: &Arc<Service>, request: JoinRequest, admission: Admission) -> ServiceResult {
+    let requested =
+        RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
+    let admitted = admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
+    if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
+        && let (Some(owner), _) = service.member.node_records(owner)?
+        && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
+        && (request.kind != Some(MemberKind::Witness)
+            || service.member.read(|view| raft_kv_store::witness::is_witness(view, owner.id))?)
+        && !service.member.responds(&owner).await
+    {
+        // An interrupted attempt of the same member was completed in the meantime. The next one
+        // replaces it.
+        return Err(Error::NotDone(NotDone::ChangeInProgress));
+    }
+    admitted
+}
+
+/// While it exists, connections of a member stay open even if its old ID is removed.
+pub(crate) struct RejoinGuard {
+    member: Arc<MemberContext>,
+    node: NodeId,
+}
+
+impl RejoinGuard {
+    fn new(member: &Arc<MemberContext>, node: NodeId) -> Self {
+        *member.rejoining.lock().entry(node).or_default() += 1;
+        Self { member: member.clone(), node }
+    }
+}
+
+impl Drop for RejoinGuard {
+    fn drop(&mut self) {
+        let mut rejoining = self.member.rejoining.lock();
+        if let Some(count) = rejoining.get_mut(&self.node) {
+            *count -= 1;
+        }
+        rejoining.retain(|_, count| *count > 0);
+    }
+}
+
+/// Adds the member that the connection belongs to under a new ID.
+pub(crate) async fn rejoin(
+    service: &Arc<Service>,
+    stream: &RequestStream,
+    request: Bytes,
+    requested: RequestedMember,
+    rejoining: &mut Option<RejoinGuard>,
+) -> ServiceResult {
+    let identity = stream.identity.filter(|identity| identity.role.is_member());
+    let Some(identity) = identity else {
+        return Err(Rejection::NotAllowed { role: "client".into() }.into());
+    };
+    // Do not start without a quorum or after the node has disconnected. The next steps remove its
+    // old ID, after which it could not ask again.
+    tokio::select! {
+        () = stream.stopped() => return Err(Error::NotDone(NotDone::Deadline)),
+        confirmed = service.member.barrier(service.member.runtime.request_timeout()) => confirmed?,
+    }
+    let (standing, sealing) = service.member.read(|view| {
+        Ok((raft_kv_store::read::standing(view, identity.node)?, raft_kv_store::read::sealing(view)?))
+    })?;
+    if standing == NodeStanding::Removed {
+        return Err(purged());
+    }
+    let old = OldMember { id: identity.node, stolen: sealing.stolen };
+    // The connection must stay open until the node has its new ID.
+    *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
+    // A read replica, a spare or a witness stays one.
+    let placement = service.member.read(raft_kv_store::read::placements)?.remove(&identity.node);
+    let Placement { kind, labels } = placement.unwrap_or_default();
+    // Another request may just have removed the placement.
+    let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
+    let mut tries = 0;
+    loop {
+        let answered = admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
+        if let Ok((_, Response::Joined(joined))) = &answered
+            && !labels.is_empty()
+        {
+            let command = Command::MemberLabels { id: joined.node, labels: labels.clone() };
+            if let Err(error) = service.member.apply(command, service.member.runtime.request_timeout()).await
+            {
+                tracing::warn!(%error, name = requested.name, "a member may have lost its labels; start it with them");
+            }
+        }
+        // Retry temporary failures here. An earlier attempt that is still in progress on another
+        // member may hold the name.
+        let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
+        let repeatable = taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
+        let members = service.member.runtime.read(raft_kv_store::read::members)?;
+        let known = members.iter().any(|member| member.record.id == identity.node);
+        if !repeatable || known || tries == REJOIN_TRIES {
+            return answered;
+        }
+        tries += 1;
+        tokio::time::sleep(REJOIN_PAUSE).await;
+    }
+}
+
+/// A member that asks for a new ID.
+#[derive(Clone, Copy)]
+struct OldMember {
+    id: NodeId,
+    /// [`SealingState::stolen`](raft_kv_types::SealingState::stolen) when it asked.
+    stolen: DataKeyId,
+}
+
+fn purged() -> Error {
+    let why = "this node was removed from the cluster in the meantime; let it join again with a token".into();
+    Rejection::CertificateRejected { why }.into()
+}
+
+/// Name and addresses that a new member asks for.
+#[derive(Clone)]
+pub(crate) struct RequestedMember {
+    pub(crate) name: String,
+    pub(crate) addr: String,
+    pub(crate) client_url: String,
+}
+
+/// Removes a member with the name and the address of a new one. Its data was lost, or it is a
+/// learner that never started because its join was interrupted.
+///
+/// Changes nothing if the old member still responds. The new one then can't have its name.
+async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Error> {
+    if service.member.responds(old).await {
+        return Ok(());
+    }
+    tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
+    let removal = ConfChange::Remove(old.id);
+    match service.member.change_membership(removal, service.member.runtime.request_timeout()).await {
+        // The others may return, so the new member can try again.
+        Err(Error::Rejected(Rejection::MemberRequired { why, .. })) => {
+            let why = format!("the old member with this name and address can't be replaced now: {why}");
+            Err(Error::NotDone(NotDone::Unreachable(why)))
+        }
+        removed => removed.map(drop),
+    }
+}
+
+/// Waits for other changes of the members, because the certificate is issued already.
+async fn add_in_turn(service: &Service, change: ConfChange) -> Result<(Header, Vec<Member>), Error> {
+    let timeout = service.member.runtime.request_timeout();
+    let began = Instant::now();
+    loop {
+        match service.member.change_membership(change.clone(), timeout).await {
+            Err(Error::NotDone(NotDone::ChangeInProgress)) if began.elapsed() < timeout => {}
+            added => return added,
+        }
+        tokio::time::sleep(REJOIN_PAUSE / 10).await;
+    }
+}
+
+/// Adds a member, under a new ID unless it was announced.
+async fn admit_member(
+    service: &Arc<Service>,
+    request: &[u8],
+    requested: RequestedMember,
+    kind: Option<MemberKind>,
+    admission: Admission,
+) -> ServiceResult {
+    let RequestedMember { name, addr, client_url } = requested;
+    check_name(&name)?;
+    check_addr(&addr)?;
+    check_client_url(&client_url)?;
+    kind.map(raft_kv_store::validate_kind).transpose()?;
+    // Reject an invalid request before anything is changed for it.
+    raft_kv_net::pki::request_public_key(request)?;
+    let members = service.member.runtime.read(raft_kv_store::read::members)?;
+    let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
+    let is_own = |record: &MemberRecord| record.name == name || (record.is_announced() && kind.is_none());
+    let replaced = members.iter().find(|member| member.record.addr == addr && is_own(&member.record));
+    let stolen_before = match admission {
+        Admission::Token(_) => None,
+        Admission::Rejoin(old) => Some(old.stolen),
+        Admission::Peer(id) if replaced.is_some_and(|it| it.record.id == id) => Some(0),
+        // Its place was removed since it was checked.
+        Admission::Peer(_) => return Err(Error::NotDone(NotDone::ChangeInProgress)),
+    };
+    // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
+    let may_be_outdated = |replaced: &&Member| match kind {
+        Some(kind) => matches!(kind, MemberKind::Spare { .. }) && replaced.role == MemberRole::Voter,
+        None => true,
+    };
+    let kind = match replaced.filter(may_be_outdated) {
+        Some(replaced) => kind_in(&service.member.read(raft_kv_store::read::placements)?, replaced.record.id),
+        None => kind,
+    };
+    let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
+    // A witness must not push a member with data out. Its name and address are then simply taken.
+    let placements = service.member.read(raft_kv_store::read::placements)?;
+    let replaced = replaced.filter(|it| role != Role::Witness || kind_in(&placements, it.record.id) == kind);
+    let announced = replaced.filter(|it| it.record.is_announced()).map(|it| it.record.id);
+    let node = announced.unwrap_or_else(|| NodeId(random()));
+    let hosts = hosts_of(&addr, &client_url);
+    let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
+    if let Admission::Rejoin(old) = admission
+        && is_known(&old.id)
+    {
+        service
+            .member
+            .change_membership(ConfChange::Remove(old.id), service.member.runtime.request_timeout())
+            .await?;
+    } else if let Some(replaced) = replaced.filter(|_| announced.is_none()) {
+        let id = replaced.record.id;
+        service.member.read(|view| raft_kv_store::read::admit_replacement(view, &change, id))??;
+        remove_replaced(service, &replaced.record).await?;
+    }
+    // Wait until this member has applied the removal, so that the name and address are free in the
+    // check below.
+    service.member.barrier(service.member.runtime.request_timeout()).await?;
+    let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
+    let token_id = token.map_or(String::new(), |token| token.id.clone());
+    let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
+    service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+    // Record the certificate before the member is added: other members may connect to it at once
+    // and must trust it.
+    let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;
+    if let Some(token) = token {
+        service.ca.confirm_token(node, token).await?;
+    }
+    // A purge can't see a member between its two IDs.
+    let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
+    let added = match stolen_before.is_some_and(|before| before != stolen) {
+        true => Err(purged()),
+        false => add_in_turn(service, change).await,
+    };
+    if added.is_err() {
+        // Nobody has received the certificate. If the node was added after all, this request is
+        // rejected.
+        let forget = TrustChange::NodeRemove { id: node, now: now_seconds() };
+        let _ = service.ca.propose_trust(forget).await;
+    }
+    let (_, members) = added?;
+    let keys = match role {
+        // A keyring can't be empty. This key seals nothing.
+        Role::Witness => SealingKeys { keys: vec![DataKey::generate(0)], active: 0, unlock: None },
+        _ => service.ca.handed_keys()?,
+    };
+    // After a purge, these may already be the new keys.
+    if service.member.read(|view| raft_kv_store::read::removed(view, node))? {
+        return Err(purged());
+    }
+    let joined = Joined { cluster: service.member.cluster, node, chain, roots, members, keys };
+    Ok((service.member.now()?, Response::Joined(joined)))
+}

@@ -1,0 +1,22 @@
+//! What a member does for an admitted request, by subject.
+
+pub(crate) mod backup;
+pub(crate) mod ca_requests;
+pub(crate) mod history;
+pub(super) mod info;
+pub(crate) mod join;
+pub(super) mod leases;
+pub(crate) mod maintenance;
+pub(super) mod peers;
+pub(super) mod point_space;
+pub(crate) mod quota;
+pub(crate) mod ranges;
+pub(crate) mod renewals;
+pub(super) mod retention;
+pub(crate) mod rollback_points;
+pub(super) mod secret_objects;
+pub(crate) mod snapshot;
+pub(super) mod tenants;
+pub(crate) mod watch;
+pub(super) mod watch_history;
+pub(crate) mod watch_set;

@@ -1,0 +1,90 @@
+//! The leader keeps the old versions of rollback points within their limit. It measures them when they may be near
+//! it. Above it, it removes the oldest point.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_store::Command;
+use raft_kv_store::read::{self, PointSpace};
+use raft_kv_types::PointChange;
+use raft_kv_types::error::Error;
+
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two steps of a scan.
+const SCAN_PAUSE: Duration = Duration::from_millis(5);
+/// The points are measured again when this fraction of the limit was written.
+const STEPS: u64 = 16;
+
+pub(crate) struct PointSpaceTask {
+    member: Arc<MemberContext>,
+    /// The state at the beginning of the last scan.
+    measured: PointSpace,
+    scan: Option<Scan>,
+}
+
+#[derive(Clone, Default)]
+struct Scan {
+    /// The bytes that it has found so far.
+    kept: u64,
+    /// Where it continues.
+    next: Bytes,
+}
+
+impl PointSpaceTask {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, measured: PointSpace::default(), scan: None }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let leads = self.member.leads_with_keys();
+        let space = if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
+        let limit = space.limit;
+        let near = space.limit / 5 * 4;
+        if space.at_most <= near {
+            *self = Self::new(self.member.clone());
+            *self.member.points_near_limit.lock() = None;
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        }
+        // What a scan has counted for a point that is gone must not cause the removal of another one.
+        let is_other = limit != self.measured.limit || space.pins != self.measured.pins;
+        let has_lost_points = self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
+        let is_outdated = is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
+        if has_lost_points || (self.scan.is_none() && is_outdated) {
+            self.measured = space;
+            self.scan = Some(Scan::default());
+        }
+        let Some(scan) = self.scan.clone() else { return Ok(NextRound::after(CHECK_INTERVAL)) };
+        let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &scan.next))?;
+        let kept = scan.kept + bytes;
+        if next.is_none() {
+            *self.member.points_near_limit.lock() = (kept > near).then_some(limit);
+            if kept > limit {
+                self.remove_oldest(kept, limit).await?;
+            }
+        }
+        self.scan = next.map(|next| Scan { kept, next });
+        Ok(NextRound::after(SCAN_PAUSE))
+    }
+
+    async fn remove_oldest(&mut self, kept: u64, limit: u64) -> Result<(), Error> {
+        let points = self.member.read(read::points)?;
+        let Some(oldest) = points.into_iter().min_by_key(|point| point.revision) else { return Ok(()) };
+        // Whatever the outcome, the points are measured again before another one is removed.
+        *self = Self::new(self.member.clone());
+        let name = oldest.name;
+        tracing::warn!(
+            point = name,
+            kept,
+            limit,
+            "rollback points exceed their limit; removing the oldest one"
+        );
+        self.member
+            .apply(Command::Point(PointChange::Remove { name }), self.member.runtime.request_timeout())
+            .await
+            .map(drop)
+    }
+}

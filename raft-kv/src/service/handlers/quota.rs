@@ -1,0 +1,82 @@
+//! The quota on this member: reports the usage and rejects writes early, before they are proposed.
+//! The quota is defined in the store's `quota` and enforced when a command is applied.
+
+use std::time::{Duration, Instant};
+
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::{Command, Origin, StateView};
+use raft_kv_types::error::Error;
+use raft_kv_types::{NodeId, QuotaRequest, SpaceStatus};
+
+use crate::member::context::{CATCH_UP_PAUSE, MemberContext};
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::member::read_limiter::read_state;
+use crate::service::access::origin::RequestOrigin;
+
+/// Makes [`Tuning::quota`](crate::Tuning::quota) that of the cluster.
+pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> RoundResult {
+    if !member.catches_up().await {
+        return Ok(NextRound::after(CATCH_UP_PAUSE));
+    }
+    let bytes = Some(bytes).filter(|bytes| *bytes > 0);
+    if !member.is_witness() && member.read(raft_kv_store::read::usage)?.quota != bytes {
+        member.apply(Command::Quota { bytes }, member.runtime.request_timeout()).await?;
+        tracing::info!(bytes, "the options of this member have set the cluster's quota");
+    }
+    Ok(NextRound::never())
+}
+
+/// Rejects a command that exceeds the quota or a limit of a tenant, or needs disk space that is low, so
+/// that it needs no log entry. Returns the time that is left of `timeout`.
+///
+/// Far from the limit it compares only numbers. Otherwise it checks an up-to-date state, so
+/// that space freed by earlier deletes counts.
+pub(crate) async fn check_space(
+    member: &MemberContext,
+    node: Option<NodeId>,
+    origin: &Origin,
+    command: &Command,
+    timeout: Duration,
+) -> Result<Duration, Error> {
+    let SpaceStatus { usage, space_low } = member.runtime.space();
+    let size = command.size() as u64;
+    let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
+    let is_near_limit = || {
+        let tenants = member.runtime.tenants();
+        let read = |view: &dyn StateView| raft_kv_store::read::is_near_limit(view, &tenants, origin, command);
+        if tenants.all.is_empty() { Ok(false) } else { member.read(read) }
+    };
+    if !raft_kv_store::read::needs_space(command) || !(space_low || close || is_near_limit()?) {
+        return Ok(timeout);
+    }
+    // Invalid arguments are reported first, as when the command is applied.
+    raft_kv_store::validate(command)?;
+    let since = Instant::now();
+    member.barrier(timeout).await?;
+    let origin = origin.clone();
+    let command = command.clone();
+    let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &origin, &command);
+    let left = timeout.saturating_sub(since.elapsed());
+    Box::pin(read_state(&member.runtime, node, left, read)).await?;
+    Ok(timeout.saturating_sub(since.elapsed()))
+}
+
+/// Reads or sets the quota, and returns the result.
+pub(crate) async fn quota(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    call: QuotaRequest,
+    timeout: Duration,
+) -> ServiceResult {
+    match call {
+        QuotaRequest::Show => member.barrier(timeout).await?,
+        QuotaRequest::Set(bytes) => {
+            origin.apply(member, Command::Quota { bytes }, timeout).await?;
+        }
+    }
+    let read = |view: &dyn StateView| {
+        Ok((raft_kv_store::read::current_revision(view)?, raft_kv_store::read::usage(view)?))
+    };
+    let (revision, usage) = member.read(read)?;
+    Ok((member.header(revision), Response::Usage(usage)))
+}

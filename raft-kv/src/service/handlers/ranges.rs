@@ -1,0 +1,255 @@
+//! Range requests at this member: pages that reuse earlier key counts, and ranges of any size as a
+//! stream of parts.
+//!
+//! No view of the state is held while a client is slow. Every page and every part opens its own
+//! view, at the revision of the first one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::count_cache::{CachedCount, range_after};
+use raft_kv_store::read::RangeMeasure;
+use raft_kv_store::{StateResult, StateView};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
+    Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision,
+};
+
+use crate::limits::{MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS};
+use crate::member::read_limiter::{read_large, read_state};
+use crate::runtime::stages::StageInProgress;
+use crate::service::access::auth::read_authorized;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::access::rate_limits::BURST;
+use crate::service::context::Service;
+
+/// One part of a streamed range.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct RangeChunk {
+    /// The responding member, and the current revision when the stream began. All parts are read at
+    /// this revision, unless the request names another one.
+    pub header: Header,
+    /// The keys of this part, in order. `more` and `count` are valid only in the last part: whether
+    /// the limit cut off keys, and the number of keys in the range regardless of the limit.
+    pub response: RangeResponse,
+    /// Whether this is the last part.
+    pub last: bool,
+}
+
+/// The position in a range that is read in parts.
+pub(crate) struct RangeCursor {
+    /// The request for the remaining keys, at the revision of all parts.
+    pub(crate) rest: RangeRequest,
+    header: Header,
+    sent: i64,
+    /// Keys that may still be sent under the limit.
+    left: i64,
+    /// Number of keys to read for the next part.
+    keys: usize,
+    pub(crate) ended: bool,
+}
+
+/// Rejects requests whose result is not in key order or is filtered.
+pub(crate) fn check_streamed(request: &RangeRequest) -> Result<(), Rejection> {
+    request.validate()?;
+    if !request.comes_in_order() {
+        let why = "a streamed range is always unfiltered and in key order; use a normal range request \
+                   instead";
+        return Err(Rejection::invalid("sort or filter", why));
+    }
+    Ok(())
+}
+
+impl RangeCursor {
+    /// The start of a range. `header` contains the current revision.
+    pub(crate) fn new(request: RangeRequest, header: Header) -> Self {
+        let left = if request.limit > 0 { request.limit } else { i64::MAX };
+        let revision = if request.revision > 0 { request.revision } else { header.revision };
+        // This member has the revision, so later parts need no quorum.
+        let rest = RangeRequest { revision, serializable: true, limit: 0, ..request };
+        Self { rest, header, sent: 0, left, keys: RANGE_FIRST_KEYS, ended: false }
+    }
+
+    /// Maximum number of keys of the next part.
+    pub(crate) fn next_keys(&self) -> usize {
+        self.keys.min(usize::try_from(self.left).unwrap_or(usize::MAX))
+    }
+
+    /// Whether keys are left that the limit cuts off after these.
+    pub(crate) fn is_cut_off(&self, kvs: &[KeyValue], more: bool) -> bool {
+        more && (kvs.len() as i64) >= self.left
+    }
+
+    /// The number of keys that were sent.
+    pub(crate) fn sent(&self) -> i64 {
+        self.sent
+    }
+
+    /// Builds a part and updates what remains. A `count` marks the last part.
+    pub(crate) fn part(&mut self, kvs: Vec<KeyValue>, more: bool, count: Option<i64>) -> RangeChunk {
+        self.ended = count.is_some();
+        self.sent += kvs.len() as i64;
+        self.left -= kvs.len() as i64;
+        let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        if bytes >= RANGE_CHUNK_BYTES {
+            self.keys = (kvs.len() / 2).max(1);
+        } else if bytes <= RANGE_CHUNK_BYTES / 2 {
+            self.keys = (self.keys * 2).min(MAX_RANGE_CHUNK_KEYS);
+        }
+        if let Some(last) = kvs.last() {
+            self.rest.range = range_after(&self.rest.range, &last.key);
+        }
+        let more = more && count.is_some();
+        let response = RangeResponse { kvs, more, count: count.unwrap_or(0) };
+        RangeChunk { header: self.header, response, last: self.ended }
+    }
+}
+
+/// Reads the parts of a range from this member.
+pub(crate) struct LocalRange {
+    service: Arc<Service>,
+    origin: RequestOrigin,
+    /// The whole range.
+    range: KeyRange,
+}
+
+impl LocalRange {
+    /// Reads one part, if the caller may still read the range.
+    pub(crate) async fn read(
+        &self,
+        rest: &RangeRequest,
+        keys: usize,
+    ) -> Result<(Vec<KeyValue>, bool), Error> {
+        self.service.access.still_may_read(&self.origin.caller, &self.range)?;
+        let request = rest.clone();
+        let read =
+            move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
+        let runtime = &self.service.member.runtime;
+        let node = self.origin.node;
+        let (_, kvs, more) =
+            read_state(runtime, node, self.origin.queue_timeout(runtime.request_timeout()), read).await?;
+        Ok((kvs, more))
+    }
+
+    /// Counts keys, if the caller may still read the range.
+    pub(crate) async fn count(&self, request: RangeRequest) -> Result<i64, Error> {
+        self.service.access.still_may_read(&self.origin.caller, &self.range)?;
+        let origin = RequestOrigin { caller: Caller::Internal, ..self.origin.clone() };
+        let timeout = self.service.member.runtime.request_timeout();
+        let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, timeout);
+        Ok(counted.await?.1.count)
+    }
+}
+
+/// Checks the caller's permissions and reads keys, both on the same view.
+fn read_range<K: KeyCollector>(
+    view: &dyn StateView,
+    caller: &Caller,
+    request: &RangeRequest,
+    known: Option<CachedCount>,
+) -> StateResult<(Revision, RangeResponse<K>)> {
+    read_authorized(view, caller, &AccessRequest::Range(&request.range), !request.serializable, || {
+        raft_kv_store::read::range_counted(view, request, known)
+    })
+}
+
+impl Service {
+    /// Checks the caller's permissions and reads keys, in the form `K`.
+    pub(crate) async fn range<K: KeyCollector>(
+        &self,
+        origin: &RequestOrigin,
+        request: RangeRequest,
+        timeout: Duration,
+    ) -> Result<(Header, RangeResponse<K>), Error> {
+        request.validate()?;
+        self.rates.limit(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
+        self.member.ready_to_read(!request.serializable, timeout).await?;
+        let (revision, response) = self.counted(origin, request, timeout).await?;
+        Ok((self.member.header(revision), response))
+    }
+
+    /// Reads keys from the local state and uses remembered key counts.
+    async fn counted<K: KeyCollector>(
+        &self,
+        origin: &RequestOrigin,
+        request: RangeRequest,
+        timeout: Duration,
+    ) -> Result<(Revision, RangeResponse<K>), Error> {
+        let _stage = StageInProgress::begin("read");
+        if request.range.is_single() {
+            return Ok(self.member.read(|view| read_range(view, &origin.caller, &request, None))??);
+        }
+        // Without a limit, the keys are counted while they are read.
+        let needs_count = request.limit > 0 || request.count_only;
+        let lookup = || self.member.counts.lock().lookup(&request.range, request.revision);
+        let known = needs_count.then(lookup).flatten();
+        let read = |view: &dyn StateView| read_range(view, &origin.caller, &request, known);
+        let (revision, response) = match self.member.runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
+            Some(found) => found?,
+            None => {
+                let asked = request.clone();
+                let caller = origin.caller.clone();
+                let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
+                Box::pin(read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read))
+                    .await?
+            }
+        };
+        if needs_count {
+            let at = if request.revision > 0 { request.revision } else { revision };
+            self.member.counts.lock().record(&request, at, &response);
+        }
+        Ok((revision, response))
+    }
+
+    /// Checks the caller's permissions and measures a range without reading its values.
+    pub(crate) async fn range_measure_as(
+        &self,
+        origin: &RequestOrigin,
+        request: RangeRequest,
+        weigh: fn(&KeyValue, u64) -> u64,
+        timeout: Duration,
+    ) -> Result<(Header, RangeMeasure), Error> {
+        check_streamed(&request)?;
+        self.member.ready_to_read(!request.serializable, timeout).await?;
+        let caller = self.access.resolve_origin(origin, timeout).await?.caller;
+        let read = move |view: &dyn StateView| {
+            let measure = || raft_kv_store::read::measure(view, &request, weigh);
+            read_authorized(
+                view,
+                &caller,
+                &AccessRequest::Range(&request.range),
+                !request.serializable,
+                measure,
+            )
+        };
+        let (revision, measured) =
+            read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
+        Ok((self.member.header(revision), measured))
+    }
+
+    /// Checks the caller's permissions and starts to read a range of any size.
+    pub(crate) async fn range_stream_as(
+        self: &Arc<Self>,
+        origin: &RequestOrigin,
+        request: RangeRequest,
+        timeout: Duration,
+    ) -> Result<(LocalRange, RangeCursor), Error> {
+        check_streamed(&request)?;
+        self.member.ready_to_read(!request.serializable, timeout).await?;
+        let caller = self.access.resolve_origin(origin, timeout).await?.caller;
+        let what = AccessRequest::Range(&request.range);
+        let check = |view: &dyn StateView| {
+            read_authorized(view, &caller, &what, !request.serializable, || {
+                raft_kv_store::read::check_readable(view, &request)
+            })
+        };
+        let header = self.member.header(self.member.read(check)??);
+        let origin = RequestOrigin { caller, ..origin.clone() };
+        // A stream may follow a range that was too large for one response, and that has used up the rate.
+        self.rates.limit(&origin, &what, BURST)?;
+        let source = LocalRange { service: self.clone(), origin, range: request.range.clone() };
+        Ok((source, RangeCursor::new(request, header)))
+    }
+}

@@ -1,0 +1,131 @@
+//! The limits on the history on this member: its requests, and the leader's part in enforcing them. The
+//! store's `history/retention.rs` decides what is compacted.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::read::{
+    RetentionRecord, alarms, history_usage, is_compaction_due, is_space_low, is_time_report_due,
+};
+use raft_kv_store::{Command, RetentionChange};
+use raft_kv_types::error::Error;
+use raft_kv_types::{AlarmKind, Retention, Term};
+
+use crate::limits::MAX_AUTO_HISTORY_BYTES;
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::service::access::origin::RequestOrigin;
+
+/// Interval between two checks of the leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two compactions for the number of revisions, so that readers can keep up.
+const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
+
+/// Tells the cluster about this member's options. Then, as the leader, lets the history age and compacts it.
+pub(crate) struct RetentionTask {
+    member: Arc<MemberContext>,
+    /// What the options ask for, until the cluster knows it.
+    options: Option<Retention>,
+    last_report: Option<(Term, Instant)>,
+}
+
+impl RetentionTask {
+    pub(crate) fn new(member: Arc<MemberContext>, options: Option<Retention>) -> Self {
+        Self { member, options, last_report: None }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        if let Some(wanted) = self.options {
+            report_options(&self.member, wanted).await?;
+            self.options = None;
+        }
+        report_disk_share(&self.member).await?;
+        report_time(&self.member, &mut self.last_report).await?;
+        Ok(NextRound::after(CHECK_INTERVAL))
+    }
+}
+
+async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {
+    member.barrier(member.runtime.request_timeout()).await?;
+    if member.runtime.is_witness() == Some(true) {
+        return Ok(());
+    }
+    let name = member.record()?.name;
+    let before = member.read(RetentionRecord::load)?;
+    if before.options.get(&name) != Some(&retention) {
+        let change = RetentionChange::Options { member: name, retention };
+        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
+    }
+    let now = member.read(RetentionRecord::load)?.retention;
+    if now != retention {
+        tracing::warn!(
+            "the cluster has other limits on its history than the options of this member ask for; show and \
+             change them with `raft-kv quota history`"
+        );
+    } else if now != before.retention {
+        tracing::info!("the options of this member have set the cluster's limits on its history");
+    }
+    Ok(())
+}
+
+/// As the leader: sizes the history by its own disk, and gives it up before writes would stop.
+async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
+    let Some(disk) = member.disk.last().filter(|_| member.leads_with_keys()) else { return Ok(()) };
+    let (stops_writes, stored) = member.read(|view| {
+        let is_disk_low = alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::DiskLow);
+        Ok((is_disk_low && is_space_low(view)?, RetentionRecord::load(view)?.disk_share))
+    })?;
+    // Some file systems report a size that changes all the time.
+    let rounded = disk.share.checked_ilog2().map_or(0, |log| 1 << log);
+    let share = if stops_writes || disk.is_short() { 0 } else { rounded };
+    let share = Some(share).filter(|share| *share < MAX_AUTO_HISTORY_BYTES);
+    if share != stored {
+        let change = RetentionChange::DiskShare(share);
+        member.apply(Command::Retention(change), member.runtime.request_timeout()).await?;
+    }
+    Ok(())
+}
+
+/// `last_report` has the term in which this member leads, and the time up to which the history has aged.
+async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Instant)>) -> Result<(), Error> {
+    let leadership = member.runtime.current_leadership();
+    if leadership.leader != Some(member.me) || !leadership.ready || member.check_has_keys().is_err() {
+        return Ok(());
+    }
+    let term = leadership.term;
+    let Some((_, since)) = last_report.filter(|(reported, _)| *reported == term) else {
+        *last_report = Some((term, Instant::now()));
+        return Ok(());
+    };
+    let elapsed = since.elapsed();
+    let is_due = member.read(|view| {
+        Ok(is_time_report_due(view, elapsed)? || (elapsed >= COMPACTION_PAUSE && is_compaction_due(view)?))
+    })?;
+    if !is_due {
+        return Ok(());
+    }
+    let change = RetentionChange::Enforce { term, elapsed };
+    let applied = member.apply(Command::Retention(change), member.runtime.request_timeout()).await;
+    // If the outcome is unknown, the time may have been counted.
+    if !matches!(applied, Err(Error::Rejected(_) | Error::NotDone(_))) {
+        *last_report = Some((term, Instant::now()));
+    }
+    applied.map(drop)
+}
+
+/// Sets the limits on the history if there are `new` ones. Returns them with its size.
+pub(crate) async fn retention(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    new: Option<Retention>,
+    timeout: Duration,
+) -> ServiceResult {
+    match new {
+        None => member.barrier(timeout).await?,
+        Some(new) => {
+            origin.apply(member, Command::Retention(RetentionChange::Set(new)), timeout).await?;
+        }
+    }
+    Ok((member.now()?, Response::HistoryUsage(member.read(history_usage)?)))
+}

@@ -1,0 +1,48 @@
+//! Rollback points on this member. The leader creates scheduled points and removes expired ones.
+//! The store's `history/points` defines what a point and a rollback are.
+
+use std::time::Duration;
+
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::Command;
+use raft_kv_store::read::{PointsDue, points_due};
+use raft_kv_types::{PointChange, PointList};
+
+use crate::limits::MAX_POINTS;
+use crate::member::clock::now_millis;
+use crate::member::context::MemberContext;
+use crate::member::health::background_tasks::{NextRound, RoundResult};
+use crate::member::health::task_health::TaskError;
+
+/// Interval between checks for scheduled and expired points.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// As the leader: creates scheduled points and removes expired ones. Two leaders doing this at the same time
+/// do no harm.
+pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
+    if member.leads() {
+        let now = now_millis();
+        let PointsDue { needs_tidy, blocked } = member.read(|view| points_due(view, now))?;
+        if needs_tidy {
+            member.apply(Command::Point(PointChange::Tidy { now }), member.runtime.request_timeout()).await?;
+        }
+        if !blocked.is_empty() {
+            return Err(TaskError::Other(format!(
+                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv rollback point rm`, \
+                 so that these schedules can create theirs: {}",
+                blocked.join(", ")
+            )));
+        }
+    }
+    Ok(NextRound::after(CHECK_INTERVAL))
+}
+
+pub(crate) async fn points(member: &MemberContext, timeout: Duration) -> ServiceResult {
+    member.barrier(timeout).await?;
+    let list = member.read(|view| {
+        let points = raft_kv_store::read::points(view)?;
+        let schedules = raft_kv_store::read::schedules(view)?;
+        Ok(PointList { points, schedules })
+    })?;
+    Ok((member.now()?, Response::Points(list)))
+}

@@ -1,0 +1,86 @@
+//! Encrypts and decrypts the content of objects of the kind `secret`, for managers only.
+//!
+//! They have keys of their own, which the data key seals. So a new data key changes no object, and the history and
+//! rollback points stay readable. The content is bound to the object's ID.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_net::pki::DataKeyCipher;
+use raft_kv_store::read::sealing;
+use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
+use raft_kv_types::{DataKey, SealedSecret, SealingState, SecretBytes, TrustChange, Unreadable};
+use zeroize::Zeroizing;
+
+use crate::ca::data_keys::OBJECT_KEY;
+use crate::ca::issue::Ca;
+use crate::ca::object_key::ObjectCipher;
+use crate::service::access::auth::AccessControl;
+use crate::service::access::origin::RequestOrigin;
+
+pub(crate) async fn seal_secret(
+    ca: &Ca,
+    access: &AccessControl,
+    origin: &RequestOrigin,
+    id: &str,
+    plain: &[u8],
+    timeout: Duration,
+) -> ServiceResult {
+    // A purge may have retired the key.
+    ca.member.barrier(timeout).await?;
+    access.may_orchestrate(origin, timeout).await?;
+    let mut state = ca.member.read(sealing)?;
+    if state.object_key().is_none() && state.active > state.stolen {
+        let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
+        let added = ca.propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
+        // Nothing that the caller has asked for is changed either way.
+        added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        state = ca.member.read(sealing)?;
+    }
+    let key = state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
+    let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
+    Ok((ca.member.now()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
+}
+
+pub(crate) async fn open_secret(
+    ca: &Ca,
+    access: &AccessControl,
+    origin: &RequestOrigin,
+    id: &str,
+    sealed: Bytes,
+    timeout: Duration,
+) -> ServiceResult {
+    let plain = match access.may_orchestrate(origin, timeout).await {
+        Ok(()) => decrypted(ca, id, &SealedSecret(sealed), timeout).await?.ok_or(Unreadable::Lost),
+        Err(Error::Rejected(Rejection::Auth(
+            AuthRejection::Denied | AuthRejection::NoUser | AuthRejection::NotOrchestrator,
+        ))) => Err(Unreadable::Forbidden),
+        Err(error) => return Err(error),
+    };
+    Ok((ca.member.now()?, Response::Secret(plain.map(|bytes| SecretBytes { bytes }))))
+}
+
+async fn decrypted(
+    ca: &Ca,
+    id: &str,
+    sealed: &SealedSecret,
+    timeout: Duration,
+) -> Result<Option<Bytes>, Error> {
+    let Some(number) = ObjectCipher::number_of(sealed) else { return Ok(None) };
+    if number >= ca.member.read(sealing)?.object_keys.len() as u64 {
+        ca.member.barrier(timeout).await?;
+    }
+    let key = object_key(ca, &ca.member.read(sealing)?, number)?;
+    Ok(key.and_then(|key| key.open(id, sealed)).map(|plain| Bytes::copy_from_slice(&plain)))
+}
+
+/// The key with this number; `None` if there is none, or if a restore has lost it.
+fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<ObjectCipher>, Error> {
+    let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty()) else {
+        return Ok(None);
+    };
+    // This member may still have to fetch the data key.
+    let key = ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
+    Ok(ObjectCipher::new(number, &Zeroizing::new(key)))
+}

@@ -1,0 +1,108 @@
+//! The snapshot that clients of the etcd API get. It has etcd's format, and is made while it is sent.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use raft_kv_formats::backup::BlockWriter;
+use raft_kv_formats::messages::Request;
+use raft_kv_net::pki::Keyring;
+use raft_kv_rocks::checkpoint::inspect_checkpoint;
+use raft_kv_types::Header;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use tokio::sync::mpsc;
+
+use crate::backup::export::{Export, outlives_cluster};
+use crate::backup::state_copy::StateCopy;
+use crate::member::start_error::StartError;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::context::Service;
+
+/// Number of blocks that are made ahead.
+const READ_AHEAD: usize = 16;
+
+/// A part of a [`Snapshot`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SnapshotBlock {
+    /// At most [`Snapshot::BLOCK_BYTES`]. The last block is the SHA-256 of all others.
+    pub bytes: Bytes,
+    /// The size of the following blocks in bytes, without the last one.
+    pub remaining: u64,
+}
+
+/// A snapshot for `etcdutl` that is being read. It is not encrypted, and has the hashes of the passwords. Dropping it
+/// removes its files.
+#[derive(Debug)]
+pub struct Snapshot(mpsc::Receiver<Result<SnapshotBlock, Error>>);
+
+impl Snapshot {
+    /// Size of a block in bytes, as in etcd.
+    pub const BLOCK_BYTES: usize = 32 * 1024;
+
+    /// The next block, or `None` after the last one. The first one takes a pass over all keys. Cancel safe.
+    ///
+    /// # Errors
+    /// [`Error::NotDone`] if the state could not be read completely.
+    pub async fn next(&mut self) -> Option<Result<SnapshotBlock, Error>> {
+        self.0.recv().await
+    }
+}
+
+impl Service {
+    /// Starts to send a snapshot. The caller must be an administrator.
+    pub(crate) async fn snapshot_as(
+        &self,
+        origin: &RequestOrigin,
+        timeout: Duration,
+    ) -> Result<(Header, Snapshot), Error> {
+        let request = Request::Backup { key_created: None };
+        self.access.may_send(origin, &request, timeout).await?;
+        let mut audit = self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
+        audit.authorized();
+        let started = async {
+            let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
+            if copy.info.needs_key.secrets > 0 {
+                let why = "the cluster has objects of the kind `secret`, which etcd's format can't protect; use \
+                           `raft-kv backup create` with a key";
+                return Err(Rejection::invalid("snapshot", why).into());
+            }
+            let header = self.member.header(copy.info.revision);
+            let keyring = self.member.keyring.clone();
+            let (blocks, received) = mpsc::channel(READ_AHEAD);
+            tokio::task::spawn_blocking(move || {
+                if let Err(error) = send(&copy, &keyring, &blocks) {
+                    let why = format!("failed to make the snapshot: {error}");
+                    // If the reader was dropped, this fails and is ignored.
+                    let _ = blocks.blocking_send(Err(Error::NotDone(NotDone::Unreachable(why))));
+                }
+            });
+            Ok((header, Snapshot(received)))
+        };
+        let started = started.await;
+        audit.end(&started);
+        started
+    }
+}
+
+fn send(
+    copy: &StateCopy,
+    keyring: &Keyring,
+    blocks: &mpsc::Sender<Result<SnapshotBlock, Error>>,
+) -> Result<(), StartError> {
+    inspect_checkpoint(copy.folder(), |view| {
+        let scratch = copy.folder().join("sorted");
+        let export =
+            Export::prepare(view, Some(keyring), &scratch, outlives_cluster, || !blocks.is_closed())?;
+        let layout = export.write(None)?;
+        let mut remaining = layout.bytes();
+        let emit = |bytes: Bytes| {
+            remaining = remaining.saturating_sub(bytes.len() as u64);
+            blocks
+                .blocking_send(Ok(SnapshotBlock { bytes, remaining }))
+                .map_err(|_| io::ErrorKind::BrokenPipe.into())
+        };
+        let mut out = BlockWriter { block: BytesMut::new(), size: Snapshot::BLOCK_BYTES, emit };
+        export.write(Some((&mut out, layout))).map(drop)
+    })?
+}

@@ -1,0 +1,201 @@
+//! A single watch on this member.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_kv_formats::messages::{AuthoredBatch, WatchAuthors};
+use raft_kv_store::{StateView, read};
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
+use tokio::time::Instant;
+
+use super::watch_set::WatchSet;
+use crate::limits::MAX_FEED_BATCH_EVENTS;
+use crate::member::read_limiter::read_state;
+use crate::runtime::NodeRuntime;
+use crate::service::access::origin::RequestOrigin;
+use crate::service::context::Service;
+
+/// Interval of progress notifications to an idle watch that requested them.
+const WATCH_PROGRESS: Duration = Duration::from_secs(600);
+/// It gets one earlier after this many revisions of other keys, or when its last one is in the older half of
+/// the history. So its client has a position that is not compacted soon.
+const PROGRESS_REVISIONS: Revision = 1000;
+/// The time between two checks of this. It grows while a watch has no events, because there can be very many
+/// such watches. Not so for the few with authors: the position of a feed must keep up.
+const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
+
+/// A watch on this member.
+pub(crate) struct LocalWatch {
+    /// The set with this watch alone.
+    set: WatchSet,
+    /// Whether progress notifications were requested.
+    notify: bool,
+    /// The revision of the last notification.
+    notified: Revision,
+    /// Since when nothing was delivered, when to look next whether a notification is due, and the pause before
+    /// that. They are kept here, because calls can be cancelled.
+    idle_since: Instant,
+    next_check: Instant,
+    pause: Duration,
+    /// Set if authors were requested.
+    authors: Option<AuthorLookup>,
+}
+
+/// Adds the authors to the batches of a watch. They are read from the state, because the recent changes in
+/// memory have none.
+struct AuthorLookup {
+    /// See [`WatchAuthors::Required`].
+    is_required: bool,
+    runtime: Arc<NodeRuntime>,
+    caller: Option<NodeId>,
+    /// The batches that wait for their authors.
+    waiting: VecDeque<WatchBatch>,
+}
+
+impl AuthorLookup {
+    /// Adds a batch. A long one is divided, because its authors can be much larger than its changes.
+    fn push(&mut self, batch: WatchBatch) {
+        match batch {
+            WatchBatch::Changes(changes) if changes.len() > MAX_FEED_BATCH_EVENTS => {
+                let parts = changes.chunks(MAX_FEED_BATCH_EVENTS);
+                self.waiting.extend(parts.map(|part| WatchBatch::Changes(part.to_vec())));
+            }
+            batch => self.waiting.push_back(batch),
+        }
+    }
+
+    /// Takes the first batch, if there is one. Cancel safe.
+    async fn pop(&mut self) -> Result<Option<AuthoredBatch>, Error> {
+        let revisions: Vec<Revision> = match self.waiting.front() {
+            Some(WatchBatch::Changes(changes)) => changes.iter().map(|change| change.revision).collect(),
+            Some(WatchBatch::Part(part)) => vec![part.revision],
+            _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
+        };
+        let first = revisions.first().copied();
+        let read = move |view: &dyn StateView| {
+            Ok(Ok((read::compacted(view)?, read::attributions(view, &revisions)?)))
+        };
+        let (compacted, authors) =
+            read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
+        // The changes were read before a compaction, which may have removed their authors.
+        if self.is_required && first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
+            return Ok(Some(WatchBatch::Compacted(compacted).into()));
+        }
+        Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
+    }
+}
+
+impl LocalWatch {
+    /// The next batch. Do not call it again after [`WatchBatch::Compacted`]. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<AuthoredBatch, Error> {
+        loop {
+            if let Some(lookup) = &mut self.authors
+                && let Some(batch) = lookup.pop().await?
+            {
+                return Ok(batch);
+            }
+            let batch = self.next_changes().await?;
+            match &mut self.authors {
+                Some(lookup) => lookup.push(batch),
+                None => return Ok(batch.into()),
+            }
+        }
+    }
+
+    async fn next_changes(&mut self) -> Result<WatchBatch, Error> {
+        if !self.notify {
+            return Ok(self.set.next().await?.1);
+        }
+        let batch = loop {
+            if let Ok(next) = tokio::time::timeout_at(self.next_check, self.set.next()).await {
+                self.pause = PROGRESS_CHECK.start;
+                break next?.1;
+            }
+            if self.authors.is_none() {
+                self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
+            }
+            self.next_check = Instant::now() + self.pause;
+            if let Some(revision) = self.set.progress()
+                && self.is_progress_due(revision)?
+            {
+                self.notified = revision;
+                break WatchBatch::Progress(revision);
+            }
+        };
+        self.idle_since = Instant::now();
+        self.next_check = self.idle_since + self.pause;
+        Ok(batch)
+    }
+
+    fn is_progress_due(&self, revision: Revision) -> Result<bool, Error> {
+        let behind = revision - self.notified;
+        if behind >= PROGRESS_REVISIONS || self.idle_since.elapsed() >= WATCH_PROGRESS {
+            return Ok(true);
+        }
+        let compacted = if behind > 0 { self.set.compacted()? } else { 0 };
+        Ok(compacted > 0 && self.notified - compacted < behind)
+    }
+}
+
+impl Service {
+    /// Checks the caller's permissions, then watches keys.
+    pub(crate) async fn watch_as(
+        self: &Arc<Self>,
+        origin: &RequestOrigin,
+        request: WatchRequest,
+        wanted: WatchAuthors,
+        timeout: Duration,
+    ) -> Result<LocalWatch, Error> {
+        // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
+        // instead of returning an error.
+        if matches!(self.member.check_has_keys(), Err(Error::NotDone(NotDone::NoState))) {
+            self.member.barrier(timeout).await?;
+        }
+        let mut set = self.watch_set(&self.access.resolve_origin(origin, timeout).await?)?;
+        let notify = request.progress_notify;
+        set.add(0, request)?;
+        let authors = (wanted != WatchAuthors::Omitted).then(|| AuthorLookup {
+            is_required: wanted == WatchAuthors::Required,
+            runtime: self.member.runtime.clone(),
+            caller: origin.node,
+            waiting: VecDeque::new(),
+        });
+        let idle_since = Instant::now();
+        let pause = PROGRESS_CHECK.start;
+        Ok(LocalWatch {
+            set,
+            notify,
+            notified: 0,
+            idle_since,
+            next_check: idle_since + pause,
+            pause,
+            authors,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::RevisionEvents;
+
+    use super::*;
+    use crate::tests::support::cluster;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn changes_without_authors_count_as_compacted_only_if_authors_are_required() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        // The revisions that are skipped are compacted, and have no authors.
+        nodes[0].client().raise_revision(1000).await.unwrap();
+        let changes = WatchBatch::Changes(vec![RevisionEvents { revision: 500, events: Vec::new() }]);
+        for (is_required, expected) in [(true, WatchBatch::Compacted(1000)), (false, changes.clone())] {
+            let runtime = nodes[0].service().member.runtime.clone();
+            let mut lookup = AuthorLookup { is_required, runtime, caller: None, waiting: VecDeque::new() };
+            lookup.push(changes.clone());
+            assert_eq!(lookup.pop().await.unwrap(), Some(AuthoredBatch::from(expected)));
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! Turns the data directories of a stopped or restored etcd into one cluster.
+//!
+//! 1. Each member asks all others about their directories, and all of them [choose](choose_directory) the same one.
+//! 2. Its member converts it, beside the original. Until here, a failure leaves everything to etcd.
+//! 3. The others put their originals aside, so that etcd can't continue with them.
+//! 4. The chosen member does the same, and starts. The others join it.
+//!
+//! **Property:** a member puts its data aside only if the chosen one has all its acknowledged writes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft_kv_formats::etcd_directory::{EtcdDirectory, choose_directory};
+use raft_kv_net::PeerProver;
+use raft_kv_net::pki::{ClusterToken, Prover};
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+
+use super::etcd_folders::{DATABASE, ETCD, EtcdFolders, KEPT};
+use super::form_cluster::{PAUSE, find_own_endpoint};
+use super::forming_listener::{Formation, FormingListener};
+use super::from_etcd::continue_from_etcd;
+use super::gate::voters_of_new_cluster;
+use super::wait_log::WaitLog;
+use crate::backup::etcd_snapshot::{EtcdMember, EtcdSnapshot, log_end, members_of};
+use crate::backup::location::blocking;
+use crate::member::client_endpoint::ClientEndpoint;
+use crate::member::config::{Config, validate_config};
+use crate::member::disk::data_dir::holds_member;
+use crate::member::start_error::StartError;
+
+/// How long a member still responds after it has refused, so that the others can say why, too.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), together with the other members. It waits
+/// for all of them, without a time limit. With `is_alone`, they are ignored, as with etcd's `--force-new-cluster`.
+///
+/// Afterwards the directory [holds a member](crate::config::holds_member), or must only join. Either needs the list of
+/// [`members_of_converted`](crate::backups::members_of_converted). If the future is dropped, another call continues.
+///
+/// # Errors
+/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and those of
+/// [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
+pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Result<(), StartError> {
+    let folders = EtcdFolders::lock(&config.data_dir)?;
+    if folders.is_decided() {
+        folders.complete()?;
+        if holds_member(&config.data_dir) {
+            return Ok(());
+        }
+    }
+    tracing::info!("found the data of etcd in {}; checking and converting it", config.data_dir.display());
+    if config.advertise_addr.is_none() {
+        config.advertise_addr = find_own_endpoint(config.listen_addr, listed(&config), false).await?;
+    }
+    // Its start must not fail after the conversion.
+    let addr = validate_config(&config)?;
+    ClientEndpoint::for_new_member(&config, &addr)?;
+    let conversion = Arc::new(Conversion { config, addr, folders });
+    let reader = conversion.clone();
+    let (database, own) = blocking(move || reader.read(is_alone)).await?;
+    let formation = Arc::new(Formation {
+        prover: conversion.prover(&own)?,
+        endpoints: own.members.clone(),
+        own: None,
+        can_create: false,
+        list_option: conversion.config.tuning.list_option,
+        converting: Some(own).into(),
+    });
+    let listener = FormingListener::open(conversion.config.listen_addr, formation.clone())?;
+    let converted = conversion.run(&formation, &listener, database).await;
+    if let Some(error) = converted.as_ref().err().filter(|_| formation.endpoints.len() > 1) {
+        tracing::error!("{}", error.to_string().lines().next().unwrap_or_default());
+        tokio::time::sleep(LINGER).await;
+    }
+    listener.close().await;
+    converted
+}
+
+fn listed(config: &Config) -> &[String] {
+    match (&config.join, &config.peers) {
+        (Some(join), _) => &join.endpoints,
+        (None, Some(peers)) => &peers.members,
+        (None, None) => &[],
+    }
+}
+
+struct Conversion {
+    config: Config,
+    addr: String,
+    folders: EtcdFolders,
+}
+
+/// What the members have said in one round.
+#[derive(Default)]
+struct Round<'a> {
+    directories: Vec<(&'a str, EtcdDirectory)>,
+    /// One that belongs to a cluster of raft-kv.
+    running: Option<&'a str>,
+    /// Why the rest has not responded.
+    missing: Vec<String>,
+}
+
+impl Conversion {
+    /// Verifies and describes the own directory. It blocks.
+    fn read(&self, is_alone: bool) -> Result<(EtcdSnapshot, EtcdDirectory), StartError> {
+        let original = self.folders.original();
+        let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
+        let end = log_end(&original.join("wal")).map_err(|why| {
+            self.refusal(&format!(
+                "its log can't be read: {why}; after a crash, start etcd once, and stop it with SIGTERM"
+            ))
+        })?;
+        let known = members_of(&original.join(DATABASE))?;
+        let Some(known_as) = known.iter().find(|member| member.id == end.member).and_then(EtcdMember::addr)
+        else {
+            return Err(self.refusal(
+                "its database does not list its member, which was removed or not stopped cleanly; \
+                 after a crash, start etcd once, and stop it with SIGTERM",
+            ));
+        };
+        let is_shared = known.len() > 1 && !is_alone;
+        let mut members = BTreeSet::from([self.addr.clone()]);
+        if !is_shared {
+            members.extend(listed(&self.config).iter().filter(|_| !is_alone).cloned());
+        } else if known.iter().any(|member| member.is_learner) {
+            return Err(self.refusal("its cluster has a learner; promote or remove it in etcd"));
+        } else if known_as != self.addr {
+            return Err(self.refusal(&format!(
+                "the others know this member at {known_as}, but it advertises {}",
+                self.addr
+            )));
+        } else {
+            members.extend(known.iter().filter_map(EtcdMember::addr));
+        }
+        let own = database.describe(end, members.into_iter().collect(), is_shared)?;
+        Ok((database, EtcdDirectory { is_ready: self.folders.is_decided(), ..own }))
+    }
+
+    fn prover(&self, own: &EtcdDirectory) -> Result<Box<dyn Prover>, StartError> {
+        Ok(match (&self.config.join, &self.config.peers) {
+            (Some(join), _) => Box::new(join.token.0.parse::<ClusterToken>()?.secret()),
+            (None, Some(peers)) => Box::new(PeerProver::read(peers.certificates.as_ref())?),
+            (None, None) if own.members.len() == 1 => Box::new(ClusterToken::generate().secret()),
+            (None, None) => {
+                return Err(
+                    self.refusal("it has several members, which need `raft-kv etcd` or a cluster token")
+                );
+            }
+        })
+    }
+
+    async fn run(
+        &self,
+        formation: &Formation,
+        listener: &FormingListener,
+        database: EtcdSnapshot,
+    ) -> Result<(), StartError> {
+        let set_ready =
+            |is_ready| formation.converting.lock().iter_mut().for_each(|own| own.is_ready = is_ready);
+        let mut database = Some(database);
+        let mut log = WaitLog::new();
+        loop {
+            let Round { directories, running, missing } = self.ask_all(formation).await;
+            match running {
+                Some(_) if self.folders.is_decided() => return Ok(()),
+                Some(addr) => {
+                    // It may have lost its disk, and begun an empty cluster.
+                    listener.call(addr).await;
+                    return Err(self.other_cluster(addr));
+                }
+                None if missing.is_empty() => {}
+                None => {
+                    log.write(|| self.describe_wait(&missing));
+                    tokio::time::sleep(PAUSE).await;
+                    continue;
+                }
+            }
+            let all = Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
+            let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
+            let unready = Vec::from_iter(all.iter().filter(|(_, it)| !it.is_ready).map(|(addr, _)| *addr));
+            if chosen != self.addr && database.is_none() {
+                set_ready(false);
+                let why = format!(
+                    "{chosen} has got other data during the conversion. Nothing was changed; start again"
+                );
+                return Err(StartError::data_dir(&self.config.data_dir, why));
+            } else if chosen != self.addr {
+                if !unready.contains(&chosen) && !self.folders.is_decided() {
+                    self.folders.decide(&formation.endpoints)?;
+                    set_ready(true);
+                }
+                log.write(|| format!("{chosen}, which converts the data of etcd"));
+            } else if self.folders.is_decided() {
+                return Err(
+                    self.refusal("it was put aside for a cluster of raft-kv, which may have had newer data")
+                );
+            } else if let Some(database) = database.take() {
+                let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
+                continue_from_etcd(&config, database, voters_of_new_cluster(formation.endpoints.len()))
+                    .await?;
+                self.folders.new_files()?;
+                set_ready(true);
+                continue;
+            } else if unready.is_empty() {
+                return self.folders.decide(&formation.endpoints);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn ask_all<'a>(&self, formation: &'a Formation) -> Round<'a> {
+        let ask = async |addr: &String| {
+            let own = formation.converting.lock().clone();
+            match own.filter(|_| *addr == self.addr) {
+                Some(own) => Ok(FoundServer::Converting(own.into())),
+                None => find_cluster(&*formation.prover, addr, None).await,
+            }
+        };
+        let mut round = Round::default();
+        for (addr, found) in
+            formation.endpoints.iter().zip(join_all(formation.endpoints.iter().map(ask)).await)
+        {
+            match found {
+                Ok(FoundServer::Converting(directory)) => round.directories.push((addr, *directory)),
+                Ok(FoundServer::Member(_)) => round.running = Some(addr),
+                Ok(FoundServer::Waiting { .. }) => {}
+                Err(error) => round.missing.push(format!("{addr}: {error}")),
+            }
+        }
+        round
+    }
+
+    fn describe_wait(&self, missing: &[String]) -> String {
+        format!(
+            "all members of etcd to run raft-kv, to compare their data. Start one that has lost its data with an empty \
+             directory and all members in {0}. If one no longer exists, remove it in etcd and from {0} ({1})",
+            self.config.tuning.list_option,
+            missing.join("; ")
+        )
+    }
+
+    fn other_cluster(&self, addr: &str) -> StartError {
+        let why = format!(
+            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. Nothing was changed. If \
+             that one is empty or outdated, stop it, move its data away, and start all members with the list of all. Only \
+             if it has your data, move this directory away to join it"
+        );
+        StartError::data_dir(&self.config.data_dir, why)
+    }
+
+    /// The error for a directory whose data must go through a snapshot.
+    fn refusal(&self, why: &str) -> StartError {
+        let state = match self.folders.is_decided() {
+            true => format!("To use it again, delete the file `{ETCD}`, and give `{KEPT}` that name."),
+            false => "Nothing was changed.".to_owned(),
+        };
+        let why = format!(
+            "it contains the data of etcd, which can't be converted in place: {why}.\n\
+             {state} If that does not help, use a snapshot:\n  \
+             1. While etcd runs and no client writes: etcdctl snapshot save etcd.db\n  \
+             2. Stop all members, and move their data directories away.\n  \
+             3. On each, with the same file: etcdutl snapshot restore etcd.db --data-dir DIR --name NAME \
+             --initial-advertise-peer-urls URL --initial-cluster ALL_MEMBERS\n  \
+             4. Start raft-kv on all of them."
+        );
+        StartError::data_dir(&self.config.data_dir, why)
+    }
+}

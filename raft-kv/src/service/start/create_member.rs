@@ -1,0 +1,317 @@
+//! Writes and opens a member's data: of a new cluster, after a join, and after damage.
+
+use std::time::SystemTime;
+
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::{OpenedLog, RaftLog};
+use raft_kv_formats::messages::{JoinRequest, Joined, call};
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
+use raft_kv_net::{MemberConnection, check_listen_addr};
+use raft_kv_replica::replica::ReplicaIdentity;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{ClusterId, Member, MemberKind, MemberRecord, NodeId, SnapshotMeta};
+
+use crate::ca::external_signer::Signer;
+use crate::ca::initial::initial_authority;
+use crate::ca::issue::LeafSigner;
+use crate::ca::readmit::ReadmissionToken;
+use crate::ca::tokens::cluster_token_record;
+use crate::member::client_endpoint::ClientEndpoint;
+use crate::member::config::{Config, Tuning, log_options, state_options, validate_config};
+use crate::member::context::random;
+use crate::member::disk::data_dir::{DataDir, create_log, log_files, save_credentials};
+use crate::member::disk::disk_monitor::DiskMonitor;
+use crate::member::disk::keystore::Keystore;
+use crate::member::network::addresses::client_url;
+use crate::member::start_error::StartError;
+use crate::recovery::damage;
+use crate::runtime::RuntimeParts;
+use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
+
+/// A new member, which has no data yet. While this value exists, no other process can put data into
+/// its directory.
+pub(crate) struct NewMember {
+    pub(crate) config: Config,
+    /// Its advertised address.
+    pub(crate) addr: String,
+    /// See [`NodeConfig::is_addr_set`].
+    pub(crate) is_addr_set: bool,
+    pub(crate) client_endpoint: ClientEndpoint,
+    pub(crate) signer: Option<Signer>,
+    pub(crate) dir: DataDir,
+}
+
+/// A cluster whose state exists, but whose first member is not complete yet.
+pub(crate) struct NewCluster {
+    pub(crate) state: StateDb,
+    pub(crate) keyring: Keyring,
+    pub(crate) identity: log::LogIdentity,
+    credentials: Credentials,
+}
+
+impl NewCluster {
+    /// Creates the state, which can then be filled.
+    pub(crate) async fn begin(
+        config: &Config,
+        dir: &DataDir,
+        member: MemberRecord,
+        token: Option<&ClusterToken>,
+        voters: usize,
+    ) -> Result<Self, StartError> {
+        let cluster = ClusterId(random());
+        let identity = log::LogIdentity { cluster, node: member.id };
+        let keyring = Keyring::generate();
+        let authority = initial_authority(config, cluster, &keyring)?;
+        let external = config.external_signer.as_ref().map(Signer::new).transpose()?;
+        let roots = [authority.root.clone()];
+        let signer = LeafSigner {
+            keyring: &keyring,
+            external: external.as_ref(),
+            validity: config.tuning.leaf_validity,
+        };
+        let (credentials, node) =
+            signer.first_member(&authority, &roots, (cluster, &[]), &member, NodeKey::generate()).await?;
+        let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
+        let voters = voters as u64;
+        dir.begin_data()?;
+        let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
+        StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
+        Ok(Self { state, keyring, identity, credentials })
+    }
+
+    /// Writes the other files of the first member.
+    pub(crate) fn complete(
+        self,
+        tuning: &Tuning,
+        dir: &DataDir,
+        node: &NodeConfig,
+    ) -> Result<Keystore, StartError> {
+        let Self { state, keyring, identity, credentials } = self;
+        create_log(dir.path(), tuning, identity, state.view(raft_kv_store::read::applied)?)?;
+        drop(state);
+        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
+        save_credentials(dir, &keystore, &credentials)?;
+        dir.write_config(node)?;
+        Ok(keystore)
+    }
+}
+
+impl NewMember {
+    /// Checks everything that can be checked before there is a cluster. Writes nothing that would
+    /// prevent a second attempt.
+    pub(crate) fn prepare(mut config: Config) -> Result<Self, StartError> {
+        if config.kind == Some(MemberKind::Witness) {
+            config.tuning = config.tuning.for_witness();
+        }
+        let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
+        let addr = validate_config(&config)?;
+        let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
+        let dir = DataDir::open(&config.data_dir, true)?;
+        dir.ensure_vacant()?;
+        check_listen_addr(config.listen_addr)?;
+        let is_addr_set = config.advertise_addr.is_some();
+        Ok(Self { config, addr, is_addr_set, client_endpoint, signer, dir })
+    }
+
+    /// Asks the cluster that `connecting` leads to, and that accepts `prover`, to add this member.
+    /// Returns the response and the member's key.
+    pub(crate) async fn ask_to_join(
+        &self,
+        prover: &dyn Prover,
+        connecting: impl Future<Output = Result<MemberConnection, Error>>,
+    ) -> Result<(NodeKey, Joined), StartError> {
+        let key = NodeKey::generate();
+        let request = |session: &_| {
+            call::Join(JoinRequest {
+                secret: prover.secret().into(),
+                request: key.request().into(),
+                name: self.config.name.clone(),
+                addr: self.addr.clone(),
+                client_url: self.client_endpoint.url(),
+                kind: self.config.kind,
+                unlock_proof: self.config.unlock_key.as_ref().map(|key| key.prove(session)),
+            })
+        };
+        let joined = send_with_proof(connecting, request, JOIN_TIMEOUT).await?;
+        Ok((key, joined))
+    }
+
+    /// The content of its file `node`, as long as it knows no other members.
+    pub(crate) fn node_config(&self, cluster: ClusterId, node: NodeId) -> NodeConfig {
+        NodeConfig {
+            cluster,
+            node,
+            name: self.config.name.clone(),
+            listen_addr: self.config.listen_addr,
+            advertise_addr: self.addr.clone(),
+            is_addr_set: self.is_addr_set,
+            client: self.client_endpoint.addresses.clone(),
+            members: vec![(node, self.addr.clone())],
+            is_provisional: false,
+            distrusts_token: false,
+        }
+    }
+
+    /// Writes the data of a new cluster's first member. The cluster knows `token`, and accepts changes
+    /// when it has this number of `voters`.
+    pub(crate) async fn create_cluster(
+        &self,
+        token: Option<&ClusterToken>,
+        voters: usize,
+    ) -> Result<(NodeConfig, Keystore), StartError> {
+        let Self { config, dir, .. } = self;
+        if config.no_create {
+            let why = "it is empty, and --no-create forbids a new cluster; check the path and its volume, or add \
+                       --join and a token to join the existing cluster";
+            return Err(StartError::data_dir(dir.path(), why));
+        }
+        if config.kind.is_some() {
+            let why =
+                "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
+            return Err(Rejection::invalid("kind of member", why).into());
+        }
+        let client_url = self.client_endpoint.url();
+        let member = MemberRecord {
+            id: NodeId(random()),
+            name: config.name.clone(),
+            addr: self.addr.clone(),
+            client_url,
+        };
+        let begun = NewCluster::begin(config, dir, member, token, voters).await?;
+        let node_config = self.node_config(begun.identity.cluster, begun.identity.node);
+        let keystore = begun.complete(&config.tuning, dir, &node_config)?;
+        Ok((node_config, keystore))
+    }
+
+    /// Without this member's own address: it can't join through itself.
+    pub(crate) fn other_endpoints(&self, endpoints: &[String]) -> Vec<String> {
+        endpoints.iter().filter(|endpoint| **endpoint != self.addr).cloned().collect()
+    }
+}
+
+/// Stores the response to a join: the credentials, an empty log, and last the file `node`, which
+/// completes the member. That file gets the name and the addresses of `settings`.
+pub(crate) fn store_joined_member(
+    dir: &DataDir,
+    tuning: &Tuning,
+    key: &NodeKey,
+    joined: Joined,
+    settings: NodeConfig,
+) -> Result<(NodeConfig, Keystore), StartError> {
+    let credentials = Credentials::new(key, &joined.chain, &joined.roots);
+    credentials.check()?;
+    let keystore = Keystore::create(dir.path(), joined.keys, &credentials.key)?;
+    save_credentials(dir, &keystore, &credentials)?;
+    let identity = log::LogIdentity { cluster: joined.cluster, node: joined.node };
+    create_log(dir.path(), tuning, identity, SnapshotMeta::default())?;
+    let addr_of = |member: &Member| (member.record.id, member.record.addr.clone());
+    let members = joined.members.iter().map(addr_of).collect();
+    let node_config = NodeConfig { cluster: joined.cluster, node: joined.node, members, ..settings };
+    dir.write_config(&node_config)?;
+    Ok((node_config, keystore))
+}
+
+/// Opens the state and the log. If they are damaged, or end before the last entry that this member
+/// acknowledged, they must not be used: the member rejoins under a new ID, through the members that
+/// it knows or those at `endpoints`. They must accept its certificate, or it needs the token.
+pub(crate) async fn open_parts(
+    dir: &DataDir,
+    node: NodeConfig,
+    tuning: &Tuning,
+    mut credentials: Credentials,
+    keystore: Keystore,
+    endpoints: &[String],
+    token: Option<&ReadmissionToken>,
+) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
+    match open_disk(dir, &node, tuning) {
+        Ok(parts) => Ok((parts, node, keystore)),
+        Err(StartError::Storage(damage)) if damage.is_damage() => {
+            damage::log_damage(dir, &damage);
+            if let Some(token) = token
+                && token.is_needed(&credentials).await
+            {
+                credentials = token.request(&credentials, &keystore.next_key(&credentials.key)?).await?;
+            }
+            Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints)).await
+        }
+        Err(other) => Err(other),
+    }
+}
+
+fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<RuntimeParts, StartError> {
+    if let Some(damage) = damage::recorded_damage(dir.path()) {
+        return Err(damage.into());
+    }
+    // A background task reports a disk that can't be measured.
+    let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
+    let mut options = state_options(tuning);
+    let mut log_retention = tuning.log_retention;
+    if let Some(disk) = disk {
+        options = disk.limit_state(options);
+        log_retention = disk.limit_log(log_retention);
+    }
+    // Clients and threads may use the disk for a short time after the node has ended.
+    let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
+    let files = log_files(dir.path())?.with_lock(dir.lock());
+    let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
+    let is_witness = applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
+    let tuning = &if is_witness { tuning.for_witness() } else { tuning.clone() };
+    let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
+    let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
+        OpenedLog::Ready { log, writer, .. } => (log, writer),
+        OpenedLog::Incomplete { marker, end } => {
+            let folder = dir.join("log").display().to_string();
+            return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
+        }
+    };
+    let identity = ReplicaIdentity {
+        me: node.node,
+        boot: random(),
+        run: log.run(),
+        seed: random(),
+        election_timeout: tuning.election_timeout,
+    };
+    let folder = dir.path().to_path_buf();
+    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
+}
+
+async fn rejoin(
+    dir: &DataDir,
+    node: NodeConfig,
+    tuning: &Tuning,
+    credentials: Credentials,
+    damage: StorageFailure,
+    endpoints: &[String],
+) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
+    let endpoints = node.others(endpoints);
+    if endpoints.is_empty() {
+        return Err(damage::no_other_member(damage));
+    }
+    let key = NodeKey::generate();
+    credentials
+        .check_date(SystemTime::now(), "readmit it with a token: `raft-kv start --token-file FILE`")?;
+    let request = call::Rejoin {
+        request: key.request().into(),
+        name: node.name.clone(),
+        addr: node.advertise_addr.clone(),
+        client_url: client_url(node.client.as_ref()),
+    };
+    let ask = || async {
+        let connecting = MemberConnection::to_manager(&endpoints, &credentials);
+        Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
+    };
+    let joined = damage::retry(ask).await?;
+    damage::keep_damaged_files(dir, &damage)?;
+    dir.clear()?;
+    let old = node.node;
+    let (node_config, keystore) = store_joined_member(dir, tuning, &key, joined, node)?;
+    tracing::warn!(
+        %old, new = %node_config.node,
+        "rejoined with a new id; the other members will send the state"
+    );
+    let credentials = keystore.load()?;
+    open_parts(dir, node_config, tuning, credentials, keystore, &endpoints, None).await
+}

@@ -1,0 +1,276 @@
+//! Answers the other members of a list while none of them has data. `form_cluster.rs` says why.
+//!
+//! The listener has credentials that no node trusts, because there is no cluster yet. It accepts
+//! only requests that prove the cluster token or come from a peer, and its responses contain no secret.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_formats::etcd_directory::EtcdDirectory;
+use raft_kv_formats::messages::{Request, Response, WaitingMember};
+use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
+use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic};
+use raft_kv_types::Header;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::log_limit::LogLimit;
+use tokio::task::JoinSet;
+
+use crate::service::connection::send_response;
+
+/// How long an announcement counts. Members repeat it several times in this time, so one that has
+/// stopped does not count for long.
+const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
+/// How long to wait until the port is free after the listener was closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// When each member of the list last announced that it has no data, and whether it can create a cluster, by position.
+struct Announcements(Vec<Option<(Instant, bool)>>);
+
+impl Announcements {
+    fn add(&mut self, position: u64, can_create: bool, now: Instant) {
+        let member = usize::try_from(position).ok().and_then(|position| self.0.get_mut(position));
+        if let Some(last) = member {
+            *last = Some((now, can_create));
+        }
+    }
+
+    /// The positions of the other members whose announcement is missing or too old.
+    fn missing(&self, own: Option<usize>, now: Instant) -> Vec<usize> {
+        if crate::mutation!(CreateWithoutOthers) {
+            return Vec::new();
+        }
+        let is_recent =
+            |(at, _): &(Instant, bool)| now.saturating_duration_since(*at) < ANNOUNCEMENT_VALIDITY;
+        let is_missing = |position: &usize| !self.0[*position].as_ref().is_some_and(is_recent);
+        (0..self.0.len()).filter(|position| Some(*position) != own).filter(is_missing).collect()
+    }
+
+    /// Whether no member before the position `own` can create a cluster, and none is missing.
+    fn leave_creation_to(&self, own: usize, now: Instant) -> bool {
+        let is_first =
+            self.0.iter().take(own).all(|earlier| earlier.is_some_and(|(_, can_create)| !can_create));
+        is_first && self.missing(Some(own), now).is_empty()
+    }
+}
+
+/// What a member was started with that waits for its cluster.
+pub(crate) struct Formation {
+    pub(crate) prover: Box<dyn Prover>,
+    pub(crate) endpoints: Vec<String>,
+    /// The position of this member among them, if it takes part in creating a cluster.
+    pub(crate) own: Option<usize>,
+    /// Whether it is an ordinary voter.
+    pub(crate) can_create: bool,
+    /// See [`Tuning::list_option`](crate::Tuning::list_option).
+    pub(crate) list_option: &'static str,
+    /// The data of etcd that it converts. It then announces nothing.
+    pub(crate) converting: Mutex<Option<EtcdDirectory>>,
+}
+
+impl Formation {
+    /// Without a token, only the addresses of the list are trusted.
+    fn has_token(&self) -> bool {
+        !self.prover.secret().is_empty()
+    }
+}
+
+/// What the listener knows.
+struct FormingMembers {
+    formation: Arc<Formation>,
+    announcements: Mutex<Announcements>,
+}
+
+/// The listener of a member that waits for its cluster.
+pub(crate) struct FormingListener {
+    endpoint: Endpoint,
+    members: Arc<FormingMembers>,
+    /// Ends when this value is dropped.
+    task: JoinSet<()>,
+}
+
+impl FormingListener {
+    pub(crate) fn open(listen: SocketAddr, formation: Arc<Formation>) -> Result<Self, Error> {
+        let endpoint = Endpoint::bind(listen, LiveTrust::untrusted()?)?;
+        let announcements = Mutex::new(Announcements(vec![None; formation.endpoints.len()]));
+        let members = Arc::new(FormingMembers { formation, announcements });
+        let mut task = JoinSet::new();
+        task.spawn(log_panic("forming-listener", serve(endpoint.clone(), members.clone())));
+        Ok(Self { endpoint, members, task })
+    }
+
+    /// The positions of the other members that have not announced recently that they have no data.
+    pub(crate) fn missing(&self) -> Vec<usize> {
+        self.members.announcements.lock().missing(self.members.formation.own, Instant::now())
+    }
+
+    /// Whether it is up to this member to create the cluster, as far as the list is concerned.
+    pub(crate) fn is_creator(&self) -> bool {
+        let Formation { own, can_create, .. } = *self.members.formation;
+        let announcements = self.members.announcements.lock();
+        can_create && own.is_some_and(|own| announcements.leave_creation_to(own, Instant::now()))
+    }
+
+    /// The addresses of members that may have lost this one, and look for it.
+    pub(crate) fn callers(&self) -> Vec<SocketAddr> {
+        if !self.members.formation.has_token() || crate::mutation!(CreateWithoutListening) {
+            Vec::new()
+        } else {
+            self.endpoint.peer_callers()
+        }
+    }
+
+    /// Lets the member at `addr` know that this one counts on it.
+    pub(crate) async fn call(&self, addr: &str) {
+        self.endpoint.call_as_peer(addr).await;
+    }
+
+    /// Closes the listener and waits until its port is free.
+    pub(crate) async fn close(mut self) {
+        let listen = self.endpoint.local_addr();
+        self.endpoint.close().await;
+        self.task.shutdown().await;
+        drop(self.endpoint);
+        let freed = async {
+            while check_listen_addr(listen).is_err() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        // If the port stays in use, the member can't start and says why.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, freed).await;
+    }
+}
+
+async fn serve(endpoint: Endpoint, members: Arc<FormingMembers>) {
+    let mut connections = JoinSet::new();
+    while let Some(accepted) = endpoint.accept().await {
+        // Other protocols need a certificate, which no node has from this root.
+        if let AcceptedConnection::Join(connection) = accepted {
+            connections.spawn(serve_connection(members.clone(), connection));
+        }
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+async fn serve_connection(members: Arc<FormingMembers>, connection: JoinConn) {
+    let from = connection.remote_addr().ip();
+    let session = connection.session_id();
+    while let Some(mut stream) = connection.next_stream().await {
+        let answered = match stream.recv().await {
+            Ok(Some(frame)) => members.answer(from, &session, frame, Instant::now()).await,
+            Ok(None) => continue,
+            Err(error) => Err(error),
+        };
+        send_response(&mut stream, answered.map(|response| (Header::default(), response))).await;
+    }
+}
+
+impl FormingMembers {
+    async fn answer(
+        &self,
+        from: IpAddr,
+        session: &TlsSessionId,
+        frame: Bytes,
+        now: Instant,
+    ) -> Result<Response, Error> {
+        let Formation { prover, endpoints: own_list, .. } = &*self.formation;
+        let Ok(Request::FindCluster { proof, new_member }) = Request::from_bytes(frame) else {
+            return Err(Error::NotDone(NotDone::NoState));
+        };
+        prover
+            .verify_node(TokenClaim::Node, session, &proof)
+            .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+        let formation = self.formation.clone();
+        let verified =
+            tokio::task::spawn_blocking(move || formation.prover.verify_source(from, &proof)).await;
+        verified
+            .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?
+            .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+        if let Some(directory) = self.formation.converting.lock().clone() {
+            return Ok(Response::Converting {
+                proof: prover.prove(TokenClaim::Member, session),
+                directory: directory.into(),
+            });
+        }
+        let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
+            return Ok(Response::NoCluster { same_endpoints: true });
+        };
+        let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
+        if same_endpoints {
+            self.announcements.lock().add(position, can_create, now);
+        } else {
+            self.report_other_list(from);
+        }
+        Ok(Response::NoCluster { same_endpoints })
+    }
+
+    fn report_other_list(&self, from: IpAddr) {
+        static OTHER_LIST: LogLimit = LogLimit::new();
+        if let Some(omitted) = OTHER_LIST.admit() {
+            tracing::warn!(
+                %from, omitted, own = self.formation.endpoints.join(","),
+                "a new member has another list of addresses in {}, so no cluster is created; give all \
+                 members the same list in the same order", self.formation.list_option
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_net::pki::ClusterToken;
+
+    use super::*;
+
+    /// Whether a cluster may be created. Each announcement is a position in the list of three and its
+    /// time in seconds. This member is the first.
+    fn may_create(announced: &[(u64, u64)], now: u64) -> bool {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut announcements = Announcements(vec![None; 3]);
+        announced.iter().for_each(|(position, seconds)| announcements.add(*position, true, at(*seconds)));
+        announcements.leave_creation_to(0, at(now))
+    }
+
+    #[test]
+    fn every_other_member_must_have_announced_recently() {
+        assert!(!may_create(&[], 0));
+        assert!(!may_create(&[(1, 0)], 0));
+        assert!(!may_create(&[(0, 0), (1, 0), (1, 1)], 1), "a member does not count for others");
+        assert!(!may_create(&[(1, 0), (3, 0), (u64::MAX, 0)], 0), "they are not in the list");
+        assert!(may_create(&[(1, 0), (2, 4)], 4));
+        assert!(!may_create(&[(1, 0), (2, 4)], 5), "the first may have got data in the meantime");
+        assert!(may_create(&[(1, 0), (2, 4), (1, 5)], 6));
+    }
+
+    /// The other member would stop, and have to be started again after the wrong token is corrected.
+    #[tokio::test]
+    async fn another_token_does_not_end_the_wait_of_others() {
+        let prover = Box::new(ClusterToken::generate().secret());
+        let members = FormingMembers {
+            formation: Arc::new(Formation {
+                prover,
+                endpoints: Vec::new(),
+                own: None,
+                can_create: true,
+                list_option: "",
+                converting: Mutex::default(),
+            }),
+            announcements: Mutex::new(Announcements(Vec::new())),
+        };
+        let session = TlsSessionId([7; 32]);
+        let proof = ClusterToken::generate().secret().prove(TokenClaim::Node, &session);
+        let request = Request::FindCluster { proof, new_member: None }.to_bytes();
+        let answered = members.answer([127, 0, 0, 1].into(), &session, request, Instant::now()).await;
+        assert!(matches!(answered, Err(Error::NotDone(_))), "{answered:?}");
+    }
+
+    #[test]
+    fn creating_a_cluster_without_the_others_is_detected() {
+        let bug = Some(crate::mutation::CreateWithoutOthers);
+        assert!(crate::mutation::with(bug, || may_create(&[(1, 0)], 0)));
+    }
+}

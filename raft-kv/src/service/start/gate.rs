@@ -1,0 +1,335 @@
+//! What the first member of a cluster must pass, whether it was created, restored, converted or recovered.
+//!
+//! **Property:** of the clusters that the same members begin, one at most keeps accepting changes.
+//!
+//! 1. With a list of members, a cluster accepts no change until a majority of them have joined. Each of them belongs to
+//!    one cluster. A recovery is exempt, because its purpose is to do without them.
+//! 2. A member that waits for them stops if one earlier in the list has another cluster.
+//! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its address. That cluster
+//!    still counts on it. Anyone can make such calls, so this holds only in its first minute, and not after a theft.
+//!
+//! Rule 3 does not find members that are down or cut off. Only `Config::no_create` covers those.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{ClusterToken, Keyring, MemberToken};
+use raft_kv_net::{Endpoint, write_private};
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+use raft_kv_store::{StateStore, StateView, read};
+use raft_kv_types::CLUSTER_TOKEN_ID;
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+
+use super::etcd_folders::MEMBERS_FILE;
+use super::form_cluster::PAUSE;
+use super::wait_log::WaitLog;
+use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
+use crate::member::config::Tuning;
+use crate::member::context::MemberContext;
+use crate::member::disk::files::remove_file;
+use crate::member::start_error::StartError;
+use crate::mutation;
+use crate::runtime::RuntimeParts;
+use crate::service::node::Node;
+
+/// How long rule 3 holds.
+const FIRST_MINUTE: Duration = Duration::from_secs(60);
+/// Exists until the member has run that long at a time, or is no longer alone.
+const FIRST_MINUTE_FILE: &str = "first-minute";
+/// Says why rule 3 has stopped the member.
+const SECOND_CLUSTER_FILE: &str = "second-cluster";
+
+/// The list of members that a member was started with.
+#[derive(Clone, Default)]
+pub(crate) struct MemberList {
+    /// Without its own address.
+    pub(crate) others: Vec<String>,
+    /// How many of them come before that.
+    pub(crate) earlier: usize,
+}
+
+/// The rules for one start of a member.
+pub(crate) struct Gate {
+    list: MemberList,
+    /// The cluster token, or one that no cluster knows.
+    token: ClusterToken,
+    /// Whether rule 3 holds.
+    heeds_callers: bool,
+}
+
+impl Gate {
+    /// Does all that comes before the member's threads start.
+    pub(crate) fn enter(
+        RuntimeParts { state, log, folder, .. }: &RuntimeParts,
+        node: &NodeConfig,
+        keyring: &Keyring,
+        token: Option<&str>,
+        list: MemberList,
+        Tuning { list_option, .. }: &Tuning,
+    ) -> Result<Self, StartError> {
+        if let Ok(why) = fs::read_to_string(folder.join(SECOND_CLUSTER_FILE)) {
+            return Err(StartError::data_dir(folder, why));
+        }
+        let mut gate = Self { list, token: ClusterToken::generate(), heeds_callers: false };
+        if !state.view(is_alone)? {
+            remove_file(&folder.join(FIRST_MINUTE_FILE))?;
+            return Ok(gate);
+        }
+        let others = gate.list.others.len();
+        let token = token.map(str::parse::<MemberToken>);
+        if state.view(read::forming)?.is_some() && state.view(read::epoch)? > 1 {
+            // A restore knows neither the token nor the list.
+            match token.clone().transpose()? {
+                Some(MemberToken::Cluster(token)) if !node.distrusts_token => {
+                    raft_kv_store::add_token(state, cluster_token_record(&token, keyring))?;
+                }
+                Some(token)
+                    if others > 0 && !state.view(|view| belongs_to_cluster(&token, view, keyring))? =>
+                {
+                    return Err(old_token(node, list_option).into());
+                }
+                _ => {}
+            }
+            raft_kv_store::await_members(state, voters_of_restored_cluster(others, list_option) as u64)?;
+        }
+        let token = token.and_then(Result::ok);
+        if others > 0 && state.view(|view| is_started_too_early(view, keyring, token.as_ref()))? {
+            let error = started_too_early(folder, list_option);
+            // Without a token, nothing proves that the others belong to another cluster.
+            if token.is_some() {
+                return Err(error);
+            }
+            tracing::warn!("{error}");
+        }
+        if let Some(MemberToken::Cluster(token)) = token {
+            gate.token = token;
+        }
+        let follows_theft = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
+        if !follows_theft && state.view(read::forming)?.is_none() {
+            if log.is_first_run() {
+                write_private(&folder.join(FIRST_MINUTE_FILE), b"")?;
+            }
+            gate.heeds_callers = folder.join(FIRST_MINUTE_FILE).exists();
+        }
+        Ok(gate)
+    }
+
+    /// Waits until the running member may serve.
+    pub(crate) async fn pass(self, node: &mut Node) -> Result<(), StartError> {
+        if self.heeds_callers && !mutation!(IgnoreCallers) {
+            let watch =
+                watch_callers(node.service.member.clone(), node.endpoint.clone(), node.data_dir().into());
+            let file = node.data_dir().join(FIRST_MINUTE_FILE);
+            node.tasks.once("second-cluster", async move {
+                _ = tokio::time::timeout(FIRST_MINUTE, watch).await;
+                if let Err(error) = remove_file(&file) {
+                    tracing::warn!(%error, "the next start will take this cluster for a new one");
+                }
+            });
+        }
+        tokio::select! {
+            biased;
+            formed = wait_until_formed(node) => formed?,
+            rival = self.find_rival(node) => return Err(rival),
+        }
+        Ok(remove_file(&node.data_dir().join(MEMBERS_FILE))?)
+    }
+
+    /// Rule 2. Completes only if it applies.
+    async fn find_rival(&self, node: &Node) -> StartError {
+        let mut unknown: Vec<_> = self.list.others.iter().enumerate().collect();
+        loop {
+            let asked = unknown.iter().map(|(_, addr)| is_other_cluster(&node.endpoint, addr, &self.token));
+            let answers = join_all(asked).await;
+            for ((position, addr), is_other) in std::mem::take(&mut unknown).into_iter().zip(answers) {
+                let why = |advice: &str| {
+                    format!(
+                        "this member has begun a cluster, but {addr} belongs to another one. Restore on one member only: \
+                         {advice}. If {addr} is a member of the old cluster or of an empty one, stop it, empty its \
+                         directory, and give it the complete list of members"
+                    )
+                };
+                let join = "check that the other cluster has your data, and move the data directory of this member away; it then joins";
+                match is_other {
+                    true if position < self.list.earlier => {
+                        return StartError::data_dir(node.data_dir(), why(join));
+                    }
+                    true => tracing::error!(
+                        "{}",
+                        why(&format!("if {addr} accepts writes, {join}; otherwise, empty that one"))
+                    ),
+                    false => unknown.push((position, addr)),
+                }
+            }
+            tokio::time::sleep(2 * PAUSE).await;
+        }
+    }
+}
+
+fn is_alone(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    Ok(read::holds_state(view)? && read::joined_members(view)? == 1)
+}
+
+fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
+    let what = if node.distrusts_token { "a thief may know it" } else { "it belongs to the old cluster" };
+    let why = format!(
+        "this member was restored, and does not take it, because {what}. Start the member without {list_option}, run \
+         `raft-kv token rotate cluster --out FILE`, and give that file to all members"
+    );
+    Rejection::invalid("token", why)
+}
+
+fn started_too_early(data_dir: &Path, list_option: &str) -> StartError {
+    let dir = data_dir.display();
+    let why = format!(
+        "this member has a cluster of its own, because it was started before {list_option} listed others. To join \
+         them, move its data away and start it again: `mv {dir} {dir}.old`. To keep its data instead, start it \
+         without {list_option}"
+    );
+    StartError::data_dir(data_dir, why)
+}
+
+/// Rule 3.
+async fn watch_callers(member: Arc<MemberContext>, endpoint: Endpoint, data_dir: PathBuf) {
+    // A restore or a recovery replaces a cluster, of which a minority may be left.
+    let needs_quorum = member.read(read::epoch) != Ok(1);
+    let unknown = ClusterToken::generate();
+    let is_rival = async |addr: String| match needs_quorum {
+        true => is_other_cluster(&endpoint, &addr, &unknown).await.then_some(addr),
+        false => is_stranger(&endpoint, &addr).await.then_some(addr),
+    };
+    loop {
+        let callers = endpoint.peer_callers();
+        let rival = join_all(callers.into_iter().map(|addr| is_rival(addr.to_string())))
+            .await
+            .into_iter()
+            .flatten()
+            .next();
+        if member.read(is_alone) == Ok(false) {
+            return;
+        }
+        if let Some(addr) = rival {
+            let file = data_dir.join(SECOND_CLUSTER_FILE);
+            let why = format!(
+                "{}. To keep this cluster instead, stop the other one and delete {}",
+                called_by(&addr),
+                file.display()
+            );
+            if let Err(error) = write_private(&file, why.as_bytes()) {
+                tracing::error!(%error, "failed to record why this member must not start again");
+            }
+            return member.runtime.fail(Error::Stopped(why));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn called_by(addr: &str) -> String {
+    format!(
+        "this member has begun a second cluster: {addr} belongs to another one, which has a member at this address. To \
+         return to that cluster, remove this member there and add it again. Then start it with an empty data \
+         directory and the list of all members"
+    )
+}
+
+/// Whether a server at `addr` responds, and is no member of this cluster.
+async fn is_stranger(endpoint: &Endpoint, addr: &str) -> bool {
+    matches!(endpoint.connect_to(addr, None).await, Err(Error::Rejected(_)))
+}
+
+/// Whether the server at `addr` belongs to another cluster, which knows the token or has a quorum.
+async fn is_other_cluster(endpoint: &Endpoint, addr: &str, token: &ClusterToken) -> bool {
+    // It may join in between.
+    is_stranger(endpoint, addr).await
+        && matches!(
+            find_cluster(&token.secret(), addr, None).await,
+            Ok(FoundServer::Member(_)) | Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))
+        )
+        && is_stranger(endpoint, addr).await
+}
+
+/// A majority of a list with this many `others`.
+fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
+    if others == 0 || mutation!(ServeRestoredAlone) {
+        return 1;
+    }
+    tracing::info!(
+        "the restored cluster waits for a majority of the members in {list_option}; start them with empty data \
+         directories, or start this member without that option, before any has joined, to let it serve alone"
+    );
+    others.div_ceil(2) + 1
+}
+
+/// Whether the state is that of a cluster that never had another member, and that none can join with the
+/// token.
+fn is_started_too_early(
+    view: &dyn StateView,
+    keyring: &Keyring,
+    token: Option<&MemberToken>,
+) -> Result<bool, StorageFailure> {
+    if read::had_other_members(view)? {
+        return Ok(false);
+    }
+    Ok(match token {
+        Some(token) => !belongs_to_cluster(token, view, keyring)?,
+        // It is the one that the others should join.
+        None if read::epoch(view)? > 1 || read::forming(view)?.is_some() => false,
+        None => read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
+    })
+}
+
+/// The number of voters and standbys with which a new cluster accepts changes: the first member, and a majority of
+/// the others. `members` is the length of the list.
+pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
+    if members < 2 { 1 } else { (members - 1) / 2 + 2 }
+}
+
+/// Waits until the cluster accepts changes, if this member knows that it is a new one. If that never
+/// happens, the operator notices it before there is any data.
+async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
+    let member = &node.service.member;
+    let formed = async {
+        let mut log = WaitLog::new();
+        while let Ok(Some(voters)) = member.read(read::forming) {
+            log.write(|| format!("more members: the new cluster accepts changes when it has {voters}"));
+            tokio::time::sleep(PAUSE / 10).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = formed => Ok(()),
+        error = node.stopped() => Err(error.into()),
+    }
+}
+
+/// Waits until the cluster accepts changes.
+pub(crate) async fn wait_for_voters(member: &MemberContext, timeout: Duration) -> Result<(), Error> {
+    let formed = async {
+        while !member.accepts_changes() {
+            tokio::time::sleep(PAUSE / 10).await;
+        }
+    };
+    tokio::time::timeout(timeout, formed).await.map_err(|_| {
+        let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
+                   them with empty data directories";
+        Error::NotDone(NotDone::Unreachable(why.into()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_clusters_of_the_same_members_never_have_enough_voters() {
+        for members in 2..=15 {
+            let others = voters_of_new_cluster(members) - 1;
+            assert!(2 * others > members - 1 && others < members, "{members}");
+        }
+        assert_eq!(voters_of_new_cluster(1), 1);
+    }
+}

@@ -1,0 +1,12 @@
+//! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` has the order.
+
+pub(crate) mod convert;
+pub(crate) mod create_member;
+pub(crate) mod etcd_folders;
+pub(crate) mod form_cluster;
+pub(crate) mod forming_listener;
+pub(crate) mod from_etcd;
+pub(super) mod gate;
+pub(super) mod restored_member;
+pub(crate) mod start_node;
+pub(crate) mod wait_log;

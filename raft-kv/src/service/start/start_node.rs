@@ -1,0 +1,546 @@
+//! Starts a member: creates a cluster, joins one, or opens an existing data directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use raft_kv_formats::messages::Joined;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
+use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_types::{MemberLabels, NodeStanding};
+use tokio::sync::mpsc;
+
+use super::create_member::{NewMember, open_parts, store_joined_member};
+use super::form_cluster::{find_own_endpoint, form_cluster, join_cluster};
+use super::gate::{Gate, MemberList, voters_of_new_cluster};
+use super::restored_member;
+use crate::backup::state_copy::StateCopies;
+use crate::ca::external_signer::Signer;
+use crate::ca::issue::Ca;
+use crate::ca::join_rate_limit::JoinRateLimiter;
+use crate::ca::readmit::ReadmissionToken;
+use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
+use crate::ca::unknown_peer::vouch;
+use crate::limits;
+use crate::member::client_endpoint::ClientEndpoint;
+use crate::member::config::{Config, Overrides, Peers, Readmission, Tuning, UnlockMode};
+use crate::member::context::MemberContext;
+use crate::member::disk::data_dir::{DataDir, holds_member, read_config_from};
+use crate::member::disk::disk_alarm::DiskAlarm;
+use crate::member::disk::disk_monitor::DiskMonitor;
+use crate::member::disk::keystore::Keystore;
+use crate::member::disk::metadata_copies;
+use crate::member::disk::reclaim::ReclaimTask;
+use crate::member::disk::unlock::open_keystore;
+use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult, TaskRegistry};
+use crate::member::health::freshness::Freshness;
+use crate::member::health::leader_log::LeaderLogger;
+use crate::member::health::task_health::TaskError;
+use crate::member::network::addresses::advertised;
+use crate::member::network::compare_data::{CompareTask, HASH_TIMEOUT};
+use crate::member::network::find_members::find_members;
+use crate::member::network::membership;
+use crate::member::network::membership::AddressUpdater;
+use crate::member::network::other_members::OtherMembers;
+use crate::member::network::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
+use crate::member::network::transport;
+use crate::member::network::transport::MemberTransport;
+use crate::member::start_error::StartError;
+use crate::recovery::{damage, scrub};
+use crate::runtime::{NodeRuntime, PeerRuntime};
+use crate::service::access::audit::AuditLog;
+use crate::service::access::auth::AccessControl;
+use crate::service::access::costly_writes::CostlyWrites;
+use crate::service::access::rate_limits::TenantRates;
+use crate::service::access::request_queue::RequestQueue;
+use crate::service::context::Service;
+use crate::service::handlers::point_space::PointSpaceTask;
+use crate::service::handlers::quota;
+use crate::service::handlers::retention::RetentionTask;
+use crate::service::handlers::rollback_points;
+use crate::service::node::Node;
+use crate::service::server;
+use raft_kv_remote::find_cluster::connect_with_token;
+
+/// What a member was started with.
+struct Startup {
+    dir: DataDir,
+    tuning: Tuning,
+    client_endpoint: ClientEndpoint,
+    signer: Option<Signer>,
+    /// Addresses of other members, besides those that it remembers.
+    list: MemberList,
+    readmission: Option<Readmission>,
+    /// Replace the member's labels, unless there are none.
+    labels: MemberLabels,
+    peers: Option<Peers>,
+}
+
+impl Startup {
+    fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
+        let NewMember { config: Config { tuning, labels, peers, .. }, client_endpoint, signer, dir, .. } =
+            new;
+        Self { dir, tuning, client_endpoint, signer, list: MemberList::default(), readmission, labels, peers }
+    }
+}
+
+impl Node {
+    /// Starts a member. If the data directory holds one, it is opened again with the addresses in
+    /// `config`. Otherwise a new member joins the cluster given by [`Config::join`], or creates a
+    /// cluster. A process can therefore make the same call at each start.
+    ///
+    /// Members can be started in any order: while the cluster to join does not respond, this waits,
+    /// without a time limit. To give up, drop the future; another attempt is possible afterwards.
+    ///
+    /// Must be called within a tokio runtime.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use raft_kv::{Config, Node, Role};
+    ///
+    /// let config = Config::new("data/manager-1", "manager-1", "192.0.2.1:2380".parse()?);
+    /// let node = Node::start(config).await?;
+    /// let token = node.client().join_token(Role::Manager).await?;
+    ///
+    /// // In the process of another manager:
+    /// let config = Config::new("data/manager-2", "manager-2", "192.0.2.2:2380".parse()?);
+    /// let second = Node::start(config.join(token, ["192.0.2.1:2380"])).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`open`](Self::open), [`join`](Self::join) and [`create`](Self::create);
+    /// [`StartError::DataDir`] if the directory holds a member with another name.
+    pub async fn start(mut config: Config) -> Result<Self, StartError> {
+        if holds_member(&config.data_dir) {
+            if let Ok(stored) = read_config_from(&config.data_dir)
+                && stored.name != config.name
+                && !stored.is_provisional
+            {
+                let why = format!("it holds the member {}, not {}", stored.name, config.name);
+                return Err(StartError::data_dir(&config.data_dir, why));
+            }
+            let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
+            let overrides = Overrides {
+                name: Some(config.name),
+                listen_addr: Some(config.listen_addr),
+                advertise_addr: config.advertise_addr,
+                client_addr: Some(config.client_addr),
+                advertise_client_addr: config.advertise_client_addr,
+                client_url: config.client_url,
+                endpoints: endpoints.unwrap_or_default(),
+                readmission: token.map(|token| Readmission { token }),
+                external_signer: config.external_signer,
+                labels: config.labels,
+                peers: config.peers,
+                unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
+                ..Overrides::default()
+            };
+            return Self::open(&config.data_dir, overrides, config.tuning).await;
+        }
+        match config.join.take() {
+            Some(join) => Self::join_or_create(config, &join.token.0, &join.endpoints).await,
+            None => match config.peers.clone() {
+                Some(peers) => Self::start_with_peers(config, peers).await,
+                None => Self::create(config).await,
+            },
+        }
+    }
+
+    async fn start_with_peers(
+        config: Config,
+        Peers { members, certificates }: Peers,
+    ) -> Result<Self, StartError> {
+        let prover = PeerProver::read(certificates.as_ref())?;
+        if members.is_empty() {
+            // These connections are unauthenticated, so only the gate handles them.
+            let listening = config.tuning.listen_before_create;
+            let node = Self::create(config).await?;
+            return match tokio::time::timeout(listening, node.stopped()).await {
+                Ok(error) => Err(error.into()),
+                Err(_) => Ok(node),
+            };
+        }
+        let mut new = NewMember::prepare(config)?;
+        new.client_endpoint.close();
+        let joined = form_cluster(&new, Box::new(prover), &members).await?;
+        new.client_endpoint.reopen()?;
+        match joined {
+            Some((key, joined)) => Self::run_joined(new, &key, joined, None).await,
+            None => Self::run_first(new, None, voters_of_new_cluster(members.len())).await,
+        }
+    }
+
+    /// Joins the cluster of `token`, which may not respond yet. With a cluster token, it may not even
+    /// exist.
+    async fn join_or_create(
+        mut config: Config,
+        token: &str,
+        endpoints: &[String],
+    ) -> Result<Self, StartError> {
+        let readmission = Readmission::new(token);
+        let token: MemberToken = token.parse()?;
+        let is_addr_set = config.advertise_addr.is_some();
+        if !is_addr_set {
+            // With a cluster token, the member's position in the list matters.
+            let wait = matches!(token, MemberToken::Cluster(_));
+            config.advertise_addr = find_own_endpoint(config.listen_addr, endpoints, wait).await?;
+        }
+        let mut new = NewMember::prepare(config)?;
+        new.is_addr_set = is_addr_set;
+        new.client_endpoint.close();
+        let (joined, cluster_token) = match token {
+            MemberToken::Join(token) => (Some(join_cluster(&new, &token, endpoints).await?), None),
+            MemberToken::Cluster(token) => {
+                (form_cluster(&new, Box::new(token.secret()), endpoints).await?, Some(token))
+            }
+        };
+        new.client_endpoint.reopen()?;
+        match joined {
+            Some((key, joined)) => Self::run_joined(new, &key, joined, Some(readmission)).await,
+            None => {
+                let voters = voters_of_new_cluster(endpoints.len());
+                Self::run_first(new, cluster_token.as_ref(), voters).await
+            }
+        }
+    }
+
+    /// Creates a new cluster with this member alone, and runs it. Must be called within a tokio
+    /// runtime.
+    ///
+    /// # Errors
+    /// [`StartError`]. Nothing is left behind that would prevent a second attempt.
+    pub async fn create(config: Config) -> Result<Self, StartError> {
+        Self::run_first(NewMember::prepare(config)?, None, 1).await
+    }
+
+    async fn run_first(
+        new: NewMember,
+        token: Option<&ClusterToken>,
+        voters: usize,
+    ) -> Result<Self, StartError> {
+        let (node_config, keystore) = new.create_cluster(token, voters).await?;
+        Self::run(Startup::of_new_member(new, None), node_config, keystore).await
+    }
+
+    /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
+    /// runs the new member. It votes as soon as it has caught up.
+    ///
+    /// A new member with the name and the address of an existing one replaces it, if that one does
+    /// not respond.
+    ///
+    /// # Errors
+    /// [`StartError`]: the token is damaged or belongs to another cluster, another member has the
+    /// name or address, or no endpoint responds.
+    pub async fn join(config: Config, token: &str, endpoints: &[String]) -> Result<Self, StartError> {
+        let readmission = Readmission::new(token);
+        let token: MemberToken = token.parse()?;
+        let new = NewMember::prepare(config)?;
+        let endpoints = new.other_endpoints(endpoints);
+        let connecting = connect_with_token(&token, &endpoints);
+        let (key, joined) = new.ask_to_join(&token.secret(), connecting).await?;
+        Self::run_joined(new, &key, joined, Some(readmission)).await
+    }
+
+    async fn run_joined(
+        new: NewMember,
+        key: &NodeKey,
+        joined: Joined,
+        readmission: Option<Readmission>,
+    ) -> Result<Self, StartError> {
+        let settings = new.node_config(joined.cluster, joined.node);
+        new.dir.begin_data()?;
+        let (node_config, keystore) =
+            store_joined_member(&new.dir, &new.config.tuning, key, joined, settings)?;
+        Self::run(Startup::of_new_member(new, readmission), node_config, keystore).await
+    }
+
+    /// Restarts a member from its data directory.
+    ///
+    /// # Errors
+    /// [`StartError`]: the directory holds no member, is in use, unreadable, damaged or written by
+    /// a newer version; the certificate has expired; or the address is in use.
+    pub async fn open(data_dir: &Path, mut overrides: Overrides, tuning: Tuning) -> Result<Self, StartError> {
+        tuning.check()?;
+        raft_kv_store::validate_labels(&overrides.labels)?;
+        let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
+        let dir = DataDir::open(data_dir, false)?;
+        metadata_copies::restore_damaged(dir.path());
+        let mut node_config = dir.read_config()?;
+        dir.repair_modes()?;
+        metadata_copies::refresh(dir.path())?;
+        let keystore = open_keystore(dir.path(), &overrides.unlocking).await?;
+        keystore.restore_private_key(&keystore.load()?)?;
+        let before = node_config.advertise_addr.clone();
+        let has_default_addr = node_config.has_default_addr(overrides.listen_addr);
+        if let Some(listen) = overrides.listen_addr {
+            node_config.listen_addr = listen;
+        }
+        if has_default_addr || overrides.advertise_addr.is_some() {
+            let addr = match overrides.advertise_addr.clone() {
+                None => find_own_endpoint(node_config.listen_addr, &overrides.endpoints, false).await?,
+                set => set,
+            };
+            node_config.advertise_addr = advertised(node_config.listen_addr, addr.as_deref())?;
+            node_config.is_addr_set = overrides.advertise_addr.is_some();
+        }
+        // Members can be given the list of all of them.
+        let earlier =
+            overrides.endpoints.iter().take_while(|addr| **addr != node_config.advertise_addr).count();
+        overrides.endpoints.retain(|endpoint| *endpoint != node_config.advertise_addr);
+        if overrides.advertise_addr.is_some() {
+            // The address is announced, even if it is the one that the cluster last had.
+            let own = node_config.node;
+            node_config.members.retain(|(id, _)| *id != own);
+        }
+        let client_endpoint = ClientEndpoint::for_restart(&node_config, &before, &overrides)?;
+        node_config.client = client_endpoint.addresses.clone();
+        if node_config.is_provisional {
+            node_config.name = overrides.name.take().unwrap_or(node_config.name);
+            let keys = (&keystore, signer.as_ref());
+            restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning).await?;
+        }
+        dir.write_config(&node_config)?;
+        let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
+        let list = MemberList { others: endpoints, earlier };
+        let startup = Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers };
+        Self::run(startup, node_config, keystore).await
+    }
+
+    /// Opens the log and the state, binds the socket, and starts the threads and tasks.
+    async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
+        let Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers: admitted } =
+            startup;
+        let endpoints = list.others.clone();
+        let credentials = keystore.load()?;
+        check_identity(&dir, &node, &credentials)?;
+        let token = readmission
+            .map(|Readmission { token: text }| ReadmissionToken { text, endpoints: node.others(&endpoints) });
+        let (parts, node, keystore) =
+            open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
+        let text = token.as_ref().map(|token| &*token.text.0);
+        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, list, &tuning)?;
+        // Load them again: a rejoin under a new id has replaced them.
+        let credentials =
+            renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;
+        let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
+        let replaced_roots = replaced_roots(&known, &credentials);
+        let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
+        let state = parts.state.clone();
+        let peer_runtime = PeerRuntime::start()?;
+        let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {
+            tuning.memory.budget(full)
+        })?;
+        admit_by_state(&trust, &state);
+        let (events, incoming) = mpsc::channel(1024);
+        let peers = PeerNet::new(endpoint.clone(), events);
+        peers.set_peers(node.members.clone());
+        let own = (node.node, node.advertise_addr.clone());
+        let others = OtherMembers::new(endpoint.clone(), peers.clone(), own);
+        let transport = Arc::new(MemberTransport::new(others, tuning.snapshot_rate));
+        let runtime = Arc::new(NodeRuntime::start(parts, transport.clone(), peer_runtime)?);
+        // After a crash, the state may be older than this file. If all members have moved since,
+        // the addresses in the state are useless.
+        transport.others.learn_addresses(None, node.members.clone());
+        let member = Arc::new(MemberContext {
+            tasks: Arc::new(TaskRegistry::new(&runtime)),
+            runtime,
+            cluster: node.cluster,
+            me: node.node,
+            name: node.name.clone(),
+            addr: node.advertise_addr.clone(),
+            listed: admitted.as_ref().map_or(&endpoints, |peers| &peers.members).clone(),
+            client_url: client_endpoint.url(),
+            announced: AtomicBool::new(node.is_announced()),
+            formed: AtomicBool::default(),
+            others: Arc::downgrade(&transport.others),
+            trust,
+            rejoining: Mutex::default(),
+            counts: Mutex::default(),
+            freshness: Arc::new(Freshness::new(tuning.max_lag, tuning.election_timeout)),
+            keyring: keystore.keyring(),
+            keystore: Arc::new(keystore),
+            disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
+            transfers: transport.transfers(),
+            unstored_alerts: Mutex::default(),
+            renewing: Mutex::default(),
+            points_near_limit: Mutex::default(),
+            differing_members: Mutex::default(),
+            controllers: Mutex::default(),
+        });
+        let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
+        let ca = &service.ca;
+        transport.connect(&member);
+        let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
+        if ca.external_signer.is_none()
+            && !member.is_witness()
+            && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key)
+        {
+            tracing::warn!(
+                "the cluster's signing key is external, but this member has no --external-signer: it can't \
+                 renew its certificate or let nodes join"
+            );
+        }
+        // Some requests are never completed, so one node can't have all turns.
+        let served = FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
+        let served = Arc::new(served);
+
+        let mut tasks = BackgroundTasks::new(member.tasks.clone());
+        let path = dir.path().to_path_buf();
+        let frames = forward_frames(Arc::downgrade(&member), incoming);
+        tasks.serve_on(endpoint.peer_runtime(), "member-messages", frames);
+        tasks.serve(
+            "member-listener",
+            server::accept(service.clone(), endpoint.clone(), peers, served.clone()),
+        );
+        let panicked = endpoint.panicked_task();
+        tasks.serve("member-connections", async { panic!("the task {} has panicked", panicked.await) });
+        let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
+        tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
+        spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
+        let updater = AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
+        tasks.repeat("addresses", updater, |updater| updater.round().boxed());
+        spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
+        if !labels.is_empty() {
+            tasks.repeat("labels", (member, labels), |(member, labels)| {
+                member.announce_labels(labels).boxed()
+            });
+        }
+        let client_listener = Mutex::new(client_endpoint.listener);
+        let mut node = Self { service, endpoint, served, tasks, dir, client_listener };
+        gate.pass(&mut node).await?;
+        Ok(node)
+    }
+}
+
+/// The tasks that keep track of the other members, and of whether this one still is a member.
+fn spawn_membership_tasks(
+    tasks: &mut BackgroundTasks,
+    member: &Arc<MemberContext>,
+    transport: &Arc<MemberTransport>,
+    endpoint: &Endpoint,
+    endpoints: Vec<String>,
+) {
+    let removal =
+        membership::detect_removal(member.clone(), transport.clone(), endpoint.clone(), endpoints.clone());
+    tasks.serve("own-removal", removal);
+    let search = find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
+    tasks.serve("member-search", search);
+    tasks.serve("unknown-members", vouch(member.clone(), transport.clone(), endpoints));
+    tasks.serve("eviction", transport::evict(member.clone(), endpoint.clone()));
+    tasks.repeat("leader-log", LeaderLogger::new(member.clone()), |logger| logger.round().boxed());
+}
+
+/// The tasks that look after the state and the disk.
+fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: PathBuf, tuning: Tuning) {
+    let member = &service.member;
+    tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
+    tasks.once("unlock-key", service.ca.clone().serve_unlock_key(dir.clone()));
+    tasks.repeat("rollback-points", member.clone(), |member| rollback_points::run_schedules(member).boxed());
+    tasks.repeat("point-space", PointSpaceTask::new(member.clone()), |task| task.round().boxed());
+    tasks.repeat("retention", RetentionTask::new(member.clone(), tuning.retention), |task| {
+        task.round().boxed()
+    });
+    if let Some(bytes) = tuning.quota {
+        tasks.repeat("quota", (member.clone(), bytes), |(member, bytes)| {
+            quota::set_from_options(member, *bytes).boxed()
+        });
+    }
+    tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
+    tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
+    tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
+    tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
+    tasks.repeat("log-output", (), |()| check_log_output().boxed());
+    let comparison = CompareTask::new(member.clone(), tuning.compare_every);
+    tasks.repeat_within(2 * HASH_TIMEOUT, "compare-data", comparison, |task| task.round().boxed());
+    tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
+    scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
+    tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
+}
+
+/// Reports a log that is stuck or loses lines.
+async fn check_log_output() -> RoundResult {
+    match crate::logging::problem() {
+        Some(why) => Err(TaskError::Other(why)),
+        None => Ok(NextRound::after(limits::ALERT_CHECK_INTERVAL)),
+    }
+}
+
+fn new_service(
+    member: &Arc<MemberContext>,
+    external_signer: Option<Signer>,
+    peers: Option<Peers>,
+    dir: &DataDir,
+    tuning: &Tuning,
+) -> Result<Service, StartError> {
+    let ca = Arc::new(Ca {
+        member: member.clone(),
+        join_limiter: Arc::new(JoinRateLimiter::default()),
+        leaf_validity: tuning.leaf_validity,
+        external_signer,
+        origin: raft_kv_store::Origin::default(),
+    });
+    let audit = Arc::new(AuditLog::new(member.clone()));
+    Ok(Service {
+        member: member.clone(),
+        ca,
+        peers,
+        memory: tuning.memory,
+        requests: RequestQueue::new(tuning.memory),
+        renewals: RequestQueue::new(tuning.memory),
+        rates: TenantRates::new(member.clone()),
+        access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
+        audit,
+        costly_writes: CostlyWrites::new(member.clone()),
+        state_copies: StateCopies::new(dir.join("copies"))?,
+        scrub_status: Arc::default(),
+    })
+}
+
+/// Rejects a data directory with the files of different members.
+fn check_identity(dir: &DataDir, node: &NodeConfig, credentials: &Credentials) -> Result<(), StartError> {
+    let identity = credentials.check()?;
+    if (identity.cluster, identity.node) != (node.cluster, node.node) {
+        let why = format!(
+            "its certificate belongs to member {} of cluster {}, but its file `node` to member {} of \
+                 cluster {}; one of them was copied from another member: restore the original",
+            identity.node, identity.cluster, node.node, node.cluster
+        );
+        return Err(StartError::data_dir(dir.path(), why));
+    }
+    Ok(())
+}
+
+/// Lets the replicated state decide which nodes may connect.
+fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
+    let trust_state = state.clone();
+    trust.set_standing(move |identity| standing(&trust_state, identity));
+    let trust_state = state.clone();
+    trust.set_predecessors(move |cluster| {
+        trust_state.view(raft_kv_store::read::predecessors).is_ok_and(|before| before.contains(&cluster))
+    });
+    let trust_state = state.clone();
+    trust.set_records(move |id| trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten());
+}
+
+/// Whether a node with a verified certificate may connect. A member without state relies on the
+/// certificate alone.
+fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
+    let known = state.view(|view| {
+        raft_kv_store::read::holds_state(view)?
+            .then(|| raft_kv_store::read::standing(view, identity.node))
+            .transpose()
+    });
+    match known {
+        Ok(Some(standing)) => standing,
+        Ok(None) => NodeStanding::Known(identity.role),
+        // If the state can't be read, reject everyone. The member is about to stop.
+        Err(_) => NodeStanding::Unknown,
+    }
+}

@@ -19,13 +19,11 @@ pub mod hot_paths;
 #[cfg(feature = "measurements")]
 mod load;
 #[cfg(feature = "measurements")]
-pub mod members;
+mod members;
 mod memory_log;
 pub mod pair;
 #[cfg(feature = "measurements")]
 mod program;
-#[cfg(feature = "measurements")]
-mod standbys;
 #[cfg(feature = "measurements")]
 mod stats;
 #[cfg(feature = "measurements")]

@@ -83,12 +83,6 @@ pub struct LoadResult {
 }
 
 impl LoadResult {
-    /// The successful requests that ended in this time.
-    pub fn within(&self, time: Range<Instant>) -> Self {
-        let done = self.done.iter().filter(|request| time.contains(&request.end)).cloned().collect();
-        Self { done, failed: Vec::new(), took: time.end - time.start }
-    }
-
     /// Successful requests per second.
     pub fn rate(&self) -> f64 {
         self.done.len() as f64 / self.took.as_secs_f64().max(1e-9)

@@ -8,7 +8,6 @@ use raft_kv::{Config, Node, Role};
 use test_kit::free_addr;
 
 use crate::error::Result;
-use crate::host;
 use crate::wait::retry;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -58,26 +57,4 @@ pub async fn shut_down(nodes: Vec<Node>) -> Result {
         node.shutdown().await?;
     }
     Ok(())
-}
-
-/// What the members have used: syncs and bytes of their logs, and CPU time of this process.
-pub(crate) struct Usage {
-    pub fsyncs: f64,
-    pub bytes: f64,
-    pub processor_micros: f64,
-}
-
-impl Usage {
-    pub fn of(nodes: &[Node]) -> Self {
-        Self {
-            fsyncs: nodes.iter().map(|node| node.log_stats().fsyncs as f64).sum(),
-            bytes: nodes.iter().map(|node| node.log_stats().bytes as f64).sum(),
-            processor_micros: host::processor_time_of(std::process::id()).as_micros() as f64,
-        }
-    }
-
-    pub fn since(&self, before: &Self) -> Self {
-        let processor_micros = self.processor_micros - before.processor_micros;
-        Self { fsyncs: self.fsyncs - before.fsyncs, bytes: self.bytes - before.bytes, processor_micros }
-    }
 }

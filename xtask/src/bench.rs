@@ -8,20 +8,9 @@ use crate::workspace::{Workspace, run};
 use crate::{server, setup};
 
 /// The subcommands that start processes of the server.
-const WITH_SERVER: [&str; 10] = [
-    "compare",
-    "fleet",
-    "kubernetes",
-    "resume",
-    "scale",
-    "catchup",
-    "slow-member",
-    "handover",
-    "standbys",
-    "steady",
-];
+const WITH_SERVER: [&str; 6] = ["compare", "fleet", "kubernetes", "resume", "scale", "slow-member"];
 /// The subcommands that start etcd.
-const WITH_ETCD: [&str; 5] = ["compare", "kubernetes", "resume", "catchup", "slow-member"];
+const WITH_ETCD: [&str; 4] = ["compare", "kubernetes", "resume", "slow-member"];
 
 /// Builds what a benchmark needs, and returns its command. The program gets all of `words` except
 /// `--profile P` and `--noise`.

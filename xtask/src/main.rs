@@ -43,7 +43,7 @@ Running a local cluster
   down --dir D [--wipe]    stop the cluster that `up --detach` started; --wipe also removes its data
 
 Checks and tests
-  check                    check the source rules (imports, names, links, mutations)
+  check                    check the source rules (imports, links, mutations)
   fix                      format the code
   test                     format, source rules, lints, tests, the simulator, and real processes that are
                            killed; ends with `N passed, N failed, N skipped`

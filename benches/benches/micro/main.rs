@@ -1,6 +1,5 @@
 //! The benchmarks of criterion. `cargo test` runs each of them once.
 
-mod cluster;
 mod disk;
 mod handshake;
 mod parts;
@@ -18,4 +17,4 @@ fn short() -> Criterion {
         .without_plots()
 }
 
-criterion_main!(parts::parts, disk::disk, handshake::handshakes, cluster::cluster);
+criterion_main!(parts::parts, disk::disk, handshake::handshakes);

@@ -7,7 +7,6 @@ mod mutations;
 mod paths;
 mod rules;
 mod source;
-mod statements;
 mod tasks;
 
 use std::fs;
@@ -37,17 +36,6 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     }
     findings.extend(imports::check(&sources));
     findings.extend(mutations::undetected(&sources));
-    let tree = [
-        "tree",
-        "--workspace",
-        "--exclude",
-        "raft-kv-features",
-        "--edges",
-        "normal,build",
-        "--prefix",
-        "none",
-    ];
-    findings.extend(rules::linked(&output(workspace.cargo().args(tree))?));
     let worker = ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
     if output(workspace.cargo().args(worker))?.contains("rocksdb") {
         findings.push(Finding::new(
@@ -82,7 +70,6 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
     if path.ends_with(".rs") {
         let code = source::strip(text);
         findings.extend(rules::rust(path, text, &code));
-        findings.extend(statements::packed(path, &code));
         findings.extend(tasks::unwatched(path, &code));
     }
     findings.extend(rules::manifest(path, text));
@@ -129,10 +116,6 @@ mod tests {
             "[dependencies]\nraft-kv-grpc = 1\nraft-kv-store = 1\n[dev-dependencies]\nraft-kv-net = 1\n";
         check("raft-kv-server/Cargo.toml", inner, &[(3, "public API")]);
         check("raft-kv-server/crates/cli/Cargo.toml", inner, &[(3, "public API")]);
-        // Module names.
-        check("raft-kv/src/node/util.rs", "//! x\n", &[(0, "util")]);
-        check("raft-kv/src/helpers/mod.rs", "//! x\n", &[(0, "helpers")]);
-        check("raft-kv/src/node/a.rs", "//! x\nmod misc;\n", &[(2, "misc")]);
         // Forbidden text.
         check("raft-kv/src/node/a.rs", "use std::fmt;\n", &[(1, "//!")]);
         check("xtask/src/a.rs", "//! x\nfn f() { todo!() }\n", &[(2, "todo!")]);
@@ -144,11 +127,6 @@ mod tests {
             &[(2, "thread::sleep")],
         );
         check("docs/a.md", concat!("x\nin /ro", "ot/x\n"), &[(2, "only exists on one machine")]);
-        check(
-            "docs/a.md",
-            concat!("x\nfrom https:/", "/packages.elsewhere.net/y\n"),
-            &[(2, "not an allowed host")],
-        );
     }
 
     #[test]

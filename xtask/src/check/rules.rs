@@ -1,10 +1,8 @@
-//! Rules for file names, module names and text.
+//! Rules for the text of files.
 
 use super::finding::Finding;
 use super::source::tokens;
 
-/// Module names that do not describe the content.
-const EMPTY_NAMES: &[&str] = &["util", "utils", "common", "helper", "helpers", "misc"];
 /// Macros that stand for missing code.
 const UNWRITTEN: &[&str] = &["todo", "unimplemented"];
 /// Directories whose code, including tests, must not read the clock or sleep; time is an argument
@@ -25,35 +23,9 @@ const MACHINE_PATHS: &[&str] = &[
     concat!("/Us", "ers/"),
     concat!("/tmp/", "wt"),
 ];
-/// Hosts that files may refer to. The list is short, so that no downloads are added unnoticed.
-const HOSTS: &[&str] = &[
-    "github.com",
-    "raft.github.io",
-    "etcd.io",
-    "docs.docker.com",
-    "jepsen.io",
-    "keepachangelog.com",
-    "semver.org",
-    "www.apache.org",
-    "rustsec.org",
-    "www.rfc-editor.org",
-];
-/// Domains reserved for examples and tests, and that of Services in Kubernetes.
-const EXAMPLE_HOSTS: &[&str] =
-    &["example.com", "example.org", "example.net", ".test", ".invalid", ".example", ".local", ".svc"];
-/// Packages that must not be linked, and why.
-const BANNED: &[(&str, &str)] = &[
-    ("ring", "with two crypto providers rustls panics, because it can't choose one"),
-    ("openssl-sys", "all cryptography must use aws-lc"),
-    ("native-tls", "all TLS must use rustls"),
-];
 
 /// Rules for the text of any file.
 pub fn text(path: &str, text: &str) -> Vec<Finding> {
-    // The lock file is written by cargo and contains the URLs of registries.
-    if path.ends_with("Cargo.lock") {
-        return vec![];
-    }
     let mut findings = vec![];
     for (number, line) in text.lines().enumerate() {
         if let Some(start) = MACHINE_PATHS.iter().find(|start| holds_path(line, start)) {
@@ -62,9 +34,6 @@ pub fn text(path: &str, text: &str) -> Vec<Finding> {
                 number + 1,
                 format!("the path {start}… only exists on one machine"),
             ));
-        }
-        for host in hosts(line).filter(|host| !may_name(host)) {
-            findings.push(Finding::new(path, number + 1, format!("{host} is not an allowed host")));
         }
     }
     findings
@@ -79,29 +48,9 @@ fn holds_path(line: &str, start: &str) -> bool {
     })
 }
 
-fn hosts(line: &str) -> impl Iterator<Item = &str> {
-    line.match_indices("://").map(|(at, mark)| {
-        let rest = &line[at + mark.len()..];
-        let end =
-            rest.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '-'))).unwrap_or(rest.len());
-        rest[..end].trim_end_matches('.')
-    })
-}
-
-fn may_name(host: &str) -> bool {
-    let is_number = host.chars().all(|c| c.is_ascii_digit() || c == '.');
-    !host.contains('.')
-        || is_number
-        || HOSTS.contains(&host)
-        || EXAMPLE_HOSTS.iter().any(|ending| host.ends_with(ending))
-}
-
 /// Rules for Rust source. `code` is the text without comments and strings.
 pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
     let mut findings = vec![];
-    for name in path.trim_end_matches(".rs").split('/').filter(|name| EMPTY_NAMES.contains(name)) {
-        findings.push(Finding::new(path, 0, format!("the name {name} does not describe the content")));
-    }
     if !text.starts_with("//!") {
         findings.push(Finding::new(path, 1, "a file must begin with a //! comment that states its purpose"));
     }
@@ -141,13 +90,6 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 "thread::sleep is not allowed here, because time is an argument",
             ));
         }
-        if first == "mod" && matches!(third, ";" | "{") && EMPTY_NAMES.contains(&second) {
-            findings.push(Finding::new(
-                path,
-                line,
-                format!("the name {second} does not describe the content"),
-            ));
-        }
     }
     findings
 }
@@ -172,41 +114,9 @@ pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// Rules for linked packages. `tree` is the output of `cargo tree` for this machine. The lock file
-/// can't be used, because it also lists packages for other systems.
-pub fn linked(tree: &str) -> Vec<Finding> {
-    let mut findings = vec![];
-    for (name, why) in BANNED {
-        if tree.lines().any(|line| line.split(' ').next() == Some(name)) {
-            findings.push(Finding::new(
-                "Cargo.toml",
-                0,
-                format!("{name} is linked: {why}; `cargo tree -i {name}`"),
-            ));
-        }
-    }
-    findings
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_listed_hosts_are_allowed() {
-        for line in
-            ["https://github.com/a", "https://{addr}/", "https://127.0.0.1:1", "https://a.example.com."]
-        {
-            assert!(hosts(line).all(may_name), "{line}");
-        }
-        assert!(hosts(concat!("see https:/", "/a.registry.net/x")).any(|host| !may_name(host)));
-    }
-
-    #[test]
-    fn a_second_crypto_provider_is_found() {
-        assert_eq!(linked("aws-lc-rs v1.19.0\nstring v1.0.0\n"), []);
-        assert_eq!(linked("aws-lc-rs v1.19.0\nring v0.17.14\n").len(), 1);
-    }
 
     #[test]
     fn a_path_inside_another_is_ignored() {

@@ -1,20 +1,25 @@
-//! Writes the seeds into the corpora, as a start for the fuzzer.
+//! Makes the first corpus of each new target from its seeds.
 
-use std::fs;
+use std::fs::File;
 use std::path::Path;
 
-fn main() -> std::io::Result<()> {
-    write(raft_kv_fuzz::targets::seeds())?;
-    write(raft_kv_fuzz::api::seeds())?;
-    write(raft_kv_fuzz::brute_force::seeds())
-}
+use raft_kv_fuzz::{all_targets, api, brute_force, targets};
 
-fn write(seeds: Vec<(&'static str, Vec<u8>)>) -> std::io::Result<()> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    for (number, (target, bytes)) in seeds.into_iter().enumerate() {
-        let folder = corpus.join(target);
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join(format!("seed-{number:02}")), bytes)?;
+fn main() -> std::io::Result<()> {
+    let seeds = [targets::seeds(), api::seeds(), brute_force::seeds()].concat();
+    for (target, _) in all_targets() {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("corpus/{target}.tar"));
+        if path.exists() {
+            continue;
+        }
+        let mut archive = tar::Builder::new(File::create(path)?);
+        for (number, (_, bytes)) in seeds.iter().filter(|(of, _)| *of == target).enumerate() {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(bytes.len() as u64);
+            header.set_mode(0o644);
+            archive.append_data(&mut header, format!("seed-{number}"), &bytes[..])?;
+        }
+        archive.finish()?;
     }
     Ok(())
 }

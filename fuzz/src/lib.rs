@@ -2,7 +2,7 @@
 //!
 //! [`targets`] has those of the library, [`api`] those of the etcd API, and [`brute_force`] those of
 //! jepsen's checkers. To add one, list it in the `TARGETS` of its module, give it seeds, and run
-//! `cargo run -p raft-kv-fuzz --example seeds`, which creates its directory in `corpus/`.
+//! `cargo run -p raft-kv-fuzz --example seeds`, which creates its archive in `corpus/`.
 
 pub mod api;
 pub mod brute_force;

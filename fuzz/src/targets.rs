@@ -233,7 +233,6 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     for (kind, value) in values.into_iter().enumerate() {
         seeds.push(("log_values", [&[kind as u8][..], &value].concat()));
     }
-    // These come last, so that the corpus files of the other targets keep their names.
     let own: [(&'static str, Vec<Vec<u8>>); 10] = [
         ("orchestration", orchestration::seeds()),
         ("consensus", noise(6, 600)),

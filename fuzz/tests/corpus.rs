@@ -1,9 +1,9 @@
-//! Replays the inputs of the fuzz targets as normal tests: the seeds and all files in `corpus/`. To keep
-//! a crash that a fuzzer has found, add its file to the corpus.
+//! Replays the inputs of the fuzz targets as normal tests: the seeds and the archives in `corpus/`. To keep
+//! a crash that a fuzzer has found, add its file with `tar -rf`.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::io::Read;
 use std::sync::LazyLock;
 
 use prost::Message;
@@ -32,8 +32,13 @@ static SEEDS: LazyLock<Vec<(&str, Vec<u8>)>> =
 /// The seeds and the committed corpus of a target.
 fn inputs(name: &str) -> Vec<Vec<u8>> {
     let seeds = SEEDS.iter().filter(|(of, _)| *of == name).map(|(_, bytes)| bytes.clone());
-    let files = fs::read_dir(Path::new(CORPUS).join(name)).unwrap();
-    let inputs: Vec<_> = seeds.chain(files.map(|file| fs::read(file.unwrap().path()).unwrap())).collect();
+    let mut inputs = Vec::from_iter(seeds);
+    for file in tar::Archive::new(fs::File::open(format!("{CORPUS}/{name}.tar")).unwrap()).entries().unwrap()
+    {
+        let mut bytes = Vec::new();
+        file.unwrap().read_to_end(&mut bytes).unwrap();
+        inputs.push(bytes);
+    }
     assert!(inputs.len() > 1, "{name} has no inputs");
     inputs
 }
@@ -57,13 +62,13 @@ fn replay(name: &str, target: fn(&[u8]), mutated_up_to: usize) {
     }
 }
 
-/// `cargo xtask fuzz` finds the targets by their directories.
+/// `cargo xtask fuzz` finds the targets by their archives.
 #[test]
 fn targets_seeds_and_corpora_have_the_same_names() {
     let targets: BTreeSet<String> = all_targets().into_iter().map(|(name, _)| name.to_owned()).collect();
     let corpora =
         fs::read_dir(CORPUS).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert_eq!(targets, corpora.collect());
+    assert_eq!(targets, corpora.map(|file| file.replace(".tar", "")).collect());
     for (name, _) in SEEDS.iter() {
         assert!(targets.contains(*name), "a seed for {name}, which is not a target");
     }

@@ -102,11 +102,11 @@ pub fn cores() -> u64 {
     thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// The names of all targets. Each has a directory with its corpus.
+/// The names of all targets. Each has an archive with its corpus.
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
     let folder = root.join("fuzz/corpus");
     let entries = fs::read_dir(&folder).map_err(files::at(&folder))?;
-    let name = |entry: fs::DirEntry| entry.file_name().into_string().ok();
+    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".tar")?.to_owned());
     let mut names: Vec<String> = entries.flatten().filter_map(name).collect();
     names.sort();
     if names.is_empty() { Err(format!("{} contains no targets", folder.display())) } else { Ok(names) }
@@ -181,15 +181,28 @@ impl Fuzzer {
         command
     }
 
+    /// Runs `tar` with the committed archive of a target.
+    fn tar(&self, words: &[&str], target: &str, folder: &Path) -> Result<(), String> {
+        let mut tar = Command::new("tar");
+        tar.arg("-f").arg(self.committed.join(format!("{target}.tar"))).arg("-C").arg(folder);
+        run_or(tar.args(words), "tar failed; its output is above")
+    }
+
+    /// The directory with all known inputs of a target.
+    fn corpus(&self, target: &str) -> Result<PathBuf, String> {
+        let folder = self.folder("corpus", target)?;
+        self.tar(&["-xm"], target, &folder).map(|()| folder)
+    }
+
     /// Runs one target with its output in a log file.
     fn run(&self, target: &str, seconds: u64) -> Result<Run, String> {
-        let (corpus, failed) = (self.folder("corpus", target)?, self.folder("failed", target)?);
+        let (corpus, failed) = (self.corpus(target)?, self.folder("failed", target)?);
         let log = self.folder("log", target)?.join("last");
         let output = File::create(&log).map_err(files::at(&log))?;
         let mut command = self.command(target);
         command.arg(format!("-max_total_time={seconds}")).arg("-print_final_stats=1");
         command.arg(format!("-artifact_prefix={}/", failed.display()));
-        command.arg(&corpus).arg(self.committed.join(target)).stdin(Stdio::null()).stdout(Stdio::null());
+        command.arg(&corpus).stdin(Stdio::null()).stdout(Stdio::null());
         let status = command.stderr(output).status().map_err(|error| format!("{target}: {error}"))?;
         let bytes = fs::read(&log).map_err(files::at(&log))?;
         let mut run = read_log(target, &String::from_utf8_lossy(&bytes));
@@ -213,24 +226,14 @@ impl Fuzzer {
     /// Replaces the committed corpus with the smallest set of inputs that has the coverage of all
     /// known inputs.
     fn keep(&self, target: &str) -> Result<(), String> {
-        let (corpus, fresh) = (self.folder("corpus", target)?, self.folder("kept", target)?);
-        let committed = self.committed.join(target);
-        let failed = |error: std::io::Error| format!("{target}: {error}");
-        fs::create_dir_all(&committed).map_err(failed)?;
-        let merge = self.command(target).arg("-merge=1").args([&fresh, &committed, &corpus]).output();
-        let merge = merge.map_err(failed)?;
-        if !merge.status.success() {
-            return Err(format!("{target}: {}", String::from_utf8_lossy(&merge.stderr)));
-        }
-        fs::remove_dir_all(&committed).and_then(|()| fs::create_dir_all(&committed)).map_err(failed)?;
-        let (mut count, mut bytes) = (0, 0);
-        for entry in fs::read_dir(&fresh).map_err(failed)?.flatten() {
-            bytes += fs::copy(entry.path(), committed.join(entry.file_name())).map_err(failed)?;
-            count += 1;
-        }
-        fs::remove_dir_all(&fresh).map_err(failed)?;
-        println!("{target:16} {count:>5} inputs, {bytes:>8} bytes");
-        Ok(())
+        let (corpus, fresh) = (self.corpus(target)?, self.folder("kept", target)?);
+        run_or(self.command(target).arg("-merge=1").args([&fresh, &corpus]), "merging the inputs failed")?;
+        self.tar(
+            &["-c", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner", "."],
+            target,
+            &fresh,
+        )?;
+        files::remove(&fresh)
     }
 }
 
@@ -287,16 +290,5 @@ mod tests {
         assert_eq!(choose(&all, "two").unwrap(), ["two"]);
         assert_eq!(choose(&all, "one,two").unwrap(), all);
         assert!(choose(&all, "three").unwrap_err().contains("one, two"));
-    }
-
-    #[test]
-    fn every_target_has_a_corpus() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let names = targets(root).unwrap();
-        assert!(names.len() >= 24, "{names:?}");
-        for name in names {
-            let inputs = fs::read_dir(root.join("fuzz/corpus").join(&name)).map_or(0, Iterator::count);
-            assert!(inputs > 0, "{name} has no corpus");
-        }
     }
 }

@@ -1,33 +1,26 @@
 //! Writes a history in the formats of other checkers, as an independent check of the ones here.
-//! Elle reads lists and Knossos reads registers as Jepsen's EDN. Porcupine's Jepsen reader takes
-//! log lines, one file for each key.
+//! Elle reads lists and Knossos reads registers as Jepsen's EDN.
 //!
 //! The export must not leave out anything such a checker would examine, and must not judge
 //! anything.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
 use crate::history::{Event, Function, Kind, ListStep};
 use crate::interning::SharedStr;
 
-/// Writes `lists.edn`, `registers.edn` and `register-KEY.log` into `dir`, which is created. Returns
+/// Writes `lists.edn` and `registers.edn` into `dir`, which is created. Returns
 /// the names of the files.
 ///
 /// # Errors
 /// The directory or a file can't be written.
 pub fn write(history: &[Event], dir: &Path) -> Result<Vec<String>, String> {
-    let mut files = BTreeMap::from([
+    let files = BTreeMap::from([
         ("lists.edn".to_owned(), lists(history)),
         ("registers.edn".to_owned(), registers(history)),
     ]);
-    for (key, log) in logs(history) {
-        let key: String =
-            key.chars().map(|symbol| if symbol.is_ascii_alphanumeric() { symbol } else { '-' }).collect();
-        files.insert(format!("register-{key}.log"), log);
-    }
     fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     for (name, text) in &files {
         let path = dir.join(name);
@@ -102,34 +95,6 @@ fn registers(history: &[Event]) -> String {
     history.iter().filter_map(line).collect()
 }
 
-/// One log for each key, in the format that Porcupine reads from Jepsen's etcd tests, with numbers
-/// in place of values. Failed reads and operations with an unknown outcome are `:timed-out`.
-fn logs(history: &[Event]) -> BTreeMap<SharedStr, String> {
-    let mut numbers: BTreeMap<SharedStr, usize> = BTreeMap::new();
-    let mut logs: BTreeMap<SharedStr, String> = BTreeMap::new();
-    for event in history {
-        let (Some(f), Some(key)) = (register(event), &event.key) else { continue };
-        let event = with_failed_cas(event);
-        let mut number = |value: &Option<SharedStr>| match value {
-            None => "nil".to_owned(),
-            Some(value) => {
-                let next = numbers.len();
-                numbers.entry(value.clone()).or_insert(next).to_string()
-            }
-        };
-        let value = match (event.f, event.kind) {
-            (_, Kind::Info) => ":timed-out".to_owned(),
-            (Function::Read, Kind::Fail) => ":timed-out".to_owned(),
-            (Function::Read, Kind::Invoke) => "nil".to_owned(),
-            (Function::Cas, _) => format!("[{} {}]", number(&event.expected), number(&event.value)),
-            _ => number(&event.value),
-        };
-        let log = logs.entry(key.clone()).or_default();
-        let _ = writeln!(log, "INFO  jepsen.util - {}\t:{}\t:{f}\t{value}", event.process, kind(&event));
-    }
-    logs
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -150,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn registers_have_the_formats_of_knossos_and_porcupine() {
+    fn registers_have_the_format_of_knossos() {
         let history = events_of(&[
             r#""process":1,"type":"invoke","f":"write","key":"x","value":"v7""#,
             r#""process":1,"type":"ok","f":"write","key":"x","value":"v7""#,
@@ -162,19 +127,5 @@ mod tests {
         let edn = registers(&history);
         assert!(edn.contains(":type :ok :f :write :value [\"x\" \"v7\"]}"), "{edn}");
         assert!(edn.contains(":type :fail :f :cas :value [\"x\" [\"v7\" \"v9\"]]}"), "{edn}");
-        assert_eq!(
-            logs(&history)["x"],
-            "INFO  jepsen.util - 1\t:invoke\t:write\t0\nINFO  jepsen.util - 1\t:ok\t:write\t0\n\
-             INFO  jepsen.util - 2\t:invoke\t:cas\t[0 1]\nINFO  jepsen.util - 2\t:fail\t:cas\t[0 2]\n\
-             INFO  jepsen.util - 3\t:invoke\t:read\tnil\nINFO  jepsen.util - 3\t:info\t:read\t:timed-out\n"
-        );
-    }
-
-    #[test]
-    fn files_are_named_after_keys() {
-        let dir = tempfile::tempdir().unwrap();
-        let history = events_of(&[r#""process":1,"type":"invoke","f":"read","key":"r/1""#]);
-        let wrote = write(&history, &dir.path().join("out")).unwrap();
-        assert_eq!(wrote, ["lists.edn", "register-r-1.log", "registers.edn"]);
     }
 }

@@ -32,7 +32,7 @@ struct Args {
     /// Run nothing; check the history that an earlier run kept
     #[arg(long, value_name = "HISTORY", conflicts_with = "bin")]
     check: Option<PathBuf>,
-    /// With --check: also write the history into this directory for Elle, Knossos and Porcupine
+    /// With --check: also write the history into this directory for Elle and Knossos
     #[arg(long, value_name = "DIR", requires = "check")]
     export: Option<PathBuf>,
     /// A named test suite: sets the members, seconds, faults and workloads

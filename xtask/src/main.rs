@@ -52,6 +52,8 @@ Checks and tests
      --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and
                            more; fails if a step is skipped
      --only WORD,…         only the steps, of any tier, whose name contains one of these words
+     --bin PATH            the jepsen suites, the comparison with etcd, the guides and the upgrade, with this
+                           raft-kv binary; the options above select other steps for it
      --filter TEXT         only the tests whose name contains this text, also slow ones
   sim --seeds N [--start S] [--bug NAME]
                            simulate one cluster for each seed, in a single thread each

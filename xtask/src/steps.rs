@@ -1,7 +1,7 @@
 //! `cargo xtask test`: the table of steps, and the loop that runs them and reports their results
 //! and times. Only a failed build stops the other steps, so that one run shows all failures.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
 use crate::tiers::{self, Tier};
 use crate::workspace::{self, Workspace};
-use crate::{bench, check, deny, docs, package, pool, progress, sim, up};
+use crate::{bench, check, deny, docs, files, package, pool, progress, sim, up};
 
 /// The result of a step. An error counts as one failed test.
 type Outcome = Result<TestSummary, String>;
@@ -28,6 +28,8 @@ struct Step(&'static str, &'static [&'static Need], fn(&Run) -> Outcome);
 const BUILD: &str = "build";
 /// The name of the step that `--filter` selects.
 const TESTS: &str = "tests and examples of the workspace";
+/// The steps that `--bin` selects.
+const FOR_BINARY: &str = "has no hooks,the guide,responses of etcd,every jepsen suite,Porcupine,upgrade from";
 
 const TEST: &[Step] = &[
     Step("format", &[], |run| counted(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
@@ -110,7 +112,13 @@ const ALL: &[Step] = &[
     Step("packages are built, installed and run", &[&ROOT, &PACKAGERS], |run| {
         passed(package::check(run.workspace))
     }),
-    Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace, run.tier)?.run_all())),
+    Step("every jepsen suite", setup::SUITES, |run| {
+        Ok(Suites::build(run.workspace, run.tier, run.shipped()?)?.run_all())
+    }),
+    Step("Porcupine accepts a history, and rejects that of a mutation", &[&GO], |run| {
+        run.porcupine(&run.shipped()?, "", "Ok")?;
+        run.porcupine(run.build()?.program("raft-kv")?, stringify!(ReadBeforeApplied), "Illegal")
+    }),
     Step("a fleet detects its mutation", &[], |run| {
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(run.shipped()?).args(["--workload=fleet", "--nemesis=pause"]);
@@ -168,9 +176,13 @@ const ALL: &[Step] = &[
 /// Runs `cargo xtask test`.
 pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let began = Instant::now();
-    let arguments = Arguments::parse(words, &["--ci", "--all"], &["--only", "--filter"])?;
+    let arguments = Arguments::parse(words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
+    let binary = arguments
+        .value("--bin")
+        .map(|path| std::fs::canonicalize(path).map_err(files::at(path.as_ref())))
+        .transpose()?;
     let (tier, steps) = select(&arguments)?;
-    let run = Run { workspace, tier, filter: arguments.value("--filter").unwrap_or_default() };
+    let run = Run { workspace, tier, binary, filter: arguments.value("--filter").unwrap_or_default() };
     let mut needs = setup::BUILD.to_vec();
     needs.extend((tier == Tier::All).then_some(&PROTOC));
     needs.extend(steps.iter().filter(|step| setup::unavailable(step.1).is_none()).flat_map(|step| step.1));
@@ -227,6 +239,7 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
         _ => Tier::Test,
     };
     let only = arguments.value("--only").or(arguments.value("--filter").and(Some(TESTS)));
+    let only = only.or(arguments.value("--bin").filter(|_| tier == Tier::Test).and(Some(FOR_BINARY)));
     let tiers = [(Tier::Test, TEST), (Tier::Ci, CI), (Tier::All, ALL)];
     let mut selected = vec![];
     for (own, step) in tiers.iter().flat_map(|(own, steps)| steps.iter().map(|step| (*own, step))) {
@@ -246,6 +259,8 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
 struct Run<'a> {
     workspace: &'a Workspace,
     tier: Tier,
+    /// The program to test in place of the one that is built as shipped.
+    binary: Option<PathBuf>,
     /// Only tests with this in their name are run.
     filter: &'a str,
 }
@@ -258,7 +273,7 @@ impl Run<'_> {
     /// The program without hooks. In CI, it is that of `up`, which saves a build.
     fn shipped(&self) -> Result<PathBuf, String> {
         let integrations = if self.tier == Tier::All { Integrations::With } else { Integrations::Without };
-        builds::shipped(self.workspace, integrations)
+        self.binary.clone().map_or_else(|| builds::shipped(self.workspace, integrations), Ok)
     }
 
     fn lints(&self) -> Outcome {
@@ -297,6 +312,23 @@ impl Run<'_> {
         counted(self.program(program)?.arg("--bin").arg(shipped).args(words))
     }
 
+    /// Records a history of registers, and compares Porcupine's verdict with the expected one.
+    fn porcupine(&self, server: &Path, mutation: &str, expected: &str) -> Outcome {
+        let dir = self.workspace.target.join(format!("porcupine-{}-{expected}", std::process::id()));
+        let mut jepsen = self.program("jepsen")?;
+        jepsen.arg("--bin").arg(server).arg("--dir").arg(&dir).env("RAFT_KV_MUTATION", mutation);
+        // Its own verdict does not count here.
+        jepsen.args(["--workload=register", "--nemesis=kill,pause"]).output().map_err(files::at(&dir))?;
+        let checker = dir.join("porcupine");
+        test_kit::build_go(&self.workspace.root.join("jepsen/porcupine"), ".", &checker)?;
+        let output =
+            Command::new(&checker).arg(dir.join("history.jsonl")).output().map_err(files::at(&checker))?;
+        match output.stdout.starts_with(expected.as_bytes()) {
+            true => passed(files::remove(&dir)),
+            false => Err(format!("the history in {} is not {expected}: {output:?}", dir.display())),
+        }
+    }
+
     /// Runs the shell blocks of these pages of the documentation.
     fn guides(&self, pages: &[&str]) -> Outcome {
         let etcd = PathBuf::from(test_kit::etcdctl()?.get_program()).with_file_name("");
@@ -322,7 +354,7 @@ mod tests {
 
     fn selected(line: &str) -> Result<(Tier, usize), String> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let arguments = Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter"])?;
+        let arguments = Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
         select(&arguments).map(|(tier, steps)| (tier, steps.len()))
     }
 
@@ -337,6 +369,7 @@ mod tests {
     fn steps_of_every_tier_are_selected_by_name() {
         assert_eq!(selected("--only format,console"), Ok((Tier::All, 2)));
         assert_eq!(selected("--filter leases"), Ok((Tier::Test, 1)));
+        assert_eq!(selected("--bin raft-kv"), Ok((Tier::All, 8)));
         assert!(selected("--only nothing").unwrap_err().contains("lints"));
     }
 

@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::builds::{self, Integrations, TestBuild};
+use crate::builds::TestBuild;
 use crate::summary::TestSummary;
 use crate::tiers::Tier;
 use crate::workspace::{Workspace, now, run, run_or};
@@ -32,10 +32,9 @@ pub struct SuiteActivity {
 }
 
 impl Suites {
-    /// Builds the server and the test program.
-    pub fn build(workspace: &Workspace, tier: Tier) -> Result<Self, String> {
+    /// Builds the test program.
+    pub fn build(workspace: &Workspace, tier: Tier, server: PathBuf) -> Result<Self, String> {
         setup::install(setup::SUITES)?;
-        let server = builds::shipped(workspace, Integrations::With)?;
         let program = TestBuild::new(workspace, tier)?.program("jepsen")?.to_owned();
         let text = run(Command::new(&program).arg("--list-suites"))?;
         let names: Vec<String> =

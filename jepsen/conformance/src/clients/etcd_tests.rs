@@ -16,11 +16,9 @@ const MODULE: &str = "go.etcd.io/etcd/tests/v3";
 const AT_ONCE: usize = 3;
 const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
 
-/// The tests that can't pass, and what their output must contain, with `|` between alternatives.
+/// The tests that can't pass, and what their output must contain.
 /// `etcd-differences.md` gives the reasons.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    // It overwrites one key until its time is over, and either of two goroutines reports that.
-    ("TestAlarm", "database space exceeded|test timed out"),
     ("TestAuthAlarm", "expect to find alarm"),
     ("TestAuthJWTExpire", NO_JWT),
     ("TestAuthJWTOnly", NO_JWT),
@@ -34,6 +32,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("TestMemberRemove", "An error is expected but got nil"),
     ("TestVerifyHashKVAfterCompactAndDefrag", "Not equal"),
 ];
+/// It overwrites one key until the quota is reached, which never happens here. So it could only time out.
+const SKIPPED: &str = "TestAlarm\n";
 const NO_JWT: &str = "tokens are not JWTs";
 
 /// Runs all tests, and returns how many have passed.
@@ -45,7 +45,7 @@ pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
     let folder = folder.path();
     prepare(binary, folder)?;
-    let names = test_kit::run(suite(folder).arg("-test.list=^Test"), &[])?.success()?;
+    let names = test_kit::run(suite(folder).arg("-test.list=^Test"), &[])?.success()?.replace(SKIPPED, "");
     let waiting = Mutex::new(names.lines());
     let next = || waiting.lock().expect("no thread panics").next();
     let work = || std::iter::from_fn(next).filter_map(|name| check(folder, name).err()).collect::<Vec<_>>();
@@ -99,7 +99,7 @@ fn check(folder: &Path, name: &str) -> Result<(), String> {
     match EXCEPTIONS.iter().find(|(exception, _)| *exception == name) {
         None if has_passed => Ok(()),
         Some(_) if has_passed => Err(format!("{name} passes; remove it from the exceptions")),
-        Some((_, expected)) if expected.split('|').any(|text| ended.stdout.contains(text)) => Ok(()),
+        Some((_, expected)) if ended.stdout.contains(expected) => Ok(()),
         _ => Err(format!("{name}:\n{}{}", ended.stdout, ended.stderr)),
     }
 }

@@ -38,6 +38,7 @@ pub mod flush_schedule;
 mod forward_retry;
 mod handover;
 pub mod health;
+mod invariants;
 mod lease_calls;
 mod lease_clock;
 pub mod lease_handover;

@@ -253,6 +253,7 @@ impl Cluster {
         let clock = process.loop_clock(now, &speed, step);
         match process.replica.process(clock, inputs) {
             Ok(effects) => {
+                assert_eq!(process.replica.broken_invariant(), None, "on host {host}");
                 if let Some(wake) = effects.wake.filter(|wake| process.wake != Some(*wake)) {
                     let incarnation = process.incarnation;
                     self.scheduler

@@ -269,7 +269,7 @@ pub const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
 /// most this much. A restore rejects backups that are further in the future.
 pub const MAX_BACKUP_CLOCK_SKEW: Duration = Duration::from_secs(10);
 /// Rate at which a member reads its disk to detect corrupted data, in bytes per second.
-pub const SCRUB_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
+pub const SCRUB_BYTES_PER_SECOND: u64 = 2 * 1024 * 1024;
 /// How often a member reads all of its data to detect corruption.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -27,6 +27,11 @@ impl Memory {
         ((full as u64 * self.0.min(1 << 30)) >> 30) as usize
     }
 
+    /// A flush makes two copies of it, so it has its `full` size only from 2 GiB on.
+    pub(crate) fn write_buffer(self, full: usize) -> usize {
+        Self(self.0 / 2).buffer(full)
+    }
+
     pub(crate) fn block_cache(self, usual: usize) -> usize {
         self.buffer(2 * usual).min(usual) + (self.0.saturating_sub(DEFAULT_MEMORY_BYTES) / 2) as usize
     }

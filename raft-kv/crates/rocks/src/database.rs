@@ -37,7 +37,12 @@ const DELAYED_FILES: i32 = 64;
 fn compaction_trigger(table: Table) -> i32 {
     // Only reads of old revisions search `Past`. So more files can wait until they are merged with the older
     // ones, and these are rewritten less often.
-    if table == Table::Past { 16 } else { 4 }
+    match table {
+        Table::Past => 16,
+        // With scattered writes, each merge rewrites the whole next level.
+        Table::Live => 8,
+        _ => 4,
+    }
 }
 
 /// How long writes wait for each MiB if a table has this many files on level 0.
@@ -78,7 +83,7 @@ impl Default for StateOptions {
     fn default() -> Self {
         Self {
             block_cache_bytes: 64 << 20,
-            write_buffer_bytes: 48 << 20,
+            write_buffer_bytes: 96 << 20,
             background_jobs: 2,
             level_bytes: 256 << 20,
         }

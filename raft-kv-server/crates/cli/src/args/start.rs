@@ -151,7 +151,7 @@ pub struct Settings {
     pub snapshot_rate: u64,
     /// Rate at which data on disk is checked for corruption, in bytes per second; 0 disables the
     /// check
-    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "16MiB")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "2MiB")]
     pub scrub_rate: u64,
     /// Interval between two checks of all data on disk
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "24h")]

@@ -166,11 +166,17 @@ impl DatabaseSetup {
             blocks.set_whole_key_filtering(true);
             blocks.set_optimize_filters_for_memory(true);
         }
+        if table == Table::Values {
+            // Neighbors are rarely read together.
+            blocks.set_block_size(2048);
+        }
         let mut options = Options::default();
         options.set_block_based_table_factory(&blocks);
         if table == Table::Values {
             // A file moves to the next level unchanged only if both have the same compression.
             options.set_compression_type(DBCompressionType::None);
+            // Otherwise removed values would stay until more are written.
+            options.add_compact_on_deletion_collector_factory(0, 0, 0.9);
         } else {
             // Level 0 and the level after it are rewritten soon, so speed matters there.
             let mut levels = [DBCompressionType::Zstd; 7];
@@ -194,6 +200,10 @@ impl DatabaseSetup {
             level_bytes
         });
         options.set_target_file_size_base(level_bytes / 4);
+        if table == Table::Values {
+            // A small file of removals can overlap the whole table.
+            options.set_max_compaction_bytes(2 * level_bytes);
+        }
         if table == Table::Trust {
             // Data sealed with a retired key must disappear as soon as no reader needs it.
             return options;

@@ -109,7 +109,7 @@ impl<S: StateStore> StateMachine<S> {
         self
     }
 
-    /// Sets whether the events of puts have the previous version even if that needs another read. By default they do.
+    /// Sets whether events have the previous version even if that needs another read. By default they do.
     pub fn want_previous(&mut self, is_wanted: bool) {
         self.options.wants_previous = is_wanted;
     }

@@ -300,11 +300,7 @@ impl<'a> ApplyBatch<'a> {
         if lease != 0 && lease_before != lease {
             self.overlay.write(Table::Attached, attached_key(lease, &key), Some(Bytes::new()));
         }
-        let prev = before
-            .map(|before| self.supersede(&key, before))
-            .filter(|before| self.options.wants_previous || matches!(before.value, StoredValue::Inline(_)))
-            .map(|before| before.load(&self.overlay, key.clone()))
-            .transpose()?;
+        let prev = before.map(|before| self.supersede(&key, before)).transpose()?.flatten();
         self.overlay.put(Table::Live, key.clone(), &stored);
         if matches!(stored.value, StoredValue::Separate(_)) {
             self.overlay.write(Table::Values, value_key(&key, next), Some(value.clone()));
@@ -314,9 +310,8 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// Deletes `key` in the revision in progress. `before` is the current version, which is
-    /// returned with its value.
-    pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
+    /// Deletes `key` in the revision in progress. `before` is the current version.
+    pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<(), StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
         if let Some(pin) = self.state.pins.newest_of(&key) {
             let deleted = self.next();
@@ -334,21 +329,23 @@ impl<'a> ApplyBatch<'a> {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
         }
-        let prev = self.supersede(&key, before).load(&self.overlay, key.clone())?;
+        let prev = self.supersede(&key, before)?;
         self.overlay.remove(Table::Live, key.clone());
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
-        self.open.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
-        Ok(prev)
+        self.open.events.push(Event { kind: EventKind::Delete, kv, prev });
+        Ok(())
     }
 
     /// Moves the record of a version to the `Past` table. A separately stored value stays where it is.
-    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> VersionRecord {
+    /// Returns the version for its event, unless that needs a read which nobody wants.
+    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> Result<Option<KeyValue>, StorageFailure> {
         let end = self.next();
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
         self.value_bytes += past.stored.value_len();
-        past.stored
+        let is_loaded = self.options.wants_previous || matches!(past.stored.value, StoredValue::Inline(_));
+        is_loaded.then(|| past.stored.load(&self.overlay, key.clone())).transpose()
     }
 
     /// Combines the changes since the last call into one revision, if there are any.

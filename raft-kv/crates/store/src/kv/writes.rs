@@ -102,10 +102,10 @@ pub fn delete(
     search_deletes(batch.view(), request, budget, &mut |key, stored| found.push((key, stored)))?;
     let mut response = DeleteResponse { deleted: found.len() as i64, prevs: Vec::new() };
     for (key, stored) in found {
-        let prev = batch.delete(key, stored)?;
         if request.prev_kv {
-            response.prevs.push(prev);
+            response.prevs.push(stored.clone().load(batch.view(), key.clone())?);
         }
+        batch.delete(key, stored)?;
     }
     Ok(response)
 }

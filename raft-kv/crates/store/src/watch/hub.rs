@@ -149,7 +149,8 @@ impl WatchHub {
         let mut woken = Vec::new();
         for change in changes {
             for event in &change.events {
-                if event.prev.is_none() && event.kv.version > 1 {
+                // Only a new key has no previous version. That of a delete is 0.
+                if event.prev.is_none() && event.kv.version != 1 {
                     self.lacks_previous = change.revision;
                 }
                 self.index.holding(&event.kv.key, |id| {

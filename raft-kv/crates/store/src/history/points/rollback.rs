@@ -186,7 +186,7 @@ pub fn restore_key(batch: &mut ApplyBatch, key: Bytes, found: Differing) -> Resu
             batch.put(key, value, 0, now)?;
         }
         (None, Some(_)) if mutation!(KeepCreatedSince) => {}
-        (None, Some(now)) => drop(batch.delete(key, now)?),
+        (None, Some(now)) => batch.delete(key, now)?,
         (None, None) => unreachable!("a key that exists in neither state does not differ"),
     }
     Ok(bytes)

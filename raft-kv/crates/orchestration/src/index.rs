@@ -119,20 +119,17 @@ impl StoredIndex {
         Err(Rejection::invalid(format!("index {}", self.name), why))
     }
 
-    /// A spec that is no JSON has none.
-    pub fn values(&self, spec: &[u8]) -> BTreeSet<String> {
+    pub fn values(&self, spec: &Value) -> BTreeSet<String> {
         let path = Vec::from_iter(
             self.path.split('/').skip(1).map(|part| part.replace("~1", "/").replace("~0", "~")),
         );
         let mut values = BTreeSet::new();
-        if let Ok(spec) = serde_json::from_slice(spec) {
-            collect(&spec, &path, &mut values);
-        }
+        collect(spec, &path, &mut values);
         values
     }
 
     /// The values that a change of a spec adds.
-    pub fn new_values(&self, before: &[u8], after: &[u8]) -> BTreeSet<String> {
+    pub fn new_values(&self, before: &Value, after: &Value) -> BTreeSet<String> {
         &self.values(after) - &self.values(before)
     }
 
@@ -142,7 +139,7 @@ impl StoredIndex {
     }
 
     /// The keys of the entries of an object. One that is older than the index has none beyond the limits.
-    pub fn keys(&self, Object { key, spec, .. }: &Object) -> Vec<Bytes> {
+    pub fn keys(&self, key: &ObjectKey, spec: &Value) -> Vec<Bytes> {
         let mut keys = Vec::new();
         let values =
             self.values(spec).into_iter().filter(|value| value.len() <= MAX_ORCHESTRATION_NAME_BYTES);
@@ -152,6 +149,11 @@ impl StoredIndex {
         }
         keys
     }
+}
+
+/// A spec as its indexes see it. One that is older than they are may be no JSON, and then has no values.
+pub(crate) fn parsed(spec: &[u8]) -> Value {
+    serde_json::from_slice(spec).unwrap_or(Value::Null)
 }
 
 fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
@@ -167,8 +169,8 @@ fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
 }
 
 /// Rejects an object whose entries exceed a limit.
-pub(crate) fn check_entries(indexes: &[StoredIndex], object: &Object) -> Result<(), Rejection> {
-    let values = Vec::from_iter(indexes.iter().flat_map(|index| index.values(&object.spec)));
+pub(crate) fn check_entries(indexes: &[StoredIndex], object: &Object, spec: &Value) -> Result<(), Rejection> {
+    let values = Vec::from_iter(indexes.iter().flat_map(|index| index.values(spec)));
     if values.len() > MAX_INDEX_ENTRIES
         || values.iter().any(|value| value.len() > MAX_ORCHESTRATION_NAME_BYTES)
     {

@@ -10,7 +10,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::commit_state::OnUnknown;
-use crate::index::{Index, IndexState, StoredIndex, check_entries};
+use crate::index::{Index, IndexState, StoredIndex, check_entries, parsed};
 use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
@@ -35,12 +35,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.ensure_indexes(kind, indexes).await?;
         let indexes = Vec::from_iter(indexes.iter().map(|index| index.stored(IndexState::Ready)));
         let objects = self.objects(kind, ObjectBy::All, Page::all()).await?.items;
-        let too_large = objects.iter().filter_map(|object| check_entries(&indexes, object).err());
+        let too_large =
+            objects.iter().filter_map(|object| check_entries(&indexes, object, &parsed(&object.spec)).err());
         let mut conflicts = Vec::from_iter(too_large.map(|why| why.to_string()));
         for index in &indexes {
             let mut holders = BTreeMap::<String, Vec<&str>>::new();
             for object in &objects {
-                for value in index.values(&object.spec) {
+                for value in index.values(&parsed(&object.spec)) {
                     holders.entry(value).or_default().push(&object.name);
                 }
             }
@@ -161,7 +162,7 @@ async fn plan_step<S: KeyValueStore>(
         let object = object_of(&kv, None)?;
         // A reference can have several sources.
         let needed = object_records::index_keys(&remaining, &object);
-        for entry in index.keys(&object) {
+        for entry in index.keys(&object.key, &parsed(&object.spec)) {
             entries += 1;
             if !needed.contains(&entry) {
                 txn.remove(entry);

@@ -1,13 +1,15 @@
 //! Reads and writes objects and their indexes within a transaction.
 
+use std::cell::LazyCell;
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
 use raft_kv_types::Unreadable;
 use raft_kv_types::error::{Error, Rejection};
+use serde_json::Value;
 
-use crate::index::{StoredIndex, check_entries};
+use crate::index::{StoredIndex, check_entries, parsed};
 use crate::store::KeyValueStore;
 use crate::stored::{object_bytes, object_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
@@ -36,7 +38,8 @@ pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, key: &ObjectK
 pub fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
     let labels = object.labels.iter().map(|label| layout::object_label(&object.key, label));
     let refs = object.refs.iter().map(|to| layout::object_ref(&object.key, to));
-    labels.chain(refs).chain(indexes.iter().flat_map(|index| index.keys(object))).collect()
+    let spec = LazyCell::new(|| parsed(&object.spec));
+    labels.chain(refs).chain(indexes.iter().flat_map(|index| index.keys(&object.key, &spec))).collect()
 }
 
 async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
@@ -55,11 +58,11 @@ async fn check_refs<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     indexes: &[StoredIndex],
     object: &Object,
-    before: &[u8],
+    [before, after]: &[Value; 2],
 ) -> Result<(), Error> {
     let mut refs = object.refs.clone();
     for index in indexes.iter().filter(|index| !index.refers_to.is_empty()) {
-        refs.extend(index.new_values(before, &object.spec).iter().filter_map(|value| index.target(value)));
+        refs.extend(index.new_values(before, after).iter().filter_map(|value| index.target(value)));
     }
     for to in refs.iter().filter(|to| **to != object.key) {
         let key = layout::object(to);
@@ -76,10 +79,10 @@ async fn check_unique<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     index: &StoredIndex,
     object: &Object,
-    before: &[u8],
+    [before, after]: &[Value; 2],
 ) -> Result<(), Error> {
     let kind = &object.key.kind;
-    for value in index.new_values(before, &object.spec) {
+    for value in index.new_values(before, after) {
         let (holders, _) = txn.list_unchanged(layout::index_entries(kind, &index.name, &value), 1).await?;
         if let Some(id) = holders.first().and_then(|key| layout::last_part(key)) {
             let holder = needed(txn, &ObjectKey::new(kind, id)).await?;
@@ -100,17 +103,21 @@ async fn write<S: KeyValueStore>(
     object: &Object,
     before: Bytes,
 ) -> Result<(), Error> {
-    if !indexes.is_empty()
-        && let Err(error) = serde_json::from_slice::<serde_json::Value>(&object.spec)
-    {
-        let why = format!("the kind {} has indexes, so it must be JSON ({error})", object.key.kind);
-        return Err(Rejection::invalid("spec", why).into());
-    }
-    check_entries(indexes, object)?;
-    check_refs(txn, indexes, object, &before).await?;
+    let not_json = |error| {
+        Rejection::invalid(
+            "spec",
+            format!("the kind {} has indexes, so it must be JSON ({error})", object.key.kind),
+        )
+    };
+    let specs = match indexes {
+        [] => Default::default(),
+        _ => [parsed(&before), serde_json::from_slice(&object.spec).map_err(not_json)?],
+    };
+    check_entries(indexes, object, &specs[1])?;
+    check_refs(txn, indexes, object, &specs).await?;
     for index in indexes {
         if index.is_unique && !crate::mutation!(SkipUniqueCheck) {
-            check_unique(txn, index, object, &before).await?;
+            check_unique(txn, index, object, &specs).await?;
         }
     }
     let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {

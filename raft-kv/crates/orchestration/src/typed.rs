@@ -208,7 +208,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                 .find(|index| index.name == name)
         {
             let mut all = self.objects(K::NAME, ObjectBy::All, page).await?.items;
-            all.retain(|object| index.values(&object.spec).contains(&value));
+            all.retain(|object| index.values(&crate::index::parsed(&object.spec)).contains(&value));
             return Ok(all);
         }
         Ok(found?.items)

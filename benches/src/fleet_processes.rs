@@ -14,6 +14,7 @@ use raft_kv_server::listener::ClientListener;
 use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
 
 use crate::error::Result;
+use crate::wait::retry;
 
 /// How many workers of a process enroll at once.
 const ENROLLMENTS: usize = 8;
@@ -103,7 +104,8 @@ async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Re
     let start = async |number| -> Result {
         let config = Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
         let config = addresses.chunks(2).fold(config, |config, pair| config.manager(&pair[0], &pair[1]));
-        tokio::spawn(work(Agent::start(config).await?, counters.clone()));
+        let agent = retry(Duration::from_secs(30), async || Ok(Agent::start(config.clone()).await?)).await?;
+        tokio::spawn(work(agent, counters.clone()));
         Ok(())
     };
     stream::iter(0..workers).map(Ok).try_for_each_concurrent(ENROLLMENTS, start).await?;

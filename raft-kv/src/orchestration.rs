@@ -96,6 +96,7 @@ use raft_kv_remote::outgoing::unexpected;
 /// What a [`Controller`] works with. It has all methods of an [`Orchestrator`], with fenced writes, and:
 ///
 /// - `state()`: the [`CachedState`] when the call began;
+/// - `placements()`: the least loaded worker for each new task;
 /// - `fence()`: the [`Fence`], for writes that do not use the orchestrator.
 pub type Leader<S = Client, C = SystemClock> = raft_kv_orchestration::Leader<S, C>;
 

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use plotters::prelude::*;
 use raft_kv::certificates::credentials_of;
 use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState};
@@ -173,9 +174,9 @@ impl<'a> Fleet<'a> {
             let image = String::from_iter((0..SPEC_BYTES).map(|_| rand::random_range('a'..='z')));
             let spec = json!({ "image": image, "replicas": replicas }).to_string();
             let object = Some(messages::object(Object::new(ObjectKey::new("service", &name), &name, spec)));
-            state.clone().create(CreateObjectRequest { object, ..Default::default() }).await
+            state.clone().create(CreateObjectRequest { object, ..Default::default() }).await.map(drop)
         };
-        Ok(try_join_all(names.map(create)).await.map(drop)?)
+        Ok(stream::iter(names).map(Ok).try_for_each_concurrent(64, create).await?)
     }
 
     async fn place(&self, services: u64) -> Result<(Value, Curve)> {

@@ -184,55 +184,49 @@ async fn run_session(
     if !send(messages, beat_of(beat)).await {
         return Ok(());
     }
-    let interval = dispatcher.settings().heartbeat;
-    let silence_timeout = dispatcher.settings().ttl();
-    let mut until = Instant::now() + silence_timeout;
-    let mut pace = MessageRate::begun();
-    let mut next = Box::pin(updated(session));
-    loop {
-        tokio::select! {
-            (session, update) = &mut next => {
-                if !send(messages, ManagerMessage::Update(worker_messages::update(update?))).await {
-                    return Ok(());
-                }
-                next.set(updated(session));
-            }
-            message = requests.message() => {
-                let Some(WorkerSays { says }) = message? else { return Ok(()) };
-                until = Instant::now() + silence_timeout;
-                pace.keep().await;
-                let response = match says {
-                    Some(Says::Heartbeat(_)) => Some(Box::pin(renewed(&voice, interval)).await?),
-                    Some(Says::Report(report)) => {
-                        let acknowledged = tokio::select! {
-                            acknowledged = Box::pin(reported(&voice, report)) => acknowledged?,
-                            ended = Box::pin(keep_beating(&voice, interval, messages)) => return ended,
-                        };
-                        until = Instant::now() + silence_timeout;
-                        Some(acknowledged)
-                    }
-                    Some(Says::Describe(WorkerDescription { name, description })) => {
-                        Box::pin(voice.describe(name, description)).await?;
-                        None
-                    }
-                    Some(Says::Open(_)) | None => return Err(mistake()),
-                };
-                if let Some(response) = response
-                    && !send(messages, response).await
-                {
-                    return Ok(());
-                }
-            }
-            () = sleep_until(until) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
-        }
+    // Both are polled all the time. One that stood still could hold a turn for which the other waits.
+    tokio::select! {
+        ended = send_updates(session, messages) => ended,
+        ended = answer_requests(&voice, dispatcher.settings(), requests, messages) => ended,
     }
 }
 
-type Session = session::Session<Client, SystemClock>;
+async fn send_updates(
+    mut session: session::Session<Client, SystemClock>,
+    messages: &MessageSender,
+) -> Result<(), SessionEnd> {
+    while send(messages, ManagerMessage::Update(worker_messages::update(session.next().await?))).await {}
+    Ok(())
+}
 
-async fn updated(mut session: Session) -> (Session, Result<session::SessionUpdate, Error>) {
-    let update = session.next().await;
-    (session, update)
+async fn answer_requests(
+    voice: &SessionHandle<Client, SystemClock>,
+    settings: &SessionSettings,
+    mut requests: Streaming<WorkerSays>,
+    messages: &MessageSender,
+) -> Result<(), SessionEnd> {
+    let mut pace = MessageRate::begun();
+    loop {
+        let silent = |_| SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent);
+        let message = timeout(settings.ttl(), requests.message()).await.map_err(silent)?;
+        let Some(WorkerSays { says }) = message? else { return Ok(()) };
+        pace.keep().await;
+        let response = match says {
+            Some(Says::Heartbeat(_)) => Box::pin(renewed(voice, settings.heartbeat)).await?,
+            Some(Says::Report(report)) => tokio::select! {
+                acknowledged = Box::pin(reported(voice, report)) => acknowledged?,
+                ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
+            },
+            Some(Says::Describe(WorkerDescription { name, description })) => {
+                Box::pin(voice.describe(name, description)).await?;
+                continue;
+            }
+            Some(Says::Open(_)) | None => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake)),
+        };
+        if !send(messages, response).await {
+            return Ok(());
+        }
+    }
 }
 
 /// Renews the session. There is a time limit, because this member may hear its leader, but not reach it.

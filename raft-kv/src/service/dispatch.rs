@@ -303,7 +303,12 @@ impl Service {
             })
         };
         let (revision, response) =
-            read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
+            match self.member.runtime.read_briefly(crate::limits::MAX_BRIEF_READ_KEYS, &read)? {
+                Some(found) => found?,
+                None => {
+                    read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?
+                }
+            };
         Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
 

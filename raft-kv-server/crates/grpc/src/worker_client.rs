@@ -344,6 +344,10 @@ impl WorkerClient {
                 SessionEvent::Disconnected => {
                     if self.has_lasting_session() {
                         self.failed = self.endpoint().map(str::to_owned);
+                        // If the manager has died, all its workers are at this point.
+                        if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
+                            self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
+                        }
                         self.leave();
                     }
                     self.disconnect();

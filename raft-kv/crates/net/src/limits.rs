@@ -33,7 +33,7 @@ pub const MAX_CONNECTIONS: usize = 8192;
 /// certificate.
 pub const RESERVED_MEMBER_CONNECTIONS: usize = 256;
 /// Maximum number of connections to one node from workers. One address can use half of them.
-pub const MAX_WORKER_CONNECTIONS: usize = 8192;
+pub const MAX_WORKER_CONNECTIONS: usize = 16 * 1024;
 /// Maximum number of connections to one node from joining nodes, which have no certificate. One
 /// address can use half of them.
 pub const MAX_JOIN_CONNECTIONS: usize = 512;

@@ -44,13 +44,15 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         return roll_back.await.map(|()| Next::Idle);
     }
 
-    // Delete the tasks that have ended, or whose worker is down or drained.
+    // Delete the tasks that have ended, or whose worker is down or drained, and any second one in a slot.
+    let mut last_slot = None;
     let (mut gone, kept): (Vec<&Task>, Vec<_>) = tasks.iter().partition(|task| {
         let worker = task.node.and_then(|id| state.worker(id)).filter(|it| it.state == WorkerState::Ready);
         worker.is_none_or(|worker| worker.availability == Availability::Drain)
             || task.slot > *replicas
             || (task.spec != image && task.status.state != TaskState::Running)
             || (task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now())
+            || last_slot.replace(task.slot) == Some(task.slot)
     });
 
     // Replace one outdated task at a time, while all others run.
@@ -62,7 +64,7 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     // Fill empty slots. This is a change, so the function is called again for the rest.
     let empty = (1..=*replicas).filter(|slot| kept.binary_search_by_key(slot, |task| task.slot).is_err());
     let start = |(slot, to)| Change::CreateTask(Task::new(&id, slot, image.clone()).assigned(to), None);
-    leader.apply_all(empty.zip(state.least_loaded()).take(1000).map(start).collect()).await?;
+    leader.apply_all(empty.zip(leader.placements()).take(1000).map(start).collect()).await?;
 
     if kept.iter().any(|task| task.status.state.is_final()) {
         return Ok(Next::After(RESTART_DELAY));

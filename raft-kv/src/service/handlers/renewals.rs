@@ -131,18 +131,19 @@ pub(crate) async fn follow(
                 Ok((header, Response::Trust(CaResponse::Managers(managers))))
             }
             Ok(_) => {
+                let changed = async {
+                    changes.changed().await.ok()?;
+                    let spread = BATCH_PERIOD_PER_STREAM * service.member.renewing.lock().len() as u32;
+                    tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
+                    Some(())
+                };
                 tokio::select! {
                     () = &mut stopped => return,
                     // The next stream begins with a barrier, which sends the client to another member.
                     _ = &mut lagging => return stream.finish(),
                     _ = ended.wait_for(Option::is_some) => return stream.finish(),
-                    changed = changes.changed() => if changed.is_err() { return stream.finish() },
+                    changed = changed => if changed.is_none() { return stream.finish() },
                 }
-                let streams = service.member.renewing.lock().len() as u32;
-                tokio::time::sleep(
-                    BATCH_PERIOD + (BATCH_PERIOD_PER_STREAM * streams).mul_f64(rand::random()),
-                )
-                .await;
                 continue;
             }
             Err(error) => Err(error),

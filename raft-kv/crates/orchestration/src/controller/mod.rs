@@ -11,12 +11,14 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_kv_types::error::Error;
-use raft_kv_types::{Leadership, RangeRequest};
+use raft_kv_types::{Leadership, NodeId, RangeRequest};
+pub use retry_queue::Next;
 use retry_queue::RetryQueue;
 pub use status::ControllerStatus;
 use status::Reporter;
@@ -79,29 +81,26 @@ pub struct Controller<S, C> {
     status: Arc<Mutex<ControllerStatus>>,
 }
 
-/// When a key is processed again.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Next {
-    /// When it changes.
-    Idle,
-    /// The same, but it waits for no worker: only those that have its tasks wake it.
-    Settled,
-    /// When it changes, and after this time at the latest.
-    After(Duration),
-}
-
 /// What a [`Controller`] works with: the cached state, and all methods of a fenced [`Orchestrator`].
 #[derive(Clone, Debug)]
 pub struct Leader<S, C> {
     orchestrator: Orchestrator<S, C>,
     fence: Fence,
     state: Arc<CachedState>,
+    /// How many workers the calls with this state have taken.
+    placed: Arc<AtomicUsize>,
 }
 
 impl<S, C> Leader<S, C> {
     /// All objects, tasks and workers, as they were when the call began.
     pub fn state(&self) -> &CachedState {
         &self.state
+    }
+
+    /// Like [`CachedState::least_loaded`], but continues after the workers that this call and concurrent ones have taken.
+    pub fn placements(&self) -> impl Iterator<Item = NodeId> {
+        let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
+        rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The fence, for writes that do not use the orchestrator.
@@ -333,7 +332,12 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             let seen =
                 Vec::from_iter(keys.iter().map(|key| Some(self.object_of(key, cache.state())?.version)));
             let state = cache.state().clone();
-            let leader = Leader { orchestrator: orchestrator.clone(), fence: fence.clone(), state };
+            let leader = Leader {
+                orchestrator: orchestrator.clone(),
+                fence: fence.clone(),
+                state,
+                placed: Arc::default(),
+            };
             let results = self.call(leader, &keys, reporter, reconcile).await;
             // After a reset, the fence must be acquired again.
             if results.iter().any(Result::is_err)
@@ -427,7 +431,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
                     keys.extend([key.id])
                 }
-                ChangedItem::Task { service, .. } if self.follows_tasks => keys.extend([service]),
+                ChangedItem::Task { service, .. } if self.follows_tasks => queue.tasks_changed(service),
                 ChangedItem::Worker(id) if self.follows_workers => workers.push(id),
                 _ => {}
             }

@@ -8,9 +8,21 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use raft_kv_types::Revision;
 
-use super::Next;
 use crate::limits::{FIRST_RECONCILE_PAUSE, MAX_RECONCILE_PAUSE};
 use crate::store::Clock;
+
+const COLLECTING_PER_KEY: Duration = Duration::from_millis(4);
+
+/// When a key is processed again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Next {
+    /// When it changes.
+    Idle,
+    /// The same, but it waits for no worker: only those that have its tasks wake it.
+    Settled,
+    /// When it changes, and after this time at the latest.
+    After(Duration),
+}
 
 /// Holds each key at most once, in the order of arrival.
 pub struct RetryQueue<C> {
@@ -24,6 +36,8 @@ pub struct RetryQueue<C> {
     failures: BTreeMap<String, (u32, Option<Revision>)>,
     /// The keys whose last call has returned [`Next::Settled`].
     settled: BTreeSet<String>,
+    /// The keys that collect changes of their tasks until their timer ends.
+    collecting: BTreeSet<String>,
 }
 
 impl<C: Clock> RetryQueue<C> {
@@ -36,12 +50,14 @@ impl<C: Clock> RetryQueue<C> {
             timer_of: BTreeMap::new(),
             failures: BTreeMap::new(),
             settled: BTreeSet::new(),
+            collecting: BTreeSet::new(),
         }
     }
 
     /// Makes keys due now.
     pub fn extend(&mut self, keys: impl IntoIterator<Item = String>) {
         for key in keys {
+            self.collecting.remove(&key);
             if let Some(timer) = self.timer_of.remove(&key) {
                 timer.abort();
             }
@@ -56,6 +72,18 @@ impl<C: Clock> RetryQueue<C> {
         if self.failures.get(&key).is_none_or(|(_, failed)| *failed != version(&key)) {
             self.extend([key]);
         }
+    }
+
+    /// Makes a key due whose tasks have changed. The more of these there are, the longer each collects further changes.
+    pub fn tasks_changed(&mut self, key: String) {
+        if self.queued.contains(&key) || self.collecting.contains(&key) || self.failures.contains_key(&key) {
+            return;
+        }
+        if self.order.is_empty() && self.collecting.is_empty() {
+            return self.extend([key]);
+        }
+        self.collecting.insert(key.clone());
+        self.start_timer(key, COLLECTING_PER_KEY * self.collecting.len() as u32);
     }
 
     pub fn depth(&self) -> usize {
@@ -114,6 +142,8 @@ impl<C: Clock> RetryQueue<C> {
         };
         let (timer, handle) = abortable(timer.boxed());
         self.timers.push(timer);
-        self.timer_of.insert(key, handle);
+        if let Some(earlier) = self.timer_of.insert(key, handle) {
+            earlier.abort();
+        }
     }
 }

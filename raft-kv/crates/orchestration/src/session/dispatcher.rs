@@ -20,6 +20,9 @@ use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::{Orchestrator, layout};
 
+/// Maximum number of sessions that are being opened at once.
+const MAX_OPENINGS: usize = 256;
+
 /// The worker sessions of one member. Clones share them.
 #[derive(Debug)]
 pub struct Dispatcher<S, C>(Arc<DispatcherInner<S, C>>);
@@ -48,6 +51,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             writes,
             sealer,
             delayed: Arc::default(),
+            openings: tokio::sync::Semaphore::new(MAX_OPENINGS),
         }))
     }
 
@@ -71,6 +75,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// errors of the store.
     pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
         let inner = &self.0;
+        let _turn = inner.openings.acquire().await;
         let clock = inner.orchestrator.clock();
         let id: SessionId = [inner.id, clock.random()];
         let sealer = inner.sealer().await?;

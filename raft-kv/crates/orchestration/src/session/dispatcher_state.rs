@@ -34,6 +34,8 @@ pub(super) struct DispatcherInner<S, C> {
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
     /// Each session that collects changes for its next update holds a clone.
     pub delayed: Arc<()>,
+    /// When many workers connect at once, some succeed in time instead of none.
+    pub openings: tokio::sync::Semaphore,
 }
 
 impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {

@@ -55,6 +55,8 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     missing: BTreeMap<NodeId, SystemTime>,
     /// When a node was last marked as down.
     last_loss: SystemTime,
+    /// How many were marked one by one. They count as missing, or the pace would end by itself.
+    paced: usize,
     /// Nodes that were down for so long that their tasks were given up.
     orphaned: BTreeSet<NodeId>,
     /// When this monitor first knew which nodes are connected. A failed step does not reset it.
@@ -76,6 +78,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             arrived,
             missing,
             last_loss: SystemTime::UNIX_EPOCH,
+            paced: 0,
             orphaned,
             began: None,
             alive: None,
@@ -179,12 +182,15 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             self.node_disconnected(node);
         }
         let mut lost = Vec::from_iter(self.missing.keys().copied());
-        if self.ready.len() >= LARGE_FLEET_WORKERS {
+        let paced = std::mem::take(&mut self.paced);
+        let fleet = self.ready.len() + paced;
+        if !lost.is_empty() && fleet >= LARGE_FLEET_WORKERS {
             // If the clock was set back, the time counts as over.
             let is_within = |since, time| now.duration_since(since).is_ok_and(|passed| passed < time);
             lost.retain(|node| !is_within(self.missing[node], self.settings.heartbeat));
-            if self.missing.len() > self.ready.len() / 2 {
+            if self.missing.len() + paced > fleet / 2 {
                 lost.truncate(usize::from(!is_within(self.last_loss, self.settings.tick)));
+                self.paced = paced + lost.len();
             }
         }
         for node in &lost {

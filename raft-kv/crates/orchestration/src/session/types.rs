@@ -102,7 +102,7 @@ impl SessionUpdate {
 pub struct SessionSettings {
     /// Average interval between a worker's heartbeats.
     pub heartbeat: Duration,
-    /// Changes within this time are sent in one update. While many workers have changes, it grows up to `heartbeat`.
+    /// Changes within this time are sent in one update. While many workers have changes, it grows up to two heartbeats.
     pub batch_delay: Duration,
     /// An idle session gets a new token after this time, because the history of an old token may be
     /// compacted. Must be much shorter than the interval between compactions.

@@ -135,7 +135,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
                 if signalled {
                     let delayed = self.handle.0.inner.delayed.clone();
                     let queue = UPDATE_INTERVAL * Arc::strong_count(&delayed) as u32;
-                    self.clock().sleep(settings.batch_delay.max(queue.min(settings.heartbeat))).await;
+                    self.clock().sleep(settings.batch_delay.max(queue.min(2 * settings.heartbeat))).await;
                 } else if !left.is_zero() {
                     let clock = self.clock().clone();
                     tokio::select! {

@@ -534,7 +534,7 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
 
 #[tokio::test(start_paused = true)]
 async fn the_loss_of_most_workers_of_a_large_fleet_is_slowed_down() {
-    for (returning, expected) in [(70, 50..=50), (50, 1..=6)] {
+    for (returning, expected) in [(70, 50..=50), (59, 1..=6)] {
         let (world, orch) = orchestrator();
         let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
         let connect = async |workers| {

@@ -122,6 +122,15 @@ async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -
         RollbackToArgs { revert_secrets: true, .. } => SecretRollback::Revert,
         _ => SecretRollback::Check,
     };
+    if prefix.is_none()
+        && let Some(point) = client.points().await?.1.points.iter().find(|point| point.name == args.point)
+        && !point.prefix().is_empty()
+    {
+        output.advise(&format!(
+            "this point has only the prefix {}; other keys stay as they are",
+            escape(&point.prefix())
+        ));
+    }
     if args.dry_run {
         client.rollback_check(&args.point, prefix.clone(), secrets).await?;
         return preview(&client, &args.point, prefix, secrets, output).await;
@@ -313,6 +322,9 @@ fn origin(point: &RollbackPoint) -> String {
     match &point.origin {
         PointOrigin::Request => point.author.clone(),
         PointOrigin::Schedule { name } => format!("schedule {name}"),
+        PointOrigin::Rollback { to, prefix, .. } if !prefix.is_empty() => {
+            format!("{}, before a rollback to {to}; has only the prefix {}", point.author, escape(prefix))
+        }
         PointOrigin::Rollback { to, .. } => format!("{}, before a rollback to {to}", point.author),
     }
 }

@@ -101,6 +101,8 @@ impl<'a> Fleet<'a> {
     async fn spawn(&self, kind: &str, number: usize, words: Vec<String>) -> Result<Process> {
         let name = format!("{kind}{number}");
         let mut command = Command::new(std::env::current_exe()?);
+        // Each QUIC socket has a buffer of 3 MB, of which it uses little. With this, jemalloc does not touch the rest.
+        command.envs((kind == "host").then_some(("MALLOC_CONF", "oversize_threshold:2097152")));
         let mut process = Process::start_in(
             self.dir,
             &name,

@@ -240,8 +240,6 @@ impl MemberRenewer {
             ..old.clone()
         };
         if old == credentials {
-            // Certificates may have expired and nodes may have been removed since the last check.
-            self.ca.member.recheck(&self.endpoint);
             return Ok(());
         }
         self.apply_credentials(credentials)?;

@@ -358,7 +358,7 @@ impl ApplyStage {
             self.auth.send_replace(auth.revision);
         }
         if report.trust || report.members.is_some() {
-            self.trust.send_modify(|count| *count += 1);
+            self.trust.send_modify(|revocations| *revocations += u64::from(report.revoked));
         }
     }
 

@@ -367,7 +367,7 @@ impl NodeRuntime {
         self.auth.clone()
     }
 
-    /// A counter that rises when members or trust data change: roots, nodes, tokens.
+    /// Notifies when members or trust data change: roots, nodes, tokens. Its value rises when a node is removed.
     pub fn trust_changes(&self) -> watch::Receiver<u64> {
         self.trust.clone()
     }

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raft_kv_net::connect_first;
-use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES,
@@ -204,7 +203,7 @@ impl SessionRequest {
             }
         };
         // Only one of the connections gets a session: a second one would end the first.
-        let (endpoint, channel) = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect_to)
+        let (endpoint, channel) = connect_first(endpoints.len(), *response_timeout / 2, connect_to)
             .await
             .map_err(|errors| OpenFailure { endpoint: None, why: errors.join("; "), is_late: false })?;
         let (outgoing, receiver) = mpsc::channel(16);

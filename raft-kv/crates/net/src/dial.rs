@@ -91,6 +91,12 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
     }
 }
 
+/// Workers are patient. A member has thousands, whose retries would keep it overloaded.
+fn is_worker(credentials: Option<&Credentials>) -> bool {
+    credentials
+        .is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == raft_kv_types::Role::Worker))
+}
+
 /// An attempt to connect: purpose, own credentials, and the verifier for the listener.
 struct DialAttempt<'a> {
     purpose: ConnectionPurpose,
@@ -106,8 +112,7 @@ impl DialAttempt<'_> {
         addr: SocketAddr,
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let mut config = client_config(self.purpose, self.credentials, self.verifier.clone())?;
-        let role = self.credentials.map(Credentials::identity).transpose()?.map(|identity| identity.role);
-        config.transport_config(Arc::new(outgoing_transport(role == Some(raft_kv_types::Role::Worker))));
+        config.transport_config(Arc::new(outgoing_transport(is_worker(self.credentials))));
         if self.purpose == ConnectionPurpose::Peer {
             let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
             config.initial_dst_cid_provider(Arc::new(id));
@@ -245,6 +250,7 @@ pub struct MemberConnection {
     connection: Arc<RegisteredConnection>,
     endpoint: String,
     received: Mutex<ReceivedPackets>,
+    silence_timeout: Duration,
     _registry: Arc<Mutex<ConnectionRegistry>>,
 }
 
@@ -262,7 +268,13 @@ impl MemberConnection {
         registry: &Arc<Mutex<ConnectionRegistry>>,
     ) -> Self {
         let received = Mutex::new(ReceivedPackets { count: 0, changed: Instant::now() });
-        Self { connection, endpoint: endpoint.to_owned(), received, _registry: registry.clone() }
+        Self {
+            connection,
+            endpoint: endpoint.to_owned(),
+            received,
+            silence_timeout: limits::SILENCE_TIMEOUT,
+            _registry: registry.clone(),
+        }
     }
 
     /// Connects to the first of `endpoints` (`host:port`) that admits this client, without
@@ -323,8 +335,13 @@ impl MemberConnection {
         let expect = &expect;
         let registry = &Arc::default();
         let connect = |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
-        let connected = connect_first(endpoints.len(), limits::NEXT_ENDPOINT_DELAY, connect).await;
+        let is_worker = is_worker(credentials);
+        let delay = if is_worker { limits::SILENCE_TIMEOUT } else { limits::NEXT_ENDPOINT_DELAY };
+        let connected = connect_first(endpoints.len(), delay, connect).await;
         let errors = match connected {
+            Ok(connection) if is_worker => {
+                return Ok(Self { silence_timeout: limits::WORKER_IDLE_TIMEOUT, ..connection });
+            }
             Ok(connection) => return Ok(connection),
             Err(errors) => errors,
         };
@@ -396,7 +413,7 @@ impl MemberConnection {
         if received.count != packets {
             *received = ReceivedPackets { count: packets, changed: Instant::now() };
         }
-        received.changed.elapsed() >= limits::SILENCE_TIMEOUT
+        received.changed.elapsed() >= self.silence_timeout
     }
 
     /// Whether the connection has ended, so that the next call would fail.

@@ -16,7 +16,7 @@ use raft_kv_net::{
     MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in,
     update_credentials, write_private,
 };
-use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -44,6 +44,8 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The workers of a lost member connect to another one within this time; sooner after a short connection.
+const RECONNECT_SPREAD: Duration = Duration::from_secs(8);
 /// Clients renew at random times within this period after the root has changed.
 const SPREAD: Duration = Duration::from_millis(200);
 
@@ -222,6 +224,10 @@ impl ClientRenewer {
     async fn round(&mut self) -> bool {
         let Err(error) = self.follow().await else { return self.remote.strong_count() > 0 };
         tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
+        // The members may be overloaded.
+        if error == Error::NotDone(NotDone::Deadline) {
+            self.pause = self.pause.max(DEFAULT_REQUEST_TIMEOUT);
+        }
         self.status.send_modify(|status| {
             let times = status.failed.as_ref().map_or(0, |(_, times)| *times);
             status.failed = Some((error, times + 1));
@@ -252,6 +258,7 @@ impl ClientRenewer {
         self.status.send_if_modified(|status| status.failed.take().is_some());
         let mut message = opened.first;
         let mut stream = opened.stream;
+        let since = Instant::now();
         let interval = if is_worker { WORKER_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
@@ -266,7 +273,9 @@ impl ClientRenewer {
                 Some(Response::Trust(CaResponse::Managers(managers))) => self.learn(managers).await?,
                 Some(next) => message = next,
                 None => {
-                    tokio::time::sleep(FIRST_PAUSE).await;
+                    let spread =
+                        if is_worker { (since.elapsed() / 10).min(RECONNECT_SPREAD) } else { Duration::ZERO };
+                    tokio::time::sleep(FIRST_PAUSE + random_part_of(spread)).await;
                     return Ok(());
                 }
             }

@@ -70,6 +70,8 @@ pub struct ApplyReport {
     pub auth: Option<AuthSummary>,
     /// Whether trust data (roots, nodes, tokens) changed, or the whole state is new.
     pub trust: bool,
+    /// Whether a node may have been removed or excluded.
+    pub revoked: bool,
     /// The log must be erased up to this entry: see [`raft_kv_store::read::erase_to`]. 0 if this
     /// work did not change it.
     pub erase_to: Index,
@@ -177,6 +179,7 @@ impl<S: StateStore> Applier<S> {
             space: self.space(machine),
             tenants: machine.tenants().clone(),
             trust: true,
+            revoked: true,
             erase_to: self.store.view(raft_kv_store::read::erase_to)?,
             ..ApplyReport::default()
         })
@@ -290,6 +293,7 @@ impl<S: StateStore> Applier<S> {
             runs,
             auth,
             trust,
+            revoked: applied.revoked,
             erase_to,
             space: self.space(machine),
             tenants: machine.tenants().clone(),

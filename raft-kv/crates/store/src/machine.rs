@@ -267,6 +267,7 @@ impl<S: StateStore> StateMachine<S> {
         all.leases.extend(output.leases);
         all.auth_changed = output.auth_changed.or(all.auth_changed);
         all.trust_changed |= output.trust_changed;
+        all.revoked |= revoked;
         all.alarms_changed |= output.alarms_changed;
         all.runs_changed |= output.runs_changed;
         all.audit.extend(output.audit);

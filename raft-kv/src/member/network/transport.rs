@@ -229,6 +229,8 @@ pub(crate) fn removed_message() -> String {
 
 /// How long connections stay open after their root is no longer trusted.
 const GRACE: Duration = Duration::from_millis(400);
+/// Interval between checks of the open connections for certificates that have expired.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 impl MemberContext {
     /// Closes connections of removed nodes now. Connections that are no longer trusted are closed
@@ -271,7 +273,23 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
     let mut changes = member.runtime.trust_changes();
     let last_purge = || member.read(read::sealing).map(|sealing| sealing.stolen).ok();
     let mut known_purge = last_purge();
-    while changes.changed().await.is_ok() {
+    let mut revocations = *changes.borrow();
+    let mut last_pass = tokio::time::Instant::now();
+    let long_pause = || 20 * endpoint.pause_after_pass();
+    loop {
+        let Ok(changed) = tokio::time::timeout(EXPIRY_CHECK_INTERVAL + long_pause(), changes.changed()).await
+        else {
+            member.recheck(&endpoint);
+            continue;
+        };
+        if changed.is_err() {
+            return;
+        }
+        // While a fleet enrolls or renews, changes are collected. Only a removal can't wait.
+        let removal = changes.wait_for(|count| *count != revocations);
+        let _ = tokio::time::timeout_at(last_pass + long_pause(), removal).await;
+        revocations = *changes.borrow_and_update();
+        last_pass = tokio::time::Instant::now();
         // A thief could keep a connection open with a request that it never completes.
         let purge = last_purge();
         if std::mem::replace(&mut known_purge, purge) != purge {

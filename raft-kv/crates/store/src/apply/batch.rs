@@ -72,6 +72,8 @@ pub struct ApplyOutput {
     pub auth_changed: Option<u64>,
     /// Whether the trusted roots, the nodes or the join tokens changed.
     pub trust_changed: bool,
+    /// Whether a node was removed or excluded.
+    pub revoked: bool,
     /// Whether alarms were activated or deactivated.
     pub alarms_changed: bool,
     /// Whether the recorded run of a member changed or was removed.

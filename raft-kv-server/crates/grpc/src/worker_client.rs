@@ -180,6 +180,8 @@ struct SessionRequest {
     endpoints: Vec<String>,
     open: WorkerOpen,
     response_timeout: Duration,
+    /// When the next endpoint is tried, too. It must leave time for that one before the session ends.
+    next_delay: Duration,
 }
 
 #[derive(Debug)]
@@ -193,7 +195,7 @@ struct OpenFailure {
 impl SessionRequest {
     /// Opens a session at the first endpoint that accepts a connection. Returns it with its first message.
     async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
-        let Self { tls, endpoints, open, response_timeout } = &self;
+        let Self { tls, endpoints, open, response_timeout, next_delay } = &self;
         let connect_to = |index: usize| async move {
             let endpoint = endpoints[index].clone();
             match timeout(CONNECT_TIMEOUT, connect(endpoint.clone(), tls.clone())).await {
@@ -203,7 +205,7 @@ impl SessionRequest {
             }
         };
         // Only one of the connections gets a session: a second one would end the first.
-        let (endpoint, channel) = connect_first(endpoints.len(), *response_timeout / 2, connect_to)
+        let (endpoint, channel) = connect_first(endpoints.len(), *next_delay, connect_to)
             .await
             .map_err(|errors| OpenFailure { endpoint: None, why: errors.join("; "), is_late: false })?;
         let (outgoing, receiver) = mpsc::channel(16);
@@ -381,6 +383,7 @@ impl WorkerClient {
             endpoints,
             open,
             response_timeout: self.response_timeout(),
+            next_delay: self.response_timeout().min(self.beat) / 2,
         };
         self.opening.spawn(async move {
             sleep(pause).await;

@@ -359,7 +359,10 @@ fn spawn(
     copy.arg(program).args(command.get_args());
     command.get_current_dir().map(|dir| copy.current_dir(dir));
     for (name, _) in env::vars_os() {
-        if SETTINGS.iter().any(|start| name.to_string_lossy().starts_with(start)) {
+        // A mutation is meant for all processes of a test.
+        if name != "RAFT_KV_MUTATION"
+            && SETTINGS.iter().any(|start| name.to_string_lossy().starts_with(start))
+        {
             copy.env_remove(name);
         }
     }

@@ -82,6 +82,6 @@ pub async fn expiry(server: &Server, leases: u32, metrics: &mut Metrics) -> Resu
         }
     }
     note(server, ("leases that expire together", "s"), vec![due.elapsed().as_secs_f64()], metrics);
-    note(server, ("slowest put meanwhile", "ms"), vec![slowest.as_secs_f64() * 1e3], metrics);
+    note(server, ("slowest concurrent put", "ms"), vec![slowest.as_secs_f64() * 1e3], metrics);
     Ok(())
 }

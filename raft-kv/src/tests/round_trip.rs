@@ -34,7 +34,7 @@ enum Step {
     Task,
     /// Replaces the data key.
     Autolock,
-    /// Also replaces the root and the key of secret objects. Backups begin anew with another key.
+    /// Also replaces the root and the key of secret objects. Later backups use a new key.
     Purge,
     Restart,
     ToggleArchiver,

@@ -1,4 +1,4 @@
-//! Who sends a request, whether it is allowed now, and its line in the audit log.
+//! Authentication, authorization, admission limits and the audit log.
 
 pub(crate) mod audit;
 #[cfg(test)]

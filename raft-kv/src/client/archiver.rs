@@ -156,6 +156,16 @@ impl Client {
                 Err(StartError::Rejected(Rejection::Invalid { field, why })) if field == OUTDATED_KEY => {
                     return Err(Rejection::Invalid { field, why }.into());
                 }
+                // After a theft, this can come before the rejection of the key.
+                Err(StartError::Rejected(Rejection::CertificateRejected { why }))
+                    if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) =>
+                {
+                    let why = format!(
+                        "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup key FILE`, \
+                         and start a new archive with that"
+                    );
+                    return Err(Rejection::CertificateRejected { why }.into());
+                }
                 // Object storage also denies access for a while, for example if a clock is wrong.
                 Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
                     return Err(error);

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use raft_kv::certificates::Identity;
 use raft_kv::limits::MAX_WORKER_MESSAGE_BYTES;
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
@@ -184,10 +185,12 @@ async fn run_session(
     if !send(messages, beat_of(beat)).await {
         return Ok(());
     }
-    // Both are polled all the time. One that stood still could hold a turn for which the other waits.
+    let (reports, received) = mpsc::channel(1);
+    let requests = answer_requests(&voice, dispatcher.settings(), requests, reports, messages);
+    // All are polled all the time. One that stood still could hold a turn for which another waits.
     tokio::select! {
         ended = send_updates(session, messages) => ended,
-        ended = answer_requests(&voice, dispatcher.settings(), requests, messages) => ended,
+        ended = try_join(requests, store_reports(&voice, received, messages)) => ended.map(drop),
     }
 }
 
@@ -199,10 +202,25 @@ async fn send_updates(
     Ok(())
 }
 
+/// Heartbeats do not wait behind a report, so a backlog of reports adds no load and costs no session.
+async fn store_reports(
+    voice: &SessionHandle<Client, SystemClock>,
+    mut reports: mpsc::Receiver<WorkerReport>,
+    messages: &MessageSender,
+) -> Result<(), SessionEnd> {
+    while let Some(report) = reports.recv().await {
+        if !send(messages, Box::pin(reported(voice, report)).await?).await {
+            return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
+        }
+    }
+    Ok(())
+}
+
 async fn answer_requests(
     voice: &SessionHandle<Client, SystemClock>,
     settings: &SessionSettings,
     mut requests: Streaming<WorkerSays>,
+    reports: mpsc::Sender<WorkerReport>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
     let mut pace = MessageRate::begun();
@@ -214,7 +232,8 @@ async fn answer_requests(
         let response = match says {
             Some(Says::Heartbeat(_)) => Box::pin(renewed(voice, settings.heartbeat)).await?,
             Some(Says::Report(report)) => tokio::select! {
-                acknowledged = Box::pin(reported(voice, report)) => acknowledged?,
+                biased;
+                _ = reports.send(report) => continue,
                 ended = Box::pin(keep_beating(voice, settings.heartbeat, messages)) => return ended,
             },
             Some(Says::Describe(WorkerDescription { name, description })) => {
@@ -237,7 +256,7 @@ async fn renewed(
     timeout(limit, voice.heartbeat()).await.unwrap_or(Err(Error::NotDone(NotDone::Deadline))).map(beat_of)
 }
 
-/// Responds to the heartbeats that wait behind a delayed report. The worker would take this member for hung.
+/// Responds to the heartbeats that wait behind several delayed reports. The worker would take this member for hung.
 async fn keep_beating(
     voice: &SessionHandle<Client, SystemClock>,
     interval: Duration,

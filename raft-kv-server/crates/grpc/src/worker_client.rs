@@ -155,9 +155,16 @@ struct SessionConnection {
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
-    /// Whether it only lasts until another session is open. A slow manager still gets the heartbeats until then.
-    is_leaving: bool,
+    /// Set if it only lasts until another session is open. The manager still gets the heartbeats until then.
+    leaving: Option<Leaving>,
     unacknowledged: Option<SentReport>,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Leaving {
+    /// The manager is late. If it is only overloaded, new sessions would add to the load.
+    UnlessItResponds,
+    ForGood,
 }
 
 #[derive(Debug)]
@@ -232,7 +239,7 @@ impl SessionRequest {
             opened,
             beat_at,
             asked: None,
-            is_leaving: false,
+            leaving: None,
             unacknowledged: None,
         };
         Ok((connection, first))
@@ -312,20 +319,20 @@ impl WorkerClient {
     /// A message that says what is wrong with the credentials.
     pub fn renew(&mut self, credentials: &Credentials) -> Result<(), String> {
         self.tls = config(credentials).map_err(|error| error.to_string())?;
-        self.leave();
+        self.leave(Leaving::ForGood);
         Ok(())
     }
 
     /// Looks for another session. A request in progress may have the old certificate, or wait for a manager that hangs.
-    fn leave(&mut self) {
+    fn leave(&mut self, leaving: Leaving) {
         self.opening = JoinSet::new();
         if let Some(connection) = &mut self.connection {
-            connection.is_leaving = true;
+            connection.leaving = Some(leaving);
         }
     }
 
     fn has_lasting_session(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| !connection.is_leaving)
+        self.connection.as_ref().is_some_and(|connection| connection.leaving.is_none())
     }
 
     /// Waits until tasks or objects change. It reconnects as often as necessary. Dropping the
@@ -349,7 +356,7 @@ impl WorkerClient {
                         if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
                             self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
                         }
-                        self.leave();
+                        self.leave(Leaving::ForGood);
                     }
                     self.disconnect();
                 }
@@ -453,7 +460,7 @@ impl WorkerClient {
         }
         let asked = connection
             .asked
-            .filter(|_| !connection.is_leaving && !mutation::active(mutation::StayWithHungManager));
+            .filter(|_| connection.leaving.is_none() && !mutation::active(mutation::StayWithHungManager));
         let given_up = asked.map(|asked| asked + response_timeout);
         tokio::select! {
             // After a pause of this process, the response may be waiting.
@@ -477,7 +484,8 @@ impl WorkerClient {
             () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
                 self.failed = Some(connection.endpoint.clone());
                 self.allow_more_time();
-                self.leave();
+                self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
+                self.leave(Leaving::UnlessItResponds);
                 SessionEvent::Nothing
             }
         }
@@ -487,6 +495,11 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
+                if connection.leaving.take_if(|leaving| *leaving == Leaving::UnlessItResponds).is_some() {
+                    self.opening = JoinSet::new();
+                    self.failed = None;
+                    self.slowness = 1;
+                }
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;
                 }

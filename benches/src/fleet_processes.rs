@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv::Node;
+use raft_kv::orchestration::session::SessionSettings;
 use raft_kv_server::listener::ClientListener;
 use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
 
@@ -17,14 +18,20 @@ use crate::error::Result;
 use crate::wait::retry;
 
 /// How many workers of a process enroll at once.
-const ENROLLMENTS: usize = 8;
+const ENROLLMENTS: usize = 4;
 
 /// A process of `bench fleet`.
 #[derive(clap::Subcommand)]
 pub enum FleetProcess {
     /// The README's manager
     #[command(hide = true)]
-    Manager { name: String, member_addr: SocketAddr, client_addr: SocketAddr, token_and_member: Vec<String> },
+    Manager {
+        name: String,
+        heartbeat: u64,
+        member_addr: SocketAddr,
+        client_addr: SocketAddr,
+        token_and_member: Vec<String>,
+    },
     /// Workers whose tasks do nothing
     #[command(hide = true)]
     Host { name: String, workers: u64, token: String, addresses: Vec<String> },
@@ -65,20 +72,21 @@ impl FleetProcess {
     pub async fn run(self) -> Result {
         let _log = raft_kv::logging::init();
         match self {
-            Self::Manager { name, member_addr, client_addr, token_and_member } => {
+            Self::Manager { name, heartbeat, member_addr, client_addr, token_and_member } => {
                 let mut config = raft_kv::Config::new(&name, &name, member_addr).client_addr(client_addr);
                 if let [token, member] = &token_and_member[..] {
                     config = config.join(token.clone(), [member.clone()]);
                 }
-                manager(Node::start(config).await?).await
+                manager(Node::start(config).await?, Duration::from_secs(heartbeat)).await
             }
             Self::Host { name, workers, token, addresses } => host(&name, workers, &token, &addresses).await,
         }
     }
 }
 
-async fn manager(node: Node) -> Result {
-    let _listener = ClientListener::open(&node)?;
+async fn manager(node: Node, heartbeat: Duration) -> Result {
+    let _listener =
+        ClientListener::builder(&node).workers(SessionSettings::default().heartbeat(heartbeat)).open()?;
     raft_kv_manager_example::schedule(&node);
     let current = || {
         let calls = node

@@ -8,6 +8,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use plotters::prelude::*;
 use raft_kv::certificates::credentials_of;
+use raft_kv::limits::DEFAULT_HEARTBEAT;
 use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState};
 use raft_kv::{Client, RangeRequest, Role};
 use raft_kv_grpc::orchestration_messages as messages;
@@ -31,12 +32,12 @@ use crate::wait::retry;
 const TASKS_PER_WORKER: u64 = 100;
 const REPLICAS: u64 = 1000;
 const SPEC_BYTES: usize = 200;
-/// The tenths of the workers in each process. The last one is killed.
-const HOSTS: [u64; 3] = [5, 4, 1];
+/// The number of processes with workers. The last one is killed.
+const HOSTS: usize = 10;
 const LIMIT: Duration = Duration::from_secs(1800);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// By then, a worker that has found no other manager is down.
-const FAILOVER_TIME: Duration = Duration::from_secs(45);
+const FAILOVER_HEARTBEATS: u64 = 9;
 
 /// Measures a fleet: placing its tasks, idling, dead workers, and a dead leader
 #[derive(clap::Args)]
@@ -44,6 +45,9 @@ pub struct Args {
     /// Number of tasks in each run. A service has 1,000, and a worker 100
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000, 1_000_000], value_parser = clap::value_parser!(u64).range(1000..))]
     tasks: Vec<u64>,
+    /// Seconds between the heartbeats of a worker
+    #[arg(long, default_value_t = DEFAULT_HEARTBEAT.as_secs(), value_parser = clap::value_parser!(u64).range(1..=300))]
+    heartbeat: u64,
     /// File for a plot of the started tasks over time, in SVG
     #[arg(long)]
     plot: Option<PathBuf>,
@@ -58,7 +62,7 @@ pub async fn run(args: Args) -> Result {
     let mut curves = Vec::new();
     for services in args.tasks.iter().map(|tasks| tasks / REPLICAS) {
         let folder = args.cluster.data.folder("fleet")?;
-        let mut fleet = Fleet::start(folder.path(), services * REPLICAS).await?;
+        let mut fleet = Fleet::start(folder.path(), services * REPLICAS, args.heartbeat).await?;
         print_json(&json!({ "tasks": fleet.tasks, "puts_per_second": fleet.plain_puts().await? }))?;
         print_json(&fleet.enroll().await?)?;
         let (placed, curve) = fleet.place(services).await?;
@@ -78,6 +82,8 @@ type Curve = Vec<(f64, u64)>;
 struct Fleet<'a> {
     dir: &'a Path,
     tasks: u64,
+    /// In seconds.
+    heartbeat: u64,
     managers: Vec<Process>,
     /// The member address and the client address of each manager.
     addresses: Vec<[String; 2]>,
@@ -85,12 +91,14 @@ struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    async fn start(dir: &'a Path, tasks: u64) -> Result<Self> {
-        let mut fleet = Self { dir, tasks, managers: Vec::new(), addresses: Vec::new(), hosts: Vec::new() };
+    async fn start(dir: &'a Path, tasks: u64, heartbeat: u64) -> Result<Self> {
+        let mut fleet =
+            Self { dir, tasks, heartbeat, managers: Vec::new(), addresses: Vec::new(), hosts: Vec::new() };
         let mut join = Vec::new();
         for number in 0..3 {
             let addresses = [free_addr()?, free_addr()?].map(|addr| addr.to_string());
-            fleet.managers.push(fleet.spawn("manager", number, [&addresses[..], &join].concat()).await?);
+            let words = [&[heartbeat.to_string()], &addresses[..], &join].concat();
+            fleet.managers.push(fleet.spawn("manager", number, words).await?);
             fleet.addresses.push(addresses);
             let token = fleet.store(0).await?.store().join_token(Role::Manager).await?;
             join = vec![token, fleet.addresses[0][0].clone()];
@@ -156,13 +164,8 @@ impl<'a> Fleet<'a> {
         let store = self.store(0).await?;
         let token = store.store().join_token(Role::Worker).await?;
         let workers = self.tasks / TASKS_PER_WORKER;
-        let words = |tenths| {
-            [vec![format!("{}", workers * tenths / 10), token.clone()], self.addresses.concat()].concat()
-        };
-        self.hosts = try_join_all(
-            (0..).zip(HOSTS).map(|(number, tenths): (_, u64)| self.spawn("host", number, words(tenths))),
-        )
-        .await?;
+        let words = [vec![(workers / HOSTS as u64).to_string(), token], self.addresses.concat()].concat();
+        self.hosts = try_join_all((0..HOSTS).map(|number| self.spawn("host", number, words.clone()))).await?;
         poll(async || Ok(store.counts().await?.nodes[0] == workers)).await?;
         Ok(
             json!({ "workers": workers, "seconds_to_enroll": seconds_since(began), "manager_mb": self.peak_megabytes() }),
@@ -274,7 +277,7 @@ impl<'a> Fleet<'a> {
         };
         retry(LIMIT, placed).await?;
         let seconds = seconds_since(began);
-        sleep(FAILOVER_TIME).await;
+        sleep(Duration::from_secs(FAILOVER_HEARTBEATS * self.heartbeat)).await;
         Ok(json!({
             "seconds_from_dead_leader_to_placement": seconds,
             "tasks_stopped": self.task_counts()?.1,

@@ -290,7 +290,7 @@ pub async fn grpc<T>(call: impl Future<Output = Result<Response<T>, Status>>) ->
 fn kind_of(error: &Error) -> Kind {
     match error {
         Error::Rejected(_) | Error::NotDone(_) => Kind::Fail,
-        Error::Unknown(_) | Error::Stopped(_) => Kind::Info,
+        _ => Kind::Info,
     }
 }
 

@@ -52,7 +52,7 @@ impl Client {
     /// [`Rejection::ObjectNotFound`] also if the feed belongs to another user. [`Rejection::Compacted`] if it has
     /// expired; see [`Error`].
     pub async fn feed(&self, name: &str) -> Result<Feed, Error> {
-        let (header, FeedList { feeds, compacted }) = self.feeds().await?;
+        let (header, FeedList { feeds, compacted, .. }) = self.feeds().await?;
         let feed = feeds.into_iter().find(|feed| feed.name == name).ok_or_else(|| unknown_feed(name))?;
         if feed.state(header.revision, compacted) == FeedState::Expired {
             return Err(Rejection::Compacted { requested: feed.position + 1, compacted }.into());

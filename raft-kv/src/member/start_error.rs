@@ -6,6 +6,7 @@ use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 /// Why a node did not start. Its data directory is unchanged.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// The configuration, the token or the certificate is invalid.
     #[error("{0}")]

@@ -415,6 +415,7 @@ pub fn given_endpoints(
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
     use std::cell::Cell;
 
     use super::*;
@@ -424,7 +425,7 @@ mod tests {
         let asked = Cell::new(0);
         let ask = async || {
             asked.set(asked.get() + 1);
-            Ok::<_, Error>(Info { leader: (asked.get() > 3).then_some(NodeId(1)), ..Info::default() })
+            Ok::<_, Error>(report!(Info { leader: (asked.get() > 3).then_some(NodeId(1)) }))
         };
         let timeout = Some(Duration::from_secs(1));
         assert_eq!(info_after_election(timeout, &ask).await.unwrap().leader, None);

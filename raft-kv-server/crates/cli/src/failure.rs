@@ -123,8 +123,8 @@ impl From<Error> for Failure {
         let kind = match &error {
             Error::Rejected(rejection) => return rejection.clone().into(),
             Error::NotDone(_) => Kind::NotDone,
-            Error::Unknown(_) => Kind::Unknown,
             Error::Stopped(_) => Kind::Stopped,
+            _ => Kind::Unknown,
         };
         let advice = match &error {
             Error::NotDone(NotDone::NoLeader) => {
@@ -166,9 +166,7 @@ impl From<StartError> for Failure {
             StartError::Storage(failed) => failed.into(),
             StartError::Cluster(error) => error.into(),
             // Nothing was changed. The caller has to use another directory or another command.
-            wrong @ (StartError::DataDir { .. } | StartError::Locked { .. }) => {
-                Self::new(Kind::Rejected, format!("rejected: {wrong}"))
-            }
+            wrong => Self::new(Kind::Rejected, format!("rejected: {wrong}")),
         }
     }
 }

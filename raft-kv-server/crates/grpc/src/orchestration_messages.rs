@@ -187,20 +187,18 @@ pub fn task(task: Task) -> TaskRecord {
 pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
     let task = needed(task, "task")?;
     let node = Some(task.node).filter(|node| !node.is_empty());
-    Ok(Task {
+    Ok(raft_kv_types::report!(Task {
         id: task.id,
-        service: task.service,
-        slot: task.slot,
         node: node.as_deref().map(to_node).transpose()?,
         labels: to_labels(task.labels),
         refs: task.refs.into_iter().map(to_reference).collect(),
-        spec: task.spec,
         desired: to_state(task.desired)?,
         status: to_status(task.status)?,
         version: task.version,
         created: to_time(task.created),
         updated: to_time(task.updated),
-    })
+        ..Task::new(task.service, task.slot, task.spec)
+    }))
 }
 
 /// A node as a message.

@@ -89,6 +89,7 @@ pub struct WorkerClient {
 
 /// The changes that [`next`](WorkerClient::next) returns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct Changes {
     /// Whether everything was sent again, so that the previous state is obsolete.
     pub complete: bool,
@@ -102,6 +103,7 @@ pub struct Changes {
 
 /// Why a worker must not open another session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Ended {
     /// Another worker with the same certificate has opened a session.
     #[error("another worker opened a session with the certificate of this node; one of them must join again")]

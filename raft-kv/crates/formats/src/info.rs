@@ -10,6 +10,7 @@ use serde::Serialize;
 
 /// A member and its view of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct Info {
     /// The cluster.
     pub cluster: ClusterId,
@@ -118,6 +119,7 @@ wire_report!(Info + Default {
 
 /// A background task of a member that fails again and again, or makes no progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct BackgroundFailure {
     /// The name of the task.
     pub task: String,
@@ -127,10 +129,11 @@ pub struct BackgroundFailure {
     #[serde(serialize_with = "serialize_seconds")]
     pub since: SystemTime,
 }
-wire_report!(BackgroundFailure { task, why, since as seconds });
+wire_report!(BackgroundFailure + Default { task, why, since as seconds });
 
 /// The progress of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct Follower {
     /// The member.
     pub member: NodeId,
@@ -143,6 +146,7 @@ wire_report!(Follower { member, lag, active });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
 pub struct ScrubStatus {
     /// Completed rounds since the member started.
     pub rounds: u64,

@@ -15,6 +15,7 @@ pub use responses::{
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
     use std::time::SystemTime;
 
     use bytes::Bytes;
@@ -53,7 +54,7 @@ mod tests {
             Response::Command(CommandResponse::Members(members.clone())),
             Response::Command(CommandResponse::Txn(TxnResponse::default())),
             Response::Done,
-            Response::Lease(LeaseStatus { id: 1, keys: vec!["k".into()], ..LeaseStatus::default() }),
+            Response::Lease(report!(LeaseStatus { id: 1, keys: vec!["k".into()] })),
             Response::Leases(vec![(1, 2)]),
             Response::Members(members),
             Response::Info(Box::new(Info {

@@ -7,7 +7,7 @@ use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use raft_kv_types::{
-    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, kind_in, witness_in,
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, kind_in, report, witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
@@ -382,7 +382,7 @@ impl<L: LogView> Replica<L> {
             match self.leases.lookup(id, renew, self.lease_clock.now()) {
                 LeaseLookup::Status(status) => Ok(status),
                 LeaseLookup::NotFound if renew => Err(Error::Rejected(Rejection::LeaseNotFound { id })),
-                LeaseLookup::NotFound => Ok(LeaseStatus { id, ..LeaseStatus::default() }),
+                LeaseLookup::NotFound => Ok(report!(LeaseStatus { id })),
                 LeaseLookup::Expiring => {
                     self.deferred_renewals.push(IndexWaiter::Lease { to, id, renew });
                     return;

@@ -8,7 +8,7 @@ use raft_kv_types::{
     Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
     HistoryRequest, Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
     RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest,
-    Txn, TxnResponse, UndoPreview, UndoRequest,
+    Txn, TxnResponse, UndoPreview, UndoRequest, report,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys, has_hidden_work, hidden_work};
@@ -165,7 +165,11 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
         }
         check_revision(view, &KeyRange::all(), revision, current, compacted)?;
         let revision = if revision > 0 { revision } else { current };
-        Ok(StateHash { hash: crate::kv::hash::keys(view, revision, compacted)?, revision, compacted })
+        Ok(report!(StateHash {
+            hash: crate::kv::hash::keys(view, revision, compacted)?,
+            revision,
+            compacted
+        }))
     })())
 }
 
@@ -333,7 +337,7 @@ pub fn feeds_of(view: &dyn StateView, caller: &Caller) -> StateResult<FeedList> 
         let authorizer = crate::auth::Authorizer::of(view, caller)?;
         authorizer.check(view, &crate::auth::AccessRequest::Named)?;
         let feeds = feeds(view)?.into_iter().filter(|feed| authorizer.owns(feed)).collect();
-        Ok(FeedList { feeds, compacted: compacted(view)? })
+        Ok(report!(FeedList { feeds, compacted: compacted(view)? }))
     })())
 }
 

@@ -215,6 +215,7 @@ wire_enum!(AlarmRequest { 1 => List(kind), 2 => Activate(node, kind), 3 => Deact
 
 /// A checksum over the keys of one member. Members with the same revision have the same checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct StateHash {
     /// The CRC-32C checksum.
     pub hash: u32,

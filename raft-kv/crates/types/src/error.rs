@@ -10,6 +10,7 @@ use crate::{AlarmKind, LeaseId, NodeId, Revision, Tenant, wire_enum, wire_struct
 
 /// Why a request failed. Each variant says what to do next.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The request is invalid or not allowed, and nothing was changed. Correct it before sending it
     /// again.
@@ -80,6 +81,7 @@ impl Error {
 
 /// Why a request was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NotDone {
     /// The cluster has no known leader.
     #[error("the cluster has no leader; try again in a second")]
@@ -172,6 +174,7 @@ impl NotDone {
 
 /// Why the outcome of a request is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Unknown {
     /// The deadline passed after the request was forwarded or proposed.
     #[error("the request timed out while the cluster was processing it")]
@@ -206,6 +209,7 @@ wire_enum!(Unknown {
 
 /// Why a request was rejected. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Rejection {
     /// The key is empty.
     #[error("the key is empty; use a key of at least one byte")]
@@ -694,6 +698,7 @@ impl Rejection {
 
 /// Errors about authentication, users, roles and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AuthRejection {
     /// The caller does not have the required permission.
     #[error("permission denied; a user with the role root can grant it")]

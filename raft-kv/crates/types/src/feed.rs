@@ -71,13 +71,14 @@ impl FeedState {
 
 /// The feeds that a caller may read.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct FeedList {
     /// The feeds, ordered by name.
     pub feeds: Vec<Feed>,
     /// The oldest readable revision; -1 before the first compaction.
     pub compacted: Revision,
 }
-wire_report!(FeedList { feeds, compacted });
+wire_report!(FeedList + Default { feeds, compacted });
 
 /// A command that changes feeds. It makes no revision.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -95,6 +95,7 @@ wire_struct!(Annotation { reason, common_name, user, node });
 
 /// A change of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct KeyChange {
     /// The key.
     pub key: Bytes,
@@ -151,6 +152,7 @@ impl HistoryRequest {
 
 /// One page of changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct HistoryPage {
     /// The changes, the newest revision first. The list may be empty although more pages follow.
     pub changes: Vec<KeyChange>,
@@ -218,6 +220,7 @@ impl DiffRequest {
 
 /// One page of the differences between two states.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct DiffPage {
     /// The revision with the old values.
     pub from: Revision,
@@ -296,6 +299,7 @@ impl UndoRequest {
 /// What an undo would do. Each list ends after about
 /// `MAX_DIFF_PAGE_BYTES`; the counts are complete.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct UndoPreview {
     /// The current revision, which the preview is based on.
     pub revision: Revision,

@@ -234,6 +234,7 @@ wire_enum!(PointChangeResponse { 1 => Created(point), 2 => Removed(point), 3 => 
 
 /// The result of a rollback.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
 pub struct RollbackResult {
     /// The revision whose keys were restored.
     pub to: Revision,
@@ -253,6 +254,7 @@ wire_struct!(RollbackResult { to, revision, compared, events, kept, undo });
 
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct PointList {
     /// The points, ordered by name.
     pub points: Vec<RollbackPoint>,

@@ -41,6 +41,7 @@ setters!(Purge {
 
 /// A node in a [`PurgeReport`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[non_exhaustive]
 pub struct ReportedNode {
     /// Its ID.
     pub id: NodeId,
@@ -53,8 +54,16 @@ pub struct ReportedNode {
 }
 wire_report!(ReportedNode { id, name, role, reason });
 
+impl ReportedNode {
+    #[doc(hidden)] // the store creates it
+    pub fn new(id: NodeId, name: &str, role: Role, reason: &str) -> Self {
+        Self { id, name: name.into(), role, reason: reason.into() }
+    }
+}
+
 /// What a purge does, or has done.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
 pub struct PurgeReport {
     /// The nodes that are removed.
     pub removed: Vec<ReportedNode>,

@@ -77,6 +77,7 @@ impl Retention {
 
 /// The size of the history, its limits, and what keeps more than they allow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct HistoryUsage {
     /// The size of the readable history in bytes: replaced and deleted values, and a record of each change.
     pub bytes: u64,
@@ -90,4 +91,4 @@ pub struct HistoryUsage {
     /// not part of `bytes`.
     pub holding_points: u64,
 }
-wire_report!(HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points });
+wire_report!(HistoryUsage + Default { bytes, retention, max_bytes, holding_feeds, holding_points });

@@ -84,6 +84,7 @@ wire_struct!(TenantUsage { bytes, keys, leases, uncounted });
 
 /// A tenant with its limits and its usage.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct TenantStatus {
     /// A number that is never used for another tenant. The metrics have it instead of the name.
     pub id: u64,
@@ -95,6 +96,13 @@ pub struct TenantStatus {
     pub usage: TenantUsage,
 }
 wire_report!(TenantStatus { id, tenant, limits, usage });
+
+impl TenantStatus {
+    #[doc(hidden)] // the store creates it
+    pub fn new(id: u64, tenant: Tenant, limits: TenantLimits, usage: TenantUsage) -> Self {
+        Self { id, tenant, limits, usage }
+    }
+}
 
 /// How a request uses a key, and thereby which rate of a tenant it counts for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The alert for a failing task of the member `id`, which is called `name`.
 pub(crate) fn task_alert(id: NodeId, name: &str, failure: &BackgroundFailure) -> Alert {
-    let BackgroundFailure { task, why, since } = failure;
+    let BackgroundFailure { task, why, since, .. } = failure;
     let text = format!("the background task {task} of member {name} is failing: {why}");
     Alert::new(AlertKind::BackgroundTaskFailing, format!("{id}/{task}"), text, *since)
 }

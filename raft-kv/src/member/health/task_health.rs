@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::report;
 
 use crate::limits::{MAX_TASK_ERROR_BYTES, TASK_FAILURE_TIMEOUT};
 use crate::mutation;
@@ -15,6 +16,7 @@ use crate::text::shortened;
 
 /// Why a round of a background task has failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum TaskError {
     /// A request has failed.
     #[error(transparent)]
@@ -38,7 +40,7 @@ impl TaskError {
                 | Error::Unknown(Unknown::LeaderChanged | Unknown::ShuttingDown),
             ) => true,
             Self::Request(Error::NotDone(_) | Error::Unknown(_)) => !is_ready,
-            Self::Request(Error::Rejected(_) | Error::Stopped(_)) | Self::Other(_) => false,
+            Self::Request(_) | Self::Other(_) => false,
         }
     }
 }
@@ -93,7 +95,7 @@ impl TaskHealth {
         }
         tracing::warn!(task = self.name, why, "a background task is failing");
         self.failure =
-            Some(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age });
+            Some(report!(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age }));
     }
 }
 

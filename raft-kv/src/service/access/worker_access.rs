@@ -11,7 +11,7 @@ use raft_kv_net::RequestStream;
 use raft_kv_net::pki::Identity;
 use raft_kv_remote::managers::{MAX_NAMED_ENDPOINTS, with_resolved};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role};
+use raft_kv_types::{CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role, report};
 
 use crate::ca::issue::Ca;
 use crate::member::context::MemberContext;
@@ -94,7 +94,7 @@ pub(crate) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult
     let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
     let nodes = Vec::from_iter(record);
     let pending = Vec::from_iter(pending.then_some(node));
-    let status = CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? };
+    let status = report!(CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? });
     ca.response(CaResponse::Status(status))
 }
 
@@ -147,9 +147,9 @@ mod tests {
     /// Whether any response that identifies another node gets through.
     fn leaks() -> bool {
         let record = |id| CertifiedNode::new(NodeId(id), Role::Manager, SECRET, RootDigest::default());
-        let status = CaStatus { nodes: vec![record(5), record(6)], ..CaStatus::default() };
-        let pending = CaStatus { pending: vec![NodeId(6)], ..CaStatus::default() };
-        let renewing = CaStatus { renewing: vec![NodeId(6)], ..CaStatus::default() };
+        let status = report!(CaStatus { nodes: vec![record(5), record(6)] });
+        let pending = report!(CaStatus { pending: vec![NodeId(6)] });
+        let renewing = report!(CaStatus { renewing: vec![NodeId(6)] });
         let member = MemberRecord { addr: SECRET.into(), ..MemberRecord::default() };
         let member = raft_kv_types::Member { record: member, role: raft_kv_types::MemberRole::Voter };
         let replies = [
@@ -168,7 +168,7 @@ mod tests {
     fn a_worker_gets_its_own_record_and_certificate() {
         assert!(!leaks());
         let own = CertifiedNode::new(NodeId(5), Role::Worker, "w", RootDigest::default());
-        let status = CaStatus { nodes: vec![own], pending: vec![NodeId(5)], ..CaStatus::default() };
+        let status = report!(CaStatus { nodes: vec![own], pending: vec![NodeId(5)] });
         let issuing = RootDigest::default();
         for reply in [
             CaResponse::Status(status),

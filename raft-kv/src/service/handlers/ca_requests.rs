@@ -7,7 +7,7 @@ use raft_kv_net::pki;
 use raft_kv_store::RotationAction;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState, report};
 
 use crate::ca::issue::roots_of;
 use crate::member::clock::now_seconds;
@@ -94,13 +94,18 @@ impl Service {
         let mut renewing = self.member.renewing.lock().clone();
         renewing.sort_unstable();
         renewing.dedup();
-        Ok(CaStatus { nodes, pending, renewing, ..status_without_nodes(trusted, from_seconds(now))? })
+        Ok(report!(CaStatus {
+            nodes,
+            pending,
+            renewing,
+            ..status_without_nodes(trusted, from_seconds(now))?
+        }))
     }
 }
 
 /// The part of the CA's status that every node may know.
 pub(crate) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Result<CaStatus, Error> {
-    Ok(CaStatus {
+    Ok(report!(CaStatus {
         trust_revision: trusted.trust_revision,
         roots: roots_of(&trusted),
         digests: trusted.roots.iter().map(|root| root.digest).collect(),
@@ -113,5 +118,5 @@ pub(crate) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Resu
         pending: Vec::new(),
         renewing: Vec::new(),
         now,
-    })
+    }))
 }

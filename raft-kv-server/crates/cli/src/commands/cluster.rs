@@ -188,6 +188,7 @@ mod tests {
     use raft_kv::ClusterId;
     use raft_kv::monitoring::ScrubStatus;
     use raft_kv::unix_time::from_seconds;
+    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn info_in_text_and_json() {
-        let info = Info {
+        let info = report!(Info {
             cluster: ClusterId(0xc),
             member: NodeId(0xa),
             name: "one".into(),
@@ -214,19 +215,22 @@ mod tests {
             watchers: 1,
             log_syncs: 5,
             proposals: 6,
-            usage: Usage { bytes: 30, keys: 2, quota: Some(100) },
+            usage: report!(Usage { bytes: 30, keys: 2, quota: Some(100) }),
             disk_free: 5000,
             log_first: 4,
             epoch: 2,
-            snapshots: TransferCounts {
+            snapshots: report!(TransferCounts {
                 made: 1,
                 sent: 9,
-                sending: vec![TransferStatus { member: NodeId(0xb), bytes: 8, done: 2, rate: 1 }],
-                ..TransferCounts::default()
-            },
-            scrub: ScrubStatus { rounds: 1, ended: Some(from_seconds(1_767_225_600)), bytes: 9, problems: 0 },
-            ..Info::default()
-        };
+                sending: vec![report!(TransferStatus { member: NodeId(0xb), bytes: 8, done: 2, rate: 1 })]
+            }),
+            scrub: report!(ScrubStatus {
+                rounds: 1,
+                ended: Some(from_seconds(1_767_225_600)),
+                bytes: 9,
+                problems: 0
+            })
+        });
         let text = |info: &Info| fields(info_rows(info, "voter")).render(false);
         assert_eq!(
             text(&info),
@@ -254,7 +258,7 @@ mod tests {
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;
         assert_eq!(to_json(info_json(&info)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(to_json(info_json(&Info::default()))["leader"], Value::Null);
-        let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
+        let short = report!(Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info });
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));
         assert_eq!(to_json(info_json(&short))["disk_low"], json!(["000000000000000a", "000000000000000b"]));

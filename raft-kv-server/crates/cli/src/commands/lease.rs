@@ -114,6 +114,7 @@ fn status_text(status: &LeaseStatus) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use raft_kv_types::report;
 
     use super::*;
 
@@ -126,14 +127,14 @@ mod tests {
 
     #[test]
     fn missing_lease_is_not_found() {
-        let status = LeaseStatus { id: 31, ..LeaseStatus::default() };
+        let status = report!(LeaseStatus { id: 31 });
         assert_eq!(existing(status, 31).unwrap_err().kind, Kind::NotFound);
-        let status = LeaseStatus {
+        let status = report!(LeaseStatus {
             id: 31,
             remaining: Some(Duration::from_secs(1)),
             granted: Duration::from_secs(5),
             keys: vec![Bytes::from_static(b"\x01")],
-        };
+        });
         assert_eq!(status_text(&existing(status, 31).unwrap()), "lease 1f: 1s of 5s remaining\n  \\x01\n");
     }
 }

@@ -86,7 +86,7 @@ fn print(tenants: &[TenantStatus], output: &mut Output) -> Result<(), Failure> {
 }
 
 /// The cells of a tenant: ID, kind, name, bytes, keys, leases, reads and writes.
-pub fn row(TenantStatus { id, tenant, limits, usage }: &TenantStatus) -> [String; 8] {
+pub fn row(TenantStatus { id, tenant, limits, usage, .. }: &TenantStatus) -> [String; 8] {
     let (name, is_prefix) = match tenant {
         Tenant::Prefix(prefix) => {
             (String::from_utf8(prefix.to_vec()).unwrap_or_else(|_| escape(prefix)), true)
@@ -137,7 +137,7 @@ struct UsageJson {
     complete: bool,
 }
 
-fn status_json(TenantStatus { id, tenant, limits, usage }: &TenantStatus) -> TenantJson {
+fn status_json(TenantStatus { id, tenant, limits, usage, .. }: &TenantStatus) -> TenantJson {
     let complete = usage.uncounted.is_none();
     let usage = UsageJson { bytes: usage.bytes, keys: usage.keys, leases: usage.leases, complete };
     TenantJson { id: *id, tenant: tenant_json(tenant), limits: *limits, usage }

@@ -275,6 +275,7 @@ mod tests {
     use raft_kv::certificates::RootDigest;
     use raft_kv::cluster::MemberRecord;
     use raft_kv::unix_time::from_seconds;
+    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -289,7 +290,7 @@ mod tests {
         let pending =
             CertifiedNode { expires: Some(from_seconds(400)), ..record(0xb200, Role::Worker, "rack7") };
         let issued_for = IssuedFor::User { name: "alice".into(), created: 2 };
-        let status = CaStatus {
+        let status = report!(CaStatus {
             nodes: vec![
                 record(0xa100_0000_0000_0000, Role::Manager, "old name"),
                 CertifiedNode { issued_for, ..record(0xa200_0000_0000_0000, Role::Client, "deploy") },
@@ -297,9 +298,8 @@ mod tests {
             ],
             pending: vec![NodeId(0xb200)],
             digests: vec![RootDigest([0xab; 32])],
-            now: from_seconds(1000),
-            ..CaStatus::default()
-        };
+            now: from_seconds(1000)
+        });
         let record = MemberRecord {
             id: NodeId(0xa100_0000_0000_0000),
             name: "one".into(),

@@ -230,7 +230,7 @@ impl Overview {
             rows.push(("alerts", "unknown; `raft-kv alert ls` says why".to_owned()));
         }
         for (member, failures) in self.failures.values() {
-            rows.extend(failures.iter().map(|BackgroundFailure { task, why, since }| {
+            rows.extend(failures.iter().map(|BackgroundFailure { task, why, since, .. }| {
                 ("background", format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)))
             }));
         }

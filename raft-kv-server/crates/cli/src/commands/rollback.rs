@@ -429,6 +429,7 @@ fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Te
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
     use serde_json::json;
 
     use super::*;
@@ -439,7 +440,7 @@ mod tests {
         let kv = |value: &'static str, mod_revision| {
             Some(KeyValue { value: value.into(), mod_revision, ..KeyValue::default() })
         };
-        let difference = |old, new| KeyChange { key: "k".into(), old, new, ..KeyChange::default() };
+        let difference = |old, new| report!(KeyChange { key: "k".into(), old, new });
         for (difference, text, json) in [
             (
                 difference(kv("old", 2), kv("new", 5)),

@@ -152,7 +152,7 @@ async fn wait_for_data_key(client: &Client) -> Result<(), Failure> {
 }
 
 fn node_lines(nodes: &[ReportedNode]) -> String {
-    let line = |ReportedNode { id, name, role, reason }: &ReportedNode| {
+    let line = |ReportedNode { id, name, role, reason, .. }: &ReportedNode| {
         format!("  {} ({role} {id}): {reason}\n", name.escape_debug())
     };
     nodes.iter().map(line).collect()

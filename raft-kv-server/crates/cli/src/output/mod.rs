@@ -385,12 +385,13 @@ pub struct TransferJson {
 
 /// The progress of a snapshot in JSON.
 pub fn transfer_json(transfer: &TransferStatus, with_member: bool) -> TransferJson {
-    let TransferStatus { member, bytes, done, rate } = *transfer;
+    let TransferStatus { member, bytes, done, rate, .. } = *transfer;
     TransferJson { member: with_member.then_some(member), bytes, done, percent: transfer.percent(), rate }
 }
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
     use std::time::Duration;
 
     use bytes::Bytes;
@@ -463,13 +464,14 @@ mod tests {
             Member { record, role }
         };
         let members = [member(1, "one", MemberRole::Voter), member(2, "second", MemberRole::Learner)];
-        let sending = vec![TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 }];
-        let info = |id| Info {
-            member: NodeId(id),
-            leader: Some(NodeId(1)),
-            version: "0.1.0".into(),
-            snapshots: TransferCounts { sending: sending.clone(), ..TransferCounts::default() },
-            ..Info::default()
+        let sending = vec![report!(TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 })];
+        let info = |id| {
+            report!(Info {
+                member: NodeId(id),
+                leader: Some(NodeId(1)),
+                version: "0.1.0".into(),
+                snapshots: report!(TransferCounts { sending: sending.clone() })
+            })
         };
         let responses = Some(vec![info(1), info(2)]);
         let status = MembersStatus { leader: Some(NodeId(1)), responses, ..MembersStatus::default() };
@@ -486,7 +488,7 @@ mod tests {
              0000000000000001  one     h:1      leader                       0.1.0\n\
              0000000000000002  second  h:1      learner, 25 % of a snapshot  0.1.0\n",
         );
-        let responses = Some(vec![Info { member: NodeId(2), ..Info::default() }]);
+        let responses = Some(vec![report!(Info { member: NodeId(2) })]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = to_json(members_json(&members, &status));
         assert_eq!((&list["stale"], &list["members"][0]["responds"]), (&json!(true), &json!(false)));
@@ -507,12 +509,12 @@ mod tests {
 
     #[test]
     fn lease_keys_are_optional() {
-        let status = LeaseStatus {
+        let status = report!(LeaseStatus {
             id: 31,
             remaining: Some(Duration::from_secs(5)),
             granted: Duration::from_secs(10),
             keys: vec![Bytes::from_static(b"\xff")],
-        };
+        });
         let expect = r#"{"id":"1f","ttl":5,"granted_ttl":10,"keys":[{"key_base64":"/w=="}]}"#;
         assert_eq!(to_json(lease_status_json(&status, true)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(

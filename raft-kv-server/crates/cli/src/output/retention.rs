@@ -17,7 +17,7 @@ pub struct HistoryUsageJson {
 }
 
 pub fn history_json(usage: &HistoryUsage) -> HistoryUsageJson {
-    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points } = *usage;
+    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points, .. } = *usage;
     HistoryUsageJson {
         bytes,
         max_bytes,
@@ -30,7 +30,7 @@ pub fn history_json(usage: &HistoryUsage) -> HistoryUsageJson {
 }
 
 pub fn history_text(usage: &HistoryUsage) -> String {
-    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points } = *usage;
+    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points, .. } = *usage;
     let auto = if retention.bytes == HistoryBytes::Auto { " (auto)" } else { "" };
     let limits = [
         retention.age.map(exact),
@@ -54,24 +54,30 @@ pub fn history_text(usage: &HistoryUsage) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::history::Retention;
+    use raft_kv_types::report;
 
     use super::*;
 
     #[test]
     fn limits_are_shown_with_what_exceeds_them() {
         let retention = Retention::UNLIMITED;
-        let usage =
-            HistoryUsage { bytes: 30, retention, max_bytes: None, holding_feeds: 0, holding_points: 0 };
+        let usage = report!(HistoryUsage {
+            bytes: 30,
+            retention,
+            max_bytes: None,
+            holding_feeds: 0,
+            holding_points: 0
+        });
         assert_eq!(history_text(&usage), "30 B, no limit");
         let (retention, max_bytes) = (Retention::default(), Some(100));
         assert_eq!(
-            history_text(&HistoryUsage {
+            history_text(&report!(HistoryUsage {
                 retention,
                 max_bytes,
                 holding_feeds: 1,
                 holding_points: 2,
                 ..usage
-            }),
+            })),
             "30 B, limited to 7d and 100 B (auto); MORE IS KEPT for 1 feed, see `raft-kv feed ls`; older \
              versions are kept for 2 rollback points"
         );

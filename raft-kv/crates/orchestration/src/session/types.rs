@@ -10,6 +10,7 @@ use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
 /// A task as its node sees it, without information about its creation or revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct AssignedTask {
     /// Unique and never reused.
     pub id: String,
@@ -31,12 +32,14 @@ pub struct AssignedTask {
     pub refs: Vec<ObjectKey>,
 }
 
-impl AssignedTask {
-    pub(super) fn of(task: Task) -> Self {
+impl From<Task> for AssignedTask {
+    fn from(task: Task) -> Self {
         let Task { id, service, slot, labels, refs, spec, desired, status, .. } = task;
         Self { id, service, slot, labels, spec, desired, reported: status.state, refs }
     }
+}
 
+impl AssignedTask {
     pub(super) fn weight(&self) -> usize {
         let labels: usize = self.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
         let refs: usize = self.refs.iter().map(|key| key.kind.len() + key.id.len()).sum();

@@ -250,7 +250,7 @@ async fn read_tasks<S: KeyValueStore>(
     let mut tasks = Vec::with_capacity(ids.len());
     for pair in found.chunks(2) {
         let task = match &pair[0] {
-            Some(kv) => Some(AssignedTask::of(task_of(kv, pair[1].as_ref())?)),
+            Some(kv) => Some(AssignedTask::from(task_of(kv, pair[1].as_ref())?)),
             None => None,
         };
         tasks.push(task);

@@ -76,6 +76,7 @@ impl AuthorCheck {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
     use std::time::Duration;
 
     use super::*;
@@ -87,7 +88,7 @@ mod tests {
         let made = change(2, &["a"]);
         changes.made(&made, Duration::ZERO).unwrap();
         let new = Some(made.events[0].kv.clone());
-        let listed = [KeyChange { key: "a".into(), revision: 2, new, ..KeyChange::default() }];
+        let listed = [report!(KeyChange { key: "a".into(), revision: 2, new })];
         authors.check(&listed, 0, &changes).unwrap();
         authors.check(&[], 2, &changes).unwrap();
         assert!(authors.check(&[], 0, &changes).is_err());

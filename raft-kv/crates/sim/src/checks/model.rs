@@ -8,7 +8,7 @@ use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeptCounts, KeptKey,
     KeyChange, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision,
-    RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse, report,
 };
 
 /// The keys at one revision.
@@ -199,12 +199,7 @@ pub fn difference(
         let new = now.get(&key);
         match class(&key, [old, new]) {
             StateClass::UserData | StateClass::Desired => {
-                reverted.push(KeyChange {
-                    key,
-                    old: old.cloned(),
-                    new: new.cloned(),
-                    ..KeyChange::default()
-                });
+                reverted.push(report!(KeyChange { key, old: old.cloned(), new: new.cloned() }));
             }
             class => kept.push(KeptKey { key, class }),
         }

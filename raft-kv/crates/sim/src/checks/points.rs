@@ -14,7 +14,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
     IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
-    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, undo_point_name,
+    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, report, undo_point_name,
 };
 use time::OffsetDateTime;
 
@@ -205,12 +205,12 @@ impl PointCheck {
                     return Err(());
                 };
                 let undo = (actual.events > 0).then(|| undo_point_name(outcome.revision));
-                Ok(PointChangeResponse::RolledBack(RollbackResult {
+                Ok(PointChangeResponse::RolledBack(report!(RollbackResult {
                     to,
                     revision: outcome.revision,
                     undo,
                     ..actual.clone()
-                }))
+                })))
             }
         }
     }
@@ -305,7 +305,7 @@ impl PointCheck {
 
     fn list(&self) -> PointList {
         let points = self.points.values().cloned().collect();
-        PointList { points, schedules: self.schedules.values().cloned().collect() }
+        report!(PointList { points, schedules: self.schedules.values().cloned().collect() })
     }
 
     /// All points and schedules after an entry.
@@ -417,7 +417,14 @@ mod tests {
         undo: Option<&str>,
     ) -> Result<CommandResponse, Rejection> {
         let undo = undo.map(str::to_owned);
-        let done = RollbackResult { to, revision, compared: events, events, kept: Default::default(), undo };
+        let done = report!(RollbackResult {
+            to,
+            revision,
+            compared: events,
+            events,
+            kept: Default::default(),
+            undo
+        });
         Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done)))
     }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, wire_struct};
+use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, report, wire_struct};
 
 use super::compact::{compact_past_feeds, compact_to};
 use super::feed_list::feeds;
@@ -128,13 +128,13 @@ pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailur
     holding.retain(|feed| {
         feed.position.max(compacted).max(1) < target && feed.state(revision, compacted) == FeedState::Healthy
     });
-    Ok(HistoryUsage {
+    Ok(report!(HistoryUsage {
         bytes: history.bytes_after(compacted)?,
         retention,
         max_bytes,
         holding_feeds: holding.len() as u64,
         holding_points: pins(view)?.revisions().partition_point(|pin| *pin < compacted) as u64,
-    })
+    }))
 }
 
 /// Whether the leader should report that `elapsed` has passed since its last report.

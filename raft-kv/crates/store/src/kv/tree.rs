@@ -1,7 +1,7 @@
 //! Lists keys as a tree, for people. A page reads a limited number of keys, however many there are.
 
 use bytes::Bytes;
-use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest};
+use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest, report};
 
 use super::versions::versions;
 use crate::apply::error::ApplyError;
@@ -40,14 +40,20 @@ pub fn tree(
                 keys = from(KeyRange::prefix(folder.path.clone()).end);
             }
         } else if entries.len() == MAX_TREE_ENTRIES || read > MAX_READ_KEYS {
-            return Ok(TreePage { entries, next: Some(key) });
+            return Ok(report!(TreePage { entries, next: Some(key) }));
         } else if search.is_empty() || memchr::memmem::find(name, search).is_some() {
             let slash = name.iter().position(|byte| *byte == b'/').filter(|_| search.is_empty());
             let path = Bytes::copy_from_slice(&key[..slash.map_or(key.len(), |at| prefix.len() + at + 1)]);
-            entries.push(TreeEntry { path, is_folder: slash.is_some(), keys: 1, bytes, has_more: false });
+            entries.push(report!(TreeEntry {
+                path,
+                is_folder: slash.is_some(),
+                keys: 1,
+                bytes,
+                has_more: false
+            }));
         }
     }
-    Ok(TreePage { entries, next: None })
+    Ok(report!(TreePage { entries, next: None }))
 }
 
 #[cfg(test)]
@@ -66,7 +72,7 @@ mod tests {
     /// The entries as text, read with at most `reads` records.
     fn list(bench: &Bench, request: &TreeRequest, mut reads: u64) -> (Vec<String>, Option<Bytes>) {
         let page = bench.view(|view| read_limited(view, &mut reads, |view| read::tree(view, request)));
-        let TreePage { entries, next } = page.unwrap().expect("few records are read").unwrap();
+        let TreePage { entries, next, .. } = page.unwrap().expect("few records are read").unwrap();
         let more = |entry: &TreeEntry| if entry.has_more { "+" } else { "" };
         (
             entries

@@ -116,9 +116,8 @@ pub fn usage(view: &dyn StateView, id: TenantId) -> Result<TenantUsage, StorageF
 
 /// Returns all tenants: prefixes, users and certificates, each in ascending order.
 pub fn tenants(view: &dyn StateView) -> Result<Vec<TenantStatus>, StorageFailure> {
-    let status = |(tenant, TenantRecord { id, limits })| {
-        Ok(TenantStatus { id, tenant, limits, usage: usage(view, id)? })
-    };
+    let status =
+        |(tenant, TenantRecord { id, limits })| Ok(TenantStatus::new(id, tenant, limits, usage(view, id)?));
     Tenants::load(view)?.all.into_iter().map(status).collect()
 }
 

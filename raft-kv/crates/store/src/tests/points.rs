@@ -4,6 +4,7 @@
 //! The histories are random: points, compactions, rollbacks with and without a prefix, leases, and
 //! crashes at every batch. Two members remove old versions and crash independently.
 
+use raft_kv_types::report;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -293,14 +294,14 @@ impl PointsTest {
         };
         let events = self.naive.make(wanted);
         let undo = (events > 0).then(|| undo_point_name(self.naive.revision));
-        let expected = RollbackResult {
+        let expected = report!(RollbackResult {
             to,
             revision: self.naive.revision,
             compared: done.compared,
             events,
             kept,
             undo: undo.clone(),
-        };
+        });
         same("the rollback's answer", &done, &expected)?;
         same("compared at least", done.compared >= events, true)?;
         if let Some(undo) = undo {

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use raft_kv_types::report;
 use raft_kv_types::time::from_millis;
 
 use super::points::{create, rollback};
@@ -266,16 +267,13 @@ fn a_rollback_without_differences_creates_nothing() {
         bench.put("a", value).unwrap();
     }
     let done = back(bench, "p", None);
-    assert_eq!(done, RollbackResult { to: 2, revision: 4, compared: 1, ..Default::default() });
+    assert_eq!(done, report!(RollbackResult { to: 2, revision: 4, compared: 1 }));
     assert_eq!((bench.machine.revision(), names(bench)), (4, vec!["p".to_owned()]));
     bench.put("a", "3").unwrap();
     bench.put("b", "1").unwrap();
     let done = back(bench, "p", Some("b"));
     let undo = Some("before-rollback-7".to_owned());
-    assert_eq!(
-        done,
-        RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
-    );
+    assert_eq!(done, report!(RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo }));
     let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: bytes("b") };
     let made = point(bench, "before-rollback-7").unwrap();
     assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable,
+    CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable, report,
 };
 
 use super::records::{node, nodes, put_trusted, revocation, revocations, token_key, tokens, trusted};
@@ -96,12 +96,11 @@ fn plan(
     former: Option<NodeId>,
 ) -> Result<PurgeReport, ApplyError> {
     validate(purge)?;
-    let mut report = PurgeReport {
+    let mut report = report!(PurgeReport {
         tokens: tokens(view)?.into_iter().map(|(id, _)| id).collect(),
         authentication: auth::status(view)?.enabled,
-        autolock: sealing::sealing(view)?.unlock.is_some(),
-        ..PurgeReport::default()
-    };
+        autolock: sealing::sealing(view)?.unlock.is_some()
+    });
     plan_users(view, purge, &mut report)?;
     if let Some(since) = purge.since {
         (report.tasks, report.task_count) = written_since(view, KeyFamily::Task, since)?;
@@ -120,17 +119,11 @@ fn plan(
     // Nothing says which key such a member has, or since when it is there.
     for (id, name) in &names {
         if node(view, *id)?.is_none() && revocation(view, *id)?.is_none() {
-            let reason = "has no recorded certificate".into();
-            report.removed.push(ReportedNode { id: *id, name: name.clone(), role: Role::Manager, reason });
+            report.removed.push(ReportedNode::new(*id, name, Role::Manager, "has no recorded certificate"));
         }
     }
     for node in &all {
-        let reported = |reason: &str| ReportedNode {
-            id: node.id,
-            name: node.name.clone(),
-            role: node.role,
-            reason: reason.into(),
-        };
+        let reported = |reason: &str| ReportedNode::new(node.id, &node.name, node.role, reason);
         // The time of a certificate has whole seconds.
         let is_renewed = purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
         let orchestrates = node.issued_for == IssuedFor::Orchestrator;

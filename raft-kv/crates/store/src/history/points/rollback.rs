@@ -14,7 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint, RollbackResult,
-    undo_point_name,
+    report, undo_point_name,
 };
 
 use super::compare::{Differing, rewritten};
@@ -124,14 +124,14 @@ fn rollback_step(
     if more {
         return Ok(None);
     }
-    let mut done = RollbackResult {
+    let mut done = report!(RollbackResult {
         to: point.revision,
         revision: before,
         compared: partial_entry.compared,
         events: partial_entry.events,
         kept: partial_entry.kept,
         undo: None,
-    };
+    });
     if partial_entry.events == 0 {
         batch.repin()?;
         return Ok(Some(done));

@@ -12,8 +12,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::seconds_rounded_up;
 use raft_kv_types::{
-    AutolockStatus, CaRequest, CaResponse, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Purge,
-    PurgeReport, Role, TokenRecord, setters,
+    AutolockStatus, CaRequest, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Purge, PurgeReport, Role,
+    TokenRecord, setters,
 };
 
 use super::client::Client;
@@ -41,12 +41,9 @@ setters!(NewRotation {
 });
 
 impl Client {
-    /// Sends a request to the cluster's certificate authority. The other methods are typed versions of
-    /// this one; tests send requests that they can't express.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn trust(&self, call: CaRequest) -> Result<(Header, CaResponse), Error> {
+    /// Sends a request to the cluster's certificate authority.
+    #[cfg(test)]
+    pub(crate) async fn trust(&self, call: CaRequest) -> Result<(Header, raft_kv_types::CaResponse), Error> {
         self.send(call::Trust(call)).await
     }
 

@@ -239,10 +239,7 @@ impl Client {
     }
 
     /// Sends a request and waits for its single response. The other methods are typed versions of this one.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub fn call(&self, call: Request) -> BoxFuture<'_, ServiceResult> {
+    pub(crate) fn call(&self, call: Request) -> BoxFuture<'_, ServiceResult> {
         // Boxed, so that the caller's future is small and the handlers are compiled only in this crate.
         match self.backend() {
             ClientBackend::Local(here) => {
@@ -255,6 +252,12 @@ impl Client {
                 _ => Box::pin(remote.call(self.add_reason(call), self.timeout)),
             },
         }
+    }
+
+    /// Sends any request, also one that no method can express.
+    #[cfg(feature = "test-hooks")]
+    pub fn call_for_test(&self, request: Request) -> BoxFuture<'_, ServiceResult> {
+        self.call(request)
     }
 
     /// Adds the client's reason to a command for a member elsewhere.

@@ -31,7 +31,7 @@ fn trust(member: &Member, call: CaRequest) -> Result<CaResponse, String> {
         let (credentials, addr) = credentials_of(&member.data_dir).map_err(|error| error.to_string())?;
         let client = Client::connect(&[addr], credentials).await.map_err(|error| error.to_string())?;
         let client = client.with_timeout(Duration::from_secs(40));
-        match client.call(Request::Trust(call)).await {
+        match client.call_for_test(Request::Trust(call)).await {
             Ok((_, Response::Trust(reply))) => Ok(reply),
             Ok((_, other)) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),

@@ -420,7 +420,7 @@ async fn quic_requests_for_other_data_are_rejected() {
     let client = client.with_timeout(Duration::from_secs(20));
     let secrets = fixture.secrets_of_other_users();
     for request in sample_requests(fixture.other, "x") {
-        let answered = with_deadline("a response", client.call(request.clone())).await;
+        let answered = with_deadline("a response", client.call_for_test(request.clone())).await;
         assert_no_secrets(&format!("{request:?}"), format!("{answered:?}").as_bytes(), &secrets);
         let as_expected = match request {
             Request::Trust(CaRequest::Status) => answered.is_ok(),

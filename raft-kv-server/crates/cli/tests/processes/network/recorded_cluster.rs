@@ -25,7 +25,7 @@ pub const PASSWORDS: [&str; 3] =
 
 /// The data keys of a cluster, which only a member may request.
 pub async fn data_keys(client: &Client) -> Vec<DataKey> {
-    match client.call(Request::Trust(CaRequest::Keys)).await.unwrap() {
+    match client.call_for_test(Request::Trust(CaRequest::Keys)).await.unwrap() {
         (_, Response::Trust(CaResponse::Keys(keys))) => keys.keys,
         other => panic!("{other:?}"),
     }

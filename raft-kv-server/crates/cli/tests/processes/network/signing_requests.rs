@@ -411,9 +411,12 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
             // renew.
             let client = Client::connect(&at, own.clone()).await.unwrap();
             let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-            let renewed = client.trust(CaRequest::Renew { request: sign_request(&key, change).into() }).await;
+            let renew = CaRequest::Renew { request: sign_request(&key, change).into() };
+            let renewed = client.call_for_test(Request::Trust(renew)).await;
             let (_, reply) = renewed.unwrap_or_else(|error| panic!("{what}: {error}"));
-            let CaResponse::Certificate { chain, .. } = reply else { panic!("{what}: {reply:?}") };
+            let Response::Trust(CaResponse::Certificate { chain, .. }) = reply else {
+                panic!("{what}: {reply:?}")
+            };
             check_leaf(what, &chain[0], cluster, Role::Client, "tester", &["raft-kv"], &plain);
             assert_eq!(Identity::from_cert(&chain[0]).unwrap(), was, "{what}");
             own.chain = chain.iter().map(|it| it.to_vec()).collect();
@@ -421,7 +424,8 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         }
         let client = Client::connect(&at, own).await.unwrap();
         for (what, request, part) in invalid_requests() {
-            let outcome = client.trust(CaRequest::Renew { request: request.into() }).await;
+            let outcome =
+                client.call_for_test(Request::Trust(CaRequest::Renew { request: request.into() })).await;
             assert_rejected(what, &outcome, part);
         }
     });

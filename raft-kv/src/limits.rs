@@ -2,7 +2,7 @@
 //! causes a crash. Each inner crate defines those that it enforces, and checks them against each other
 //! at compile time.
 //!
-//! `docs/src/reference/limits.md` is generated from these files: a `//` line is a heading there.
+//! The manual's page *Limits* is generated from these files: a `//` line is a heading there.
 
 use std::time::Duration;
 

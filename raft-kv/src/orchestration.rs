@@ -98,6 +98,23 @@ use raft_kv_remote::outgoing::unexpected;
 /// - `state()`: the [`CachedState`] when the call began;
 /// - `placements()`: the least loaded worker for each new task;
 /// - `fence()`: the [`Fence`], for writes that do not use the orchestrator.
+///
+/// ```no_run
+/// use raft_kv::orchestration::{Change, Leader, Next, Task};
+///
+/// /// Fills three slots of a service.
+/// async fn reconcile(leader: Leader, id: String) -> Result<Next, raft_kv::Error> {
+///     let tasks = leader.state().tasks_of(&id);
+///     let empty = (1..=3).filter(|slot| tasks.iter().all(|task| task.slot != *slot));
+///     let start = |(slot, to)| Change::CreateTask(Task::new(&id, slot, "nginx").assigned(to), None);
+///     leader.apply_all(empty.zip(leader.placements()).map(start).collect()).await?;
+///     Ok(Next::Idle)
+/// }
+/// ```
+///
+/// The state does not show the writes of this call; that of the next one does. Once another member has taken over,
+/// writes fail with [`Rejection::Fenced`]. The call can then be dropped at any `await`, so make changes that belong
+/// together in one [transaction](Orchestrator::transact).
 pub type Leader<S = Client, C = SystemClock> = raft_kv_orchestration::Leader<S, C>;
 
 impl Node {

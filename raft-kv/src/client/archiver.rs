@@ -120,9 +120,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of
-    /// another cluster; the key is wrong, older than a theft, or missing for object storage; or permission is missing. Any
-    /// [`StartError`] if the cluster can't be reached at the start.
+    /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
+    /// key is wrong, older than a theft, or missing for object storage; or permission is missing. Any [`StartError`]
+    /// if the cluster can't be reached at the start. If it is cancelled, the next archiver continues after the last
+    /// complete file.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,

@@ -12,7 +12,7 @@ impl Client {
     /// Changes users, roles or permissions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`], and see [`Error`].
+    /// [`Rejection::Auth`], and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn auth_change(&self, change: AuthChange) -> Result<Header, Error> {
         Ok(self.send(call::Auth(change)).await?.0)
     }
@@ -20,7 +20,7 @@ impl Client {
     /// Reads users, roles or permissions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`], and see [`Error`].
+    /// [`Rejection::Auth`], and those of any [read](Self#errors). Cancel safe.
     pub async fn auth_query(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
         self.send(call::AuthQuery(query)).await
     }
@@ -28,7 +28,8 @@ impl Client {
     /// Creates a token for a user with a password. All members accept it at once.
     ///
     /// # Errors
-    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and see [`Error`].
+    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and those of any [read](Self#errors).
+    /// Cancel safe.
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<(Header, String), Error> {
         let call = call::Authenticate { name: name.into(), password: password.into() };
         self.send(call).await.map(|(header, token)| (header, token.0))

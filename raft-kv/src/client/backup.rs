@@ -49,9 +49,9 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`] without permission, if the file exists, or if the object storage or the
-    /// [content](Encryption::None) needs a key;
-    /// [`StartError::Cluster`] if no member could send the complete backup or the object storage fails;
-    /// [`StartError::Storage`] if the file can't be written. No file is left behind.
+    /// [content](Encryption::None) needs a key; [`StartError::Cluster`] if no member could send the complete backup
+    /// or the object storage fails; [`StartError::Storage`] if the file can't be written. No file is left behind. If
+    /// it is cancelled, the backup is either complete or missing.
     pub async fn backup(
         &self,
         file: impl Into<Location>,
@@ -72,8 +72,9 @@ impl Client {
     /// backup. Otherwise like [`backup`](Self::backup).
     ///
     /// # Errors
-    /// Those of [`backup`](Self::backup). [`StartError::Rejected`] also if `base` belongs to
-    /// another cluster, or if the cluster has compacted the changes; a full backup is needed then.
+    /// Those of [`backup`](Self::backup). [`StartError::Rejected`] also if `base` belongs to another cluster, or if
+    /// the cluster has compacted the changes; a full backup is needed then. If it is cancelled, the backup is either
+    /// complete or missing.
     pub async fn backup_since(
         &self,
         base: impl Into<Location>,

@@ -51,7 +51,7 @@ impl Client {
     /// a CA rotation with the nodes that are pending.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn ca_status(&self) -> Result<CaStatus, Error> {
         self.ca_request(CaRequest::Status).await
     }
@@ -69,7 +69,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::CertificateRejected`] for an unsuitable root.
+    /// [`Rejection::CertificateRejected`] for an unsuitable root; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn ca_rotate(&self, new: NewRotation) -> Result<Header, Error> {
         let NewRotation { root: new, deadline, stolen } = new;
         let deadline = deadline.map_or(0, seconds_rounded_up);
@@ -83,8 +84,9 @@ impl Client {
     /// It can be repeated.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the
-    /// member that receives the request would be removed, or if too few voters stay.
+    /// [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the member that receives
+    /// the request would be removed, or if too few voters stay; and those of any [write](Self#errors). If cancelled,
+    /// it may still take effect.
     pub async fn purge(&self, purge: Purge) -> Result<PurgeReport, Error> {
         self.ca_request(CaRequest::Purge(purge)).await
     }
@@ -92,7 +94,7 @@ impl Client {
     /// What [`purge`](Self::purge) would do. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`.
+    /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`. Cancel safe.
     pub async fn purge_plan(&self, purge: Purge, root: Option<CustomRoot>) -> Result<PurgeReport, Error> {
         self.ca_request(CaRequest::PurgePlan { purge, root }).await
     }
@@ -100,7 +102,8 @@ impl Client {
     /// Aborts a CA rotation and returns to the active root.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::Invalid`] if no rotation is in progress.
+    /// [`Rejection::Invalid`] if no rotation is in progress; and those of any [write](Self#errors). If cancelled, it
+    /// may still take effect.
     pub async fn ca_abort(&self) -> Result<Header, Error> {
         self.change(CaRequest::Abort).await
     }
@@ -109,8 +112,8 @@ impl Client {
     /// close its connections.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::InvalidMemberChange`] for a member, which
-    /// [`member_remove`](Self::member_remove) removes.
+    /// [`Rejection::InvalidMemberChange`] for a member, which [`member_remove`](Self::member_remove) removes; and
+    /// those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn node_remove(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeRemove(id)).await
     }
@@ -119,7 +122,8 @@ impl Client {
     /// Removed nodes can't return.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::Invalid`] for an unknown ID.
+    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If cancelled, it may still
+    /// take effect.
     pub async fn node_readmit(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeReadmit(id)).await
     }
@@ -136,7 +140,7 @@ impl Client {
     /// [`JOIN_TOKEN_VALIDITY`]. [`token_create`](Self::token_create) sets other limits.
     ///
     /// # Errors
-    /// Those of [`token_create`](Self::token_create).
+    /// Those of [`token_create`](Self::token_create). If cancelled, it may still take effect.
     pub async fn join_token(&self, role: Role) -> Result<String, Error> {
         Ok(self.token_create(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?.1)
     }
@@ -146,8 +150,8 @@ impl Client {
     /// for display.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user; and see
-    /// [`Error`].
+    /// [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn issue_certificate(
         &self,
         name: &str,
@@ -162,7 +166,7 @@ impl Client {
     /// The join tokens by ID, without their secrets.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn tokens(&self) -> Result<Vec<(String, TokenRecord)>, Error> {
         self.ca_request(CaRequest::Tokens).await
     }
@@ -176,8 +180,9 @@ impl Client {
     /// that.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::Invalid`] for a label or time out of bounds, and if there are
-    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already.
+    /// [`Rejection::Invalid`] for a label or time out of bounds, and if there are
+    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn token_create(
         &self,
         role: Role,
@@ -196,7 +201,7 @@ impl Client {
     /// [`CLUSTER_TOKEN_ID`]. It replaces the previous one, which every member rejects after the response.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn token_add(&self, token: &ClusterToken) -> Result<Header, Error> {
         self.change(CaRequest::TokenAdd(token.to_string().into())).await
     }
@@ -205,7 +210,8 @@ impl Client {
     /// remaining time and uses stay the same. Returns the token's ID and new text.
     ///
     /// # Errors
-    /// See [`Error`]; [`Rejection::Invalid`] for an unknown ID.
+    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If cancelled, it may still
+    /// take effect.
     pub async fn token_rotate(&self, id: &str) -> Result<(String, String), Error> {
         self.ca_request(CaRequest::TokenRotate(id.into())).await
     }
@@ -213,7 +219,7 @@ impl Client {
     /// The text of a token. For the cluster token, this is a join token with the same secret.
     ///
     /// # Errors
-    /// Those of [`token_rotate`](Self::token_rotate).
+    /// Those of [`token_rotate`](Self::token_rotate). Cancel safe.
     pub async fn token_text(&self, id: &str) -> Result<String, Error> {
         Ok(self.ca_request::<(String, String)>(CaRequest::Token(id.into())).await?.1)
     }
@@ -221,7 +227,7 @@ impl Client {
     /// Removes a token.
     ///
     /// # Errors
-    /// Those of [`token_rotate`](Self::token_rotate).
+    /// Those of [`token_rotate`](Self::token_rotate). If cancelled, it may still take effect.
     pub async fn token_revoke(&self, id: &str) -> Result<Header, Error> {
         self.change(CaRequest::TokenRevoke(id.into())).await
     }
@@ -229,7 +235,7 @@ impl Client {
     /// The status of autolock and of the replacement of keys.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn lock_status(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::AutolockStatus).await
     }
@@ -238,7 +244,7 @@ impl Client {
     /// contains the unlock key. Does nothing if it already is.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn autolock(&self, on: bool) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::Autolock(on)).await
     }
@@ -246,7 +252,7 @@ impl Client {
     /// The status with the unlock key, which is `None` while autolock is off.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn unlock_key(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKey).await
     }
@@ -254,7 +260,8 @@ impl Client {
     /// Replaces the unlock key. The response contains the new one.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] while autolock is off, and see [`Error`].
+    /// [`Rejection::Invalid`] while autolock is off, and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn rotate_unlock_key(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(None)).await
     }
@@ -262,7 +269,7 @@ impl Client {
     /// Replaces the unlock key by `key`. The caller can store it first, so that a lost response does not lose it.
     ///
     /// # Errors
-    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key).
+    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key). If cancelled, it may still take effect.
     pub async fn set_unlock_key(&self, key: &UnlockKey) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(Some(key.to_text().into()))).await
     }

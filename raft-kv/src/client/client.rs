@@ -47,9 +47,6 @@ pub(crate) enum ClientBackend {
 /// The short methods take keys and values and return the plain result. The others take a request
 /// with all options, and also return a [`Header`] with the current revision.
 ///
-/// The [`Error`] says whether a request was rejected, was certainly not done, or has an unknown
-/// outcome. A request that may have been applied is never sent twice.
-///
 /// ```no_run
 /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
 /// use std::time::Duration;
@@ -74,6 +71,27 @@ pub(crate) enum ClientBackend {
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Errors
+/// Each method lists its own errors. Besides those:
+///
+/// | error | of | cause | what to do |
+/// |---|---|---|---|
+/// | [`Rejection::CertificateRejected`] | any call | a certificate has expired, or is no longer trusted | get a new one |
+/// | [`Rejection::NotAllowed`], [`Rejection::Auth`] | any call | the role or the user lacks the permission | use another identity |
+/// | [`Error::NotDone`] | any call | no member, no leader, overload, or a rate limit | repeat it after a pause |
+/// | [`Error::Stopped`] | any call | the member has failed | exit, or use another member |
+/// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
+/// | [`Rejection::ResponseTooLarge`] | reads | too much data | read in pages |
+/// | [`Error::Unknown`] | writes | the response was lost or late, or the leader has changed | read the state, or use [`txn_once`](Self::txn_once) |
+/// | [`Rejection::QuotaExceeded`], [`Rejection::LimitExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
+/// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
+///
+/// A write that may have been applied is never sent twice.
+///
+/// # Cancellation
+/// Dropping the future of a call leaves the client usable. A cancelled write is like one that has failed with
+/// [`Error::Unknown`]: it may still take effect, also after later writes.
 #[derive(Clone)]
 pub struct Client {
     backend: Opaque<ClientBackend>,
@@ -107,8 +125,8 @@ impl Client {
     /// then on.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if a certificate or an endpoint is invalid, [`Error::NotDone`] if no
-    /// endpoint responds.
+    /// [`Error::Rejected`] if a certificate or an endpoint is invalid, [`Error::NotDone`] if no endpoint responds.
+    /// Cancel safe.
     pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
         let remote = Arc::new(RemoteConnection::connect(endpoints, credentials).await?);
@@ -126,7 +144,7 @@ impl Client {
     /// certificate.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
+    /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read. Cancel safe.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
         let endpoints = raft_kv_remote::managers::with_learned(endpoints, dir);
         let credentials = read_credentials_in(dir)?;
@@ -149,7 +167,7 @@ impl Client {
     /// member. `load` reads them again every second. It returns `None` if they can't be read now.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect).
+    /// Those of [`connect`](Self::connect). Cancel safe.
     pub async fn connect_reloading(
         endpoints: &[String],
         credentials: Credentials,
@@ -167,7 +185,8 @@ impl Client {
     /// client of the member in this process.
     ///
     /// # Errors
-    /// Those of [`placements`](Self::placements). The client then looks for its zone again later.
+    /// Those of [`placements`](Self::placements). The client then looks for its zone again later. The same holds if
+    /// the call is cancelled.
     pub async fn prefer_zone(&self, zone: impl Into<String>) -> Result<(), Error> {
         match self.backend() {
             ClientBackend::Remote(remote) => remote.prefer_zone(zone.into()).await,
@@ -271,7 +290,8 @@ impl Client {
     /// Writes a key. Returns the revision of the write.
     ///
     /// # Errors
-    /// Exceeded size limits, and see [`Error`].
+    /// [`Rejection::KeyTooLarge`], [`Rejection::ValueTooLarge`], and those of any [write](Self#errors). If cancelled,
+    /// it may still take effect.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision, Error> {
         let request = PutRequest::new(bytes(key), bytes(value));
         Ok(self.put_with(request).await?.0.revision)
@@ -280,7 +300,7 @@ impl Client {
     /// One key with its value and revisions, or `None`. The read is linearizable.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>, Error> {
         let (_, response) = self.range(RangeRequest::key(bytes(key))).await?;
         Ok(response.kvs.into_iter().next())
@@ -290,7 +310,7 @@ impl Client {
     /// not fit in memory.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn get_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
         Ok(self.range(RangeRequest::prefix(bytes(prefix))).await?.1.kvs)
     }
@@ -298,7 +318,7 @@ impl Client {
     /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         Ok(self.delete_with(DeleteRequest::key(bytes(key))).await?.1.deleted > 0)
     }
@@ -306,7 +326,7 @@ impl Client {
     /// Watches one key from now on.
     ///
     /// # Errors
-    /// Those of [`watch`](Self::watch).
+    /// Those of [`watch`](Self::watch). Cancel safe.
     pub async fn watch_key(&self, key: impl AsRef<[u8]>) -> Result<Events, Error> {
         Ok(self.watch(WatchRequest::key(bytes(key))).await?.into_events())
     }
@@ -324,7 +344,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`watch`](Self::watch).
+    /// Those of [`watch`](Self::watch). Cancel safe.
     pub async fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Events, Error> {
         Ok(self.watch(WatchRequest::prefix(bytes(prefix))).await?.into_events())
     }
@@ -332,7 +352,7 @@ impl Client {
     /// Reads keys. Reads are linearizable unless the request is serializable.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [read](Self#errors). Cancel safe.
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
         self.send(call::Range(request)).await
     }
@@ -354,8 +374,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the request has
-    /// a sort order or a filter, and see [`Error`].
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the request has a sort
+    /// order or a filter, and those of any [read](Self#errors). Cancel safe.
     pub async fn range_stream(&self, request: RangeRequest) -> Result<RangeStream, Error> {
         match self.backend() {
             ClientBackend::Local(here) => here
@@ -371,7 +391,7 @@ impl Client {
     /// time for any number of keys. The read is linearizable; different pages may show different revisions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the prefix, and see [`Error`].
+    /// [`Rejection::Auth`] without permission to read the prefix, and those of any [read](Self#errors). Cancel safe.
     pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
         self.send(call::Tree(request)).await
     }
@@ -393,7 +413,7 @@ impl Client {
     /// single keys, not ranges.
     ///
     /// # Errors
-    /// Those of [`txn`](Self::txn).
+    /// Those of [`txn`](Self::txn). If cancelled, it may still take effect.
     pub async fn txn_once(&self, id: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
         let command = Command::Txn(request);
         let reason = String::new();
@@ -403,8 +423,8 @@ impl Client {
     /// Writes a key, with options.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or `ignore_lease`,
-    /// exceeded size limits, and see [`Error`].
+    /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or `ignore_lease`, exceeded size
+    /// limits, and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn put_with(&self, request: PutRequest) -> Result<(Header, PutResponse), Error> {
         self.command_for(Command::Put(request)).await
     }
@@ -412,7 +432,7 @@ impl Client {
     /// Deletes a range of keys.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn delete_with(&self, request: DeleteRequest) -> Result<(Header, DeleteResponse), Error> {
         self.command_for(Command::Delete(request)).await
     }
@@ -422,7 +442,8 @@ impl Client {
     /// [`MAX_TXN_READ_KEYS`](crate::limits::MAX_TXN_READ_KEYS) keys.
     ///
     /// # Errors
-    /// [`Rejection::DuplicateKey`], exceeded limits, and see [`Error`].
+    /// [`Rejection::DuplicateKey`], exceeded limits, and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         if request.is_read_only() {
             return self.send(call::ReadTxn(request)).await;
@@ -435,7 +456,8 @@ impl Client {
     /// lower than `revision` if a feed still needs the later changes.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [write](Self#errors). If cancelled,
+    /// it may still take effect.
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<(Header, Revision), Error> {
         self.send(call::Compact { revision, physical }).await
     }
@@ -446,7 +468,8 @@ impl Client {
     /// it for a cluster that replaces another one whose clients have seen revisions up to `to`.
     ///
     /// # Errors
-    /// A revision out of bounds, and see [`Error`].
+    /// [`Rejection::Invalid`] for a revision out of bounds, and those of any [write](Self#errors). If cancelled, it
+    /// may still take effect.
     pub async fn raise_revision(&self, to: Revision) -> Result<Header, Error> {
         Ok(self.send(call::RaiseRevision(to)).await?.0)
     }
@@ -455,8 +478,9 @@ impl Client {
     /// a former leader that still runs.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound); [`Rejection::Auth`](crate::Rejection::Auth) unless
-    /// the caller is an administrator; see [`Error`].
+    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound); [`Rejection::Auth`](crate::Rejection::Auth)
+    /// unless the caller is an administrator; and those of any [write](Self#errors). If cancelled, it may still take
+    /// effect.
     pub async fn reset_fence(&self, name: &str) -> Result<Header, Error> {
         Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.0)
     }
@@ -464,7 +488,7 @@ impl Client {
     /// Watches keys, with all options. The changes arrive grouped by revision; see also [`Watch::into_events`].
     ///
     /// # Errors
-    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and see [`Error`].
+    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and those of any [read](Self#errors). Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
         self.open_watch(request, WatchAuthors::Omitted).await
     }

@@ -23,8 +23,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::NameTaken`]. [`Rejection::Compacted`] or [`Rejection::FutureRevision`] for the position.
-    /// [`Rejection::Invalid`] for another field, or if there are [`MAX_FEEDS`](crate::limits::MAX_FEEDS)
-    /// already; see [`Error`].
+    /// [`Rejection::Invalid`] for another field, or if there are [`MAX_FEEDS`](crate::limits::MAX_FEEDS) already; and
+    /// those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn create_feed(&self, feed: Feed) -> Result<(Header, Feed), Error> {
         let create = Command::Feed(FeedChange::Create(Feed { id: rand::random(), ..feed }));
         self.command_for(create).await
@@ -33,7 +33,7 @@ impl Client {
     /// Removes a feed. The next compaction removes the history that it has kept. Requires an administrator.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`]; see [`Error`].
+    /// [`Rejection::ObjectNotFound`]; and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn remove_feed(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Feed(FeedChange::Remove { name: name.into() })).await
     }
@@ -41,7 +41,7 @@ impl Client {
     /// The feeds that this client may read. The read is linearizable.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn feeds(&self) -> Result<(Header, FeedList), Error> {
         self.send(call::Feeds).await
     }
@@ -50,7 +50,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::ObjectNotFound`] also if the feed belongs to another user. [`Rejection::Compacted`] if it has
-    /// expired; see [`Error`].
+    /// expired; and those of any [read](Self#errors). Cancel safe.
     pub async fn feed(&self, name: &str) -> Result<Feed, Error> {
         let (header, FeedList { feeds, compacted, .. }) = self.feeds().await?;
         let feed = feeds.into_iter().find(|feed| feed.name == name).ok_or_else(|| unknown_feed(name))?;
@@ -64,8 +64,9 @@ impl Client {
     /// The request can be repeated, and a position never moves back.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] if the feed was removed or replaced. [`Rejection::Compacted`] if it has
-    /// expired. [`Rejection::Auth`] unless the client is the user of the feed or an administrator; see [`Error`].
+    /// [`Rejection::ObjectNotFound`] if the feed was removed or replaced. [`Rejection::Compacted`] if it has expired.
+    /// [`Rejection::Auth`] unless the client is the user of the feed or an administrator; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn acknowledge(&self, feed: &Feed, position: Revision) -> Result<Header, Error> {
         let change = FeedChange::Acknowledge { name: feed.name.clone(), id: feed.id, position };
         self.command(Command::Feed(change)).await
@@ -89,7 +90,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Those of [`feed`](Self::feed). [`Rejection::Auth`] without permission to read its prefix.
+    /// Those of [`feed`](Self::feed). [`Rejection::Auth`] without permission to read its prefix. Cancel safe.
     pub async fn read_feed(&self, name: &str) -> Result<FeedReader, Error> {
         let feed = self.feed(name).await?;
         let start_revision = feed.position + 1;

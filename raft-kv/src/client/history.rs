@@ -51,8 +51,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; see
-    /// [`Error`].
+    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; and those of any
+    /// [read](Self#errors). Cancel safe.
     pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
         self.send(call::History(request)).await
     }
@@ -62,8 +62,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::Auth`] without permission to read the range. [`Rejection::Compacted`],
-    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a state
-    /// that can't be read; see [`Error`].
+    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a state that can't
+    /// be read; and those of any [read](Self#errors). Cancel safe.
     pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
         self.send(call::Diff(request)).await
     }
@@ -71,7 +71,7 @@ impl Client {
     /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`undo`](Self::undo), except for conflicts.
+    /// Those of [`undo`](Self::undo), except for conflicts. Cancel safe.
     pub async fn undo_preview(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
@@ -92,10 +92,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without permission to
-    /// read and write the range. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
-    /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may
-    /// be; see [`Error`].
+    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without permission to read and
+    /// write the range. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
+    /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may be; and
+    /// those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
         self.command_for(Command::Undo(request)).await
     }

@@ -16,7 +16,7 @@ impl Client {
     /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with).
+    /// Those of [`lease_grant_with`](Self::lease_grant_with). If cancelled, it may still take effect.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
         Ok(self.lease_grant_with(0, ttl).await?.1)
     }
@@ -25,7 +25,8 @@ impl Client {
     /// whole seconds, at least [`MIN_LEASE_TTL`](crate::limits::MIN_LEASE_TTL).
     ///
     /// # Errors
-    /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and see [`Error`].
+    /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn lease_grant_with(
         &self,
         id: LeaseId,
@@ -39,7 +40,7 @@ impl Client {
     /// Revokes a lease and deletes its keys in one revision.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and see [`Error`].
+    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn lease_revoke(&self, id: LeaseId) -> Result<Header, Error> {
         self.command(Command::LeaseRevoke { id }).await
     }
@@ -47,7 +48,7 @@ impl Client {
     /// Renews a lease for its full time to live.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and see [`Error`].
+    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseKeepAlive(id)).await
     }
@@ -55,7 +56,7 @@ impl Client {
     /// The remaining time of a lease, if it exists, and with `keys` also its keys.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseTimeToLive { id, keys }).await
     }
@@ -64,7 +65,7 @@ impl Client {
     /// leader knows of renewals. Other members order the leases by their granted time.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn leases(&self) -> Result<(Header, Vec<(LeaseId, Duration)>), Error> {
         let (header, leases) = self.send(call::Leases).await?;
         Ok((header, leases.into_iter().map(|(id, ttl)| (id, Duration::from_secs(ttl))).collect()))

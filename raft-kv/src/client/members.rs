@@ -15,7 +15,7 @@ impl Client {
     /// The members.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn members(&self) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::Members).await
     }
@@ -24,7 +24,7 @@ impl Client {
     /// outdated.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn local_members(&self) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::LocalMembers).await
     }
@@ -33,7 +33,7 @@ impl Client {
     /// [`local_members`](Self::local_members), this works without a leader, but may be outdated.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn placements(&self) -> Result<Placements, Error> {
         Ok(self.info().await?.1.placements)
     }
@@ -41,7 +41,8 @@ impl Client {
     /// Changes a member's name or address.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and see [`Error`].
+    /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn member_update(&self, record: MemberRecord) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberUpdate(record)).await
     }
@@ -51,7 +52,8 @@ impl Client {
     /// token needs no announcement.
     ///
     /// # Errors
-    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and see [`Error`].
+    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn member_add(
         &self,
         addr: impl Into<String>,
@@ -63,7 +65,8 @@ impl Client {
     /// Makes a learner or a spare a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and see [`Error`].
+    /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn member_promote(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberPromote(id)).await
     }
@@ -71,8 +74,8 @@ impl Client {
     /// Removes a member permanently. A voter that responds is removed only with `force`.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
-    /// [`Rejection::InvalidMemberChange`] without the necessary `force`; and see [`Error`].
+    /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`]; [`Rejection::InvalidMemberChange`] without the
+    /// necessary `force`; and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn member_remove(&self, id: NodeId, force: bool) -> Result<(Header, Vec<Member>), Error> {
         let call = call::MemberRemove { id, force };
         self.send(call).await
@@ -81,7 +84,8 @@ impl Client {
     /// Moves leadership to a voter, or to the most up-to-date one.
     ///
     /// # Errors
-    /// [`Rejection::InvalidMemberChange`], and see [`Error`].
+    /// [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If cancelled, it may still take
+    /// effect.
     pub async fn move_leader(&self, to: Option<NodeId>) -> Result<Header, Error> {
         Ok(self.send(call::MoveLeader(to)).await?.0)
     }
@@ -89,7 +93,7 @@ impl Client {
     /// The responding member and its view of the cluster.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn info(&self) -> Result<(Header, Info), Error> {
         self.send(call::Info).await.map(|(header, info)| (header, *info))
     }
@@ -98,7 +102,7 @@ impl Client {
     /// not store. Requires the permission to read the stored alerts.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn unstored_alerts(&self) -> Result<Vec<Alert>, Error> {
         Ok(self.send(call::UnstoredAlerts).await?.1)
     }
@@ -106,7 +110,7 @@ impl Client {
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<(Header, Vec<(NodeId, AlarmKind)>), Error> {
         self.send(call::Alarm(request)).await
     }
@@ -114,7 +118,7 @@ impl Client {
     /// The responding member's checksum of its key space at a revision; 0 means the current one.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [read](Self#errors). Cancel safe.
     pub async fn hash_kv(&self, revision: Revision) -> Result<(Header, StateHash), Error> {
         self.send(call::HashKv(revision)).await
     }

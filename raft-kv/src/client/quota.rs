@@ -12,7 +12,7 @@ impl Client {
     /// The size of the live keys and values, and the quota.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn quota(&self) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Show)).await
     }
@@ -30,7 +30,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for 0, and see [`Error`].
+    /// [`Rejection::Invalid`] for 0, and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn quota_set(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
@@ -38,7 +38,7 @@ impl Client {
     /// The size of the history, and its limits.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn retention(&self) -> Result<(Header, HistoryUsage), Error> {
         self.send(call::HistoryLimits(None)).await
     }
@@ -54,7 +54,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for a limit that is too small, and see [`Error`].
+    /// [`Rejection::Invalid`] for a limit that is too small, and those of any [write](Self#errors). If cancelled, it
+    /// may still take effect.
     pub async fn retention_set(&self, retention: Retention) -> Result<(Header, HistoryUsage), Error> {
         self.send(call::HistoryLimits(Some(retention))).await
     }

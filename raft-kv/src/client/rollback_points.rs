@@ -53,8 +53,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the name is in use or too long, or if there are too many points;
-    /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; see
-    /// [`Error`].
+    /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn point_create(&self, name: &str, new: NewPoint) -> Result<(Header, RollbackPoint), Error> {
         let NewPoint { at, expires, comment } = new;
         let expires = expires.map(to_millis);
@@ -69,7 +69,8 @@ impl Client {
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; see [`Error`].
+    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If cancelled, it may still
+    /// take effect.
     pub async fn point_remove(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
         self.command_for(Command::Point(change)).await
@@ -78,7 +79,7 @@ impl Client {
     /// All rollback points and schedules, by name.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn points(&self) -> Result<(Header, PointList), Error> {
         self.send(call::Points).await
     }
@@ -86,7 +87,8 @@ impl Client {
     /// Creates rollback points by a schedule. Replaces a schedule with the same name.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for values out of bounds; see [`Error`].
+    /// [`Rejection::Invalid`] for values out of bounds; and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::SetSchedule(schedule))).await
     }
@@ -94,7 +96,8 @@ impl Client {
     /// Removes a schedule. The points that it created are kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; see [`Error`].
+    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If cancelled, it may still
+    /// take effect.
     pub async fn point_unschedule(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
@@ -107,9 +110,10 @@ impl Client {
     /// since the point.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that covers
-    /// only some objects or if it would [bring back a stolen secret](SecretRollback::Check), [`Rejection::Auth`] without permission to read
-    /// and write the range; see [`Error`].
+    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that covers only some
+    /// objects or if it would [bring back a stolen secret](SecretRollback::Check), [`Rejection::Auth`] without
+    /// permission to read and write the range; and those of any [write](Self#errors). If cancelled, it may still take
+    /// effect.
     pub async fn rollback(
         &self,
         point: &str,
@@ -121,7 +125,7 @@ impl Client {
     /// Like [`rollback`](Self::rollback), with a choice for objects of the kind `secret`.
     ///
     /// # Errors
-    /// Those of [`rollback`](Self::rollback).
+    /// Those of [`rollback`](Self::rollback). If cancelled, it may still take effect.
     pub async fn rollback_with(
         &self,
         point: &str,
@@ -139,7 +143,7 @@ impl Client {
     /// Checks that [`rollback`](Self::rollback) would be accepted now. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`rollback`](Self::rollback), also for lack of space.
+    /// Those of [`rollback`](Self::rollback), also for lack of space. Cancel safe.
     pub async fn rollback_check(
         &self,
         point: &str,

@@ -74,7 +74,8 @@ impl Client {
     /// as by [`lease_grant_with`](Self::lease_grant_with). Call it within a Tokio runtime.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with).
+    /// Those of [`lease_grant_with`](Self::lease_grant_with). If it is cancelled, a lease may remain until it
+    /// expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         let asked = Instant::now();
         let (_, lease, ttl) = self.lease_grant_with(0, ttl).await?;

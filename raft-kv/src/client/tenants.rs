@@ -13,7 +13,7 @@ impl Client {
     /// Requires an administrator.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Those of any [read](Self#errors). Cancel safe.
     pub async fn tenants(&self) -> Result<(Header, Vec<TenantStatus>), Error> {
         self.send(call::Tenants).await
     }
@@ -35,8 +35,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for a limit that this kind of tenant can't have, for a prefix that shares keys
-    /// with another one, and for more than [`MAX_TENANTS`](crate::limits::MAX_TENANTS); and see [`Error`].
+    /// [`Rejection::Invalid`] for a limit that this kind of tenant can't have, for a prefix that shares keys with
+    /// another one, and for more than [`MAX_TENANTS`](crate::limits::MAX_TENANTS); and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn limit_set(&self, tenant: Tenant, limits: TenantLimits) -> Result<Header, Error> {
         loop {
             let request = call::ChangeTenant(TenantChange::Set(tenant.clone(), limits));
@@ -50,7 +51,7 @@ impl Client {
     /// Removes the limits of a tenant. Its keys and leases stay. Requires an administrator.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`], and see [`Error`].
+    /// [`Rejection::ObjectNotFound`], and those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn limit_remove(&self, tenant: Tenant) -> Result<Header, Error> {
         Ok(self.send(call::ChangeTenant(TenantChange::Remove(tenant))).await?.0)
     }

@@ -17,7 +17,7 @@
 //!
 //! # Invariants
 //! * Results go to standard output, everything else to standard error. Scripts rely on the exit
-//!   codes and on the JSON in `docs/src/reference/json.md`.
+//!   codes and on the documented JSON.
 //! * No option takes a secret as its value, and no connection is made to a member without TLS.
 //! * Control characters in data from the cluster never reach a terminal as text.
 //!

@@ -1,6 +1,6 @@
 //! The format of backup files. A file has a header and parts of bounded size, each compressed,
 //! checksummed and optionally encrypted. The last part contains the checksum of the whole content.
-//! `docs/src/internals/disk-format.md` describes the format byte by byte.
+//! The manual's page *Disk format* describes the format byte by byte.
 //!
 //! Memory use is limited to one part, whatever sizes a file claims. The reader returns only bytes
 //! whose part was checked, and succeeds only if the whole file is intact.

@@ -37,7 +37,7 @@
 //! # For contributors
 //!
 //! [`run()`] adds clients, faults and checks to a cluster; `cargo xtask sim` calls it.
-//! `docs/src/internals/simulation.md` describes what is simulated and what is checked.
+//! The manual's page on the simulator describes what is simulated and what is checked.
 //!
 //! | module | content |
 //! |---|---|

@@ -6,7 +6,7 @@
 //!
 //! A `Durable` is never created for something that a crash could lose. A log that has lost
 //! something acknowledged is never opened as if it were complete. Nothing is written after a failed
-//! write or sync. `docs/src/internals/disk-format.md` describes the format and the reasons.
+//! write or sync. The manual's page *Disk format* gives the reasons.
 
 mod format;
 mod inspect;

@@ -130,7 +130,7 @@ impl<F: Files> RaftLog<F> {
     }
 
     /// Opens a log that [`create`](Self::create) made. `state` is the last entry in the flushed
-    /// state. The module's source and `docs/src/internals/disk-format.md` have a table of the
+    /// state. The module's source has a table of the
     /// results. This writes to the log, unless the result is [`OpenedLog::Incomplete`] or an error.
     pub fn open(
         files: F,

@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
+use data_encoding::HEXLOWER_PERMISSIVE;
 
 use crate::failure::Failure;
 use crate::terminal_text::{hidden, push_hex};
@@ -63,18 +64,10 @@ fn parse_hex(given: &[u8]) -> Result<Bytes, String> {
     if !digits.len().is_multiple_of(2) {
         return Err(format!("invalid hexadecimal: {} digits, expected an even number", digits.len()));
     }
-    digits
-        .chunks_exact(2)
-        .map(|pair| match (hex_digit(pair[0]), hex_digit(pair[1])) {
-            (Some(high), Some(low)) => Ok(high << 4 | low),
-            _ => Err(format!("invalid hexadecimal: \"{}\"; use 0-9 and a-f", pair.escape_ascii())),
-        })
-        .collect::<Result<Vec<u8>, _>>()
-        .map(Bytes::from)
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+    HEXLOWER_PERMISSIVE.decode(&digits).map(Bytes::from).map_err(|error| {
+        let pair = &digits[error.position / 2 * 2..][..2];
+        format!("invalid hexadecimal: \"{}\"; use 0-9 and a-f", pair.escape_ascii())
+    })
 }
 
 /// Decodes a text with escape sequences.
@@ -95,10 +88,10 @@ pub fn unescape(given: &[u8]) -> Result<Bytes, String> {
             b't' => b'\t',
             b'\\' | b'"' => name,
             b'x' => {
-                let digits = rest.get(..2).and_then(|pair| Some((hex_digit(pair[0])?, hex_digit(pair[1])?)));
-                let (high, low) = digits.ok_or("\\x requires two hexadecimal digits, as in \\x0a")?;
+                let digits = rest.get(..2).and_then(|pair| HEXLOWER_PERMISSIVE.decode(pair).ok());
+                let decoded = digits.ok_or("\\x requires two hexadecimal digits, as in \\x0a")?;
                 rest = &rest[2..];
-                high << 4 | low
+                decoded[0]
             }
             other => {
                 return Err(format!(
@@ -132,7 +125,7 @@ pub fn escape(bytes: &[u8]) -> String {
 }
 
 pub fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER_PERMISSIVE.encode(bytes)
 }
 
 pub fn to_base64(bytes: &[u8]) -> String {

@@ -12,6 +12,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
 use raft_kv_types::error::Rejection;
 use rand::RngCore;
 
@@ -241,38 +242,14 @@ impl FromStr for MemberToken {
 }
 
 pub(super) fn encode(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 8 / 5 + 1);
-    let mut bits = 0u32;
-    let mut held = 0;
-    for &byte in bytes {
-        bits = bits << 8 | u32::from(byte);
-        held += 8;
-        while held >= 5 {
-            held -= 5;
-            text.push(char::from(ALPHABET[(bits >> held & 31) as usize]));
-        }
-    }
-    if held > 0 {
-        text.push(char::from(ALPHABET[(bits << (5 - held) & 31) as usize]));
-    }
+    let mut text = BASE32_NOPAD.encode(bytes);
+    text.make_ascii_lowercase();
     text
 }
 
 /// The encoding is unique: no other text decodes to the same bytes.
 pub(super) fn decode(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * 5 / 8);
-    let mut bits = 0u32;
-    let mut held = 0;
-    for letter in text.bytes() {
-        let value = ALPHABET.iter().position(|&known| known == letter)?;
-        bits = bits << 5 | u32::try_from(value).expect("below 32");
-        held += 5;
-        if held >= 8 {
-            held -= 8;
-            bytes.push((bits >> held & 255) as u8);
-        }
-    }
-    (encode(&bytes) == text).then_some(bytes)
+    BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok().filter(|bytes| encode(bytes) == text)
 }
 
 #[cfg(test)]

@@ -70,17 +70,7 @@ pub fn private_scalar(der: &[u8]) -> Vec<u8> {
 }
 
 fn from_base32(text: &str) -> Vec<u8> {
-    let (mut all, mut bits, mut held) = (Vec::new(), 0, 0u32);
-    for symbol in text.bytes() {
-        let value = b"abcdefghijklmnopqrstuvwxyz234567".iter().position(|known| *known == symbol);
-        held = held << 5 | u32::try_from(value.expect("base32")).expect("below 32");
-        bits += 5;
-        if bits >= 8 {
-            bits -= 8;
-            all.push(u8::try_from(held >> bits & 0xff).expect("a byte"));
-        }
-    }
-    all
+    data_encoding::BASE32_NOPAD_NOCASE.decode(text.as_bytes()).expect("base32")
 }
 
 /// A secret in every encoding in which it could be written.

@@ -81,12 +81,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`Rejection::ObjectNotFound`], and errors of the store.
     pub async fn set_worker_state(&self, id: NodeId, state: WorkerState) -> Result<Worker, Error> {
-        self.change_worker(id, |before| {
-            let before = before.ok_or_else(|| not_there(id))?;
-            let since = if before.state == state { before.since } else { self.now() };
-            Ok(Worker { state, since, ..before })
-        })
-        .await
+        self.set_worker_states(&[id], state).await?;
+        self.worker(id).await?.ok_or_else(|| not_there(id).into())
     }
 
     /// The same for up to [`MAX_ORCHESTRATION_READ_KEYS`](crate::limits::MAX_ORCHESTRATION_READ_KEYS) workers. Returns

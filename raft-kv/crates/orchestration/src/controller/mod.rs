@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use raft_kv_types::error::Error;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Leadership, NodeId, RangeRequest};
 pub use retry_queue::Next;
 use retry_queue::RetryQueue;
@@ -261,7 +262,15 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
             let mut cache = cache.lock().await;
             let step = async {
                 if let Err(error) = cache.changed().await {
-                    tracing::debug!(controller = self.name, %error, "the cache of a follower is behind");
+                    static FAILED: LogLimit = LogLimit::new();
+                    // A witness has no state, and a member without a leader says that itself.
+                    if !matches!(
+                        error,
+                        Error::NotDone(NotDone::Witness | NotDone::NoLeader | NotDone::ShuttingDown)
+                    ) && let Some(omitted) = FAILED.admit()
+                    {
+                        tracing::warn!(controller = self.name, %error, omitted, "the cache of a follower is behind");
+                    }
                     self.orchestrator.clock().sleep(FOLLOW_RETRY_PAUSE).await;
                 }
             };

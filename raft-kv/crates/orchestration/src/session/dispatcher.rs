@@ -21,7 +21,9 @@ use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::{Orchestrator, layout};
 
 /// Maximum number of sessions that are being opened at once.
-const MAX_OPENINGS: usize = 256;
+const MAX_OPENINGS: usize = 32;
+/// Maximum number of sessions that collect and read their changes at once.
+const MAX_UPDATES: usize = 16;
 
 /// The worker sessions of one member. Clones share them.
 #[derive(Debug)]
@@ -50,7 +52,7 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
             reports,
             writes,
             sealer,
-            delayed: Arc::default(),
+            updates: tokio::sync::Semaphore::new(MAX_UPDATES),
             openings: tokio::sync::Semaphore::new(MAX_OPENINGS),
         }))
     }

@@ -32,8 +32,8 @@ pub(super) struct DispatcherInner<S, C> {
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
-    /// Each session that collects changes for its next update holds a clone.
-    pub delayed: Arc<()>,
+    /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of them.
+    pub updates: tokio::sync::Semaphore,
     /// When many workers connect at once, some succeed in time instead of none.
     pub openings: tokio::sync::Semaphore,
 }

@@ -22,8 +22,8 @@ use crate::{Reported, layout, rules};
 /// What the stored status of a task costs in the [`WriteLimiter`](super::write_limiter::WriteLimiter)
 /// besides its texts.
 const STATUS_COST: usize = 128;
-/// While many sessions have changes, a member sends an update this often. Each then has several tasks.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(3);
+/// How long a session collects changes in its turn. This limits the rate of a member's updates.
+const TURN_TIME: Duration = Duration::from_millis(50);
 
 /// A worker session. It ends when dropped. The node still counts as connected until its heartbeats
 /// time out.
@@ -126,17 +126,23 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     /// [`Rejection::SessionReplaced`] after a newer session of the node was opened, and
     /// [`Error::Stopped`].
     pub async fn next(&mut self) -> Result<SessionUpdate, Error> {
+        let inner = self.handle.0.inner.clone();
         loop {
             self.handle.still_newest()?;
+            let mut turn = None;
             let settings = self.settings();
             let signalled = self.signal.borrow().changes != self.seen_changes;
             if self.begun && !self.more {
                 let left = self.until_refresh();
                 if signalled {
-                    let delayed = self.handle.0.inner.delayed.clone();
-                    let queue = UPDATE_INTERVAL * Arc::strong_count(&delayed) as u32;
-                    self.clock().sleep(settings.batch_delay.max(queue.min(2 * settings.heartbeat))).await;
-                } else if !left.is_zero() {
+                    if settings.batch_delay > TURN_TIME {
+                        self.clock().sleep(settings.batch_delay - TURN_TIME).await;
+                    }
+                    turn = Some(inner.updates.acquire().await);
+                    self.clock().sleep(settings.batch_delay.min(TURN_TIME)).await;
+                } else if left.is_zero() {
+                    turn = Some(inner.updates.acquire().await);
+                } else {
                     let clock = self.clock().clone();
                     tokio::select! {
                         biased;
@@ -151,7 +157,9 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
             }
             let changes = self.signal.borrow_and_update().changes;
             // Boxed, so that a waiting session does not reserve memory for it.
-            match Box::pin(self.step(changes)).await {
+            let stepped = Box::pin(self.step(changes)).await;
+            drop(turn);
+            match stepped {
                 Ok(Some(update)) => return Ok(update),
                 Ok(None) => {}
                 Err(Error::Stopped(why)) => return Err(Error::Stopped(why)),
@@ -297,8 +305,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         let size = reports.iter().map(size).sum();
         while let Err(wait) = writes.admit(self.0.node, size, orchestrator.clock().now()) {
             orchestrator.clock().sleep(wait.min(self.0.inner.settings.heartbeat)).await;
-            // The worker's own heartbeats wait behind this report.
-            self.heartbeat().await?;
+            self.still_newest()?;
         }
         gathered.report(orchestrator, self.0.node, reports).await
     }

@@ -374,6 +374,24 @@ async fn a_session_resumed_on_any_member_sends_only_changes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_sessions_take_turns_to_send_their_changes() {
+    let (_, orch) = orchestrator();
+    let dispatcher = member(&orch);
+    tokio::spawn(dispatcher.watch().await.unwrap());
+    let mut sessions = Vec::new();
+    for node in (1..=40).map(NodeId) {
+        let mut session = dispatcher.open(node, None).await.unwrap();
+        session.next().await.unwrap();
+        give(&orch, &node.to_string(), node, &[]).await;
+        sessions.push(session);
+    }
+    let began = tokio::time::Instant::now();
+    let updates = futures_util::future::try_join_all(sessions.iter_mut().map(Session::next)).await.unwrap();
+    assert!(updates.iter().all(|update| update.tasks.len() == 1));
+    assert!((150..1000).contains(&began.elapsed().as_millis()), "three turns");
+}
+
+#[tokio::test(start_paused = true)]
 async fn foreign_tokens_start_with_the_complete_state() {
     let (_, orch) = orchestrator();
     give(&orch, "mine", NODE, &[]).await;

@@ -43,7 +43,7 @@ use crate::raftkv::{
 };
 use crate::worker_messages;
 
-/// Timeout for a connection. Other endpoints are tried in the meantime.
+/// Shortest timeout for a connection. Other endpoints are tried in the meantime.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial pause before the next endpoint is tried. It doubles up to [`MAX_RECONNECT_PAUSE_PERCENT`].
 const PAUSE: Duration = Duration::from_millis(100);
@@ -82,6 +82,8 @@ pub struct WorkerClient {
     connection: Option<SessionConnection>,
     /// The request for a session that is in progress, if any. It outlives a cancelled call of `next`.
     opening: JoinSet<Result<(SessionConnection, ManagerMessage), OpenFailure>>,
+    /// When the pause before that request ends.
+    sends_at: Instant,
     /// When the first endpoint is tried again, if the session is at another one.
     return_at: Instant,
     number: u64,
@@ -207,7 +209,8 @@ impl SessionRequest {
         let Self { tls, endpoints, open, response_timeout, next_delay } = &self;
         let connect_to = |index: usize| async move {
             let endpoint = endpoints[index].clone();
-            match timeout(CONNECT_TIMEOUT, connect(endpoint.clone(), tls.clone())).await {
+            match timeout(CONNECT_TIMEOUT.max(*next_delay * 4), connect(endpoint.clone(), tls.clone())).await
+            {
                 Ok(Ok(channel)) => Ok((endpoint, channel)),
                 Ok(Err(error)) => Err(format!("{endpoint}: {error}")),
                 Err(_) => Err(format!("{endpoint}: no response")),
@@ -283,6 +286,7 @@ impl WorkerClient {
             reporter: Reporter::default(),
             connection: None,
             opening: JoinSet::new(),
+            sends_at: Instant::now(),
             return_at: Instant::now(),
             number: 0,
         })
@@ -306,6 +310,11 @@ impl WorkerClient {
     /// The endpoint of the current session, if there is one.
     pub fn endpoint(&self) -> Option<&str> {
         self.connection.as_ref().map(|connection| connection.endpoint.as_str())
+    }
+
+    /// The last interval between heartbeats that a manager has asked for.
+    pub fn heartbeat(&self) -> Duration {
+        self.beat
     }
 
     /// Replaces the endpoints. They are preferred in this order. An empty list is ignored.
@@ -394,6 +403,7 @@ impl WorkerClient {
             response_timeout: self.response_timeout(),
             next_delay: self.response_timeout().min(self.beat) / 2,
         };
+        self.sends_at = Instant::now() + pause;
         self.opening.spawn(async move {
             sleep(pause).await;
             request.send().await
@@ -402,10 +412,6 @@ impl WorkerClient {
 
     fn response_timeout(&self) -> Duration {
         self.beat * self.slowness * MANAGER_TIMEOUT_PERCENT / 100
-    }
-
-    fn allow_more_time(&mut self) {
-        self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
     }
 
     fn disconnect(&mut self) {
@@ -433,7 +439,7 @@ impl WorkerClient {
                 tracing::debug!(endpoint, why, "failed to open a session");
                 self.failed = endpoint;
                 if is_late {
-                    self.allow_more_time();
+                    self.slowness = (self.slowness * 2).min(MAX_SLOWNESS);
                 }
             }
         }
@@ -485,7 +491,6 @@ impl WorkerClient {
             () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
             () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
                 self.failed = Some(connection.endpoint.clone());
-                self.allow_more_time();
                 self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
                 self.leave(Leaving::UnlessItResponds);
                 SessionEvent::Nothing
@@ -497,10 +502,11 @@ impl WorkerClient {
         let Some(connection) = &mut self.connection else { return SessionEvent::Disconnected };
         match message {
             ManagerMessage::Beat(beat) => {
-                if connection.leaving.take_if(|leaving| *leaving == Leaving::UnlessItResponds).is_some() {
+                // A request that was sent may have ended this session already.
+                if connection.leaving == Some(Leaving::UnlessItResponds) && Instant::now() < self.sends_at {
+                    connection.leaving = None;
                     self.opening = JoinSet::new();
                     self.failed = None;
-                    self.slowness = 1;
                 }
                 if connection.opened.elapsed() >= self.beat {
                     self.taken = 0;

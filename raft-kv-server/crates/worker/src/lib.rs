@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -32,6 +33,7 @@ pub use raft_kv_grpc::worker_client::{Changes, Ended, Reporter};
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::{read_credentials_in, write_credentials};
+use raft_kv_orchestration::limits::DEFAULT_HEARTBEAT;
 pub use raft_kv_orchestration::session::{AssignedTask, RequiredObject};
 pub use raft_kv_orchestration::{ObjectKey, TaskState, TaskStatus};
 use raft_kv_remote::connection::RemoteConnection;
@@ -49,6 +51,8 @@ use tonic::transport::Channel;
 /// shortened at random.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// A longer heartbeat also spreads the connections for renewals, up to this factor.
+const MAX_PAUSE_FACTOR: u32 = 6;
 /// After this many failed attempts in a row, a rejected certificate is no longer taken for a passing fault.
 const MAX_REJECTIONS: u32 = 3;
 
@@ -193,6 +197,8 @@ impl Agent {
     /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this worker was
     /// removed, or its certificate has expired; [`Error::LockedOut`], once each time that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
+        let factor = self.session.heartbeat().div_duration_f32(DEFAULT_HEARTBEAT).round() as u32;
+        self.connection.pause_factor.store(factor.clamp(1, MAX_PAUSE_FACTOR), Ordering::Relaxed);
         loop {
             tokio::select! {
                 changes = self.session.next() => return Ok(changes?),

@@ -2,6 +2,7 @@
 //! certainly not done, or if repeating it is harmless.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -68,6 +69,8 @@ pub struct RemoteConnection {
     sent: Semaphore,
     /// The task that keeps the certificate current, if there is one, and its status.
     renewer: Mutex<Option<(AbortHandle, watch::Receiver<RenewalStatus>)>>,
+    /// The factor of that task's pauses before it connects again. A large fleet needs longer ones.
+    pub pause_factor: AtomicU32,
 }
 
 /// An open response stream.
@@ -108,6 +111,7 @@ impl RemoteConnection {
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self {
             endpoints: Mutex::new(endpoints),
+            pause_factor: AtomicU32::new(1),
             zone: Mutex::default(),
             credentials: Mutex::new(credentials),
             certificates: watch::Sender::new(0),

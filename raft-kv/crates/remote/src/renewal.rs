@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -232,9 +233,14 @@ impl ClientRenewer {
             let times = status.failed.as_ref().map_or(0, |(_, times)| *times);
             status.failed = Some((error, times + 1));
         });
-        tokio::time::sleep(random_part_of(self.pause)).await;
+        self.sleep_up_to(self.pause).await;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
         self.remote.strong_count() > 0
+    }
+
+    async fn sleep_up_to(&self, time: Duration) {
+        let factor = self.remote.upgrade().map_or(0, |remote| remote.pause_factor.load(Ordering::Relaxed));
+        tokio::time::sleep(random_part_of(time * factor)).await;
     }
 
     /// Returns when the certificate was replaced or the connection broke.
@@ -275,7 +281,8 @@ impl ClientRenewer {
                 None => {
                     let spread =
                         if is_worker { (since.elapsed() / 10).min(RECONNECT_SPREAD) } else { Duration::ZERO };
-                    tokio::time::sleep(FIRST_PAUSE + random_part_of(spread)).await;
+                    tokio::time::sleep(FIRST_PAUSE).await;
+                    self.sleep_up_to(spread).await;
                     return Ok(());
                 }
             }

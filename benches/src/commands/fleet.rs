@@ -30,6 +30,7 @@ use crate::stats::round;
 use crate::wait::retry;
 
 const TASKS_PER_WORKER: u64 = 100;
+const HEARTBEATS_PER_SECOND: u64 = 500;
 const REPLICAS: u64 = 1000;
 const SPEC_BYTES: usize = 200;
 /// The number of processes with workers. The last one is killed.
@@ -45,9 +46,9 @@ pub struct Args {
     /// Number of tasks in each run. A service has 1,000, and a worker 100
     #[arg(long, value_delimiter = ',', default_values_t = [10_000, 100_000, 1_000_000], value_parser = clap::value_parser!(u64).range(1000..))]
     tasks: Vec<u64>,
-    /// Seconds between the heartbeats of a worker
-    #[arg(long, default_value_t = DEFAULT_HEARTBEAT.as_secs(), value_parser = clap::value_parser!(u64).range(1..=300))]
-    heartbeat: u64,
+    /// Seconds between the heartbeats of a worker [default: one for each 500 workers, at least 5]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=300))]
+    heartbeat: Option<u64>,
     /// File for a plot of the started tasks over time, in SVG
     #[arg(long)]
     plot: Option<PathBuf>,
@@ -62,8 +63,13 @@ pub async fn run(args: Args) -> Result {
     let mut curves = Vec::new();
     for services in args.tasks.iter().map(|tasks| tasks / REPLICAS) {
         let folder = args.cluster.data.folder("fleet")?;
-        let mut fleet = Fleet::start(folder.path(), services * REPLICAS, args.heartbeat).await?;
-        print_json(&json!({ "tasks": fleet.tasks, "puts_per_second": fleet.plain_puts().await? }))?;
+        let tasks = services * REPLICAS;
+        let usual = (tasks / TASKS_PER_WORKER / HEARTBEATS_PER_SECOND).max(DEFAULT_HEARTBEAT.as_secs());
+        let heartbeat = args.heartbeat.unwrap_or(usual);
+        let mut fleet = Fleet::start(folder.path(), tasks, heartbeat).await?;
+        print_json(
+            &json!({ "tasks": tasks, "heartbeat": heartbeat, "puts_per_second": fleet.plain_puts().await? }),
+        )?;
         print_json(&fleet.enroll().await?)?;
         let (placed, curve) = fleet.place(services).await?;
         print_json(&placed)?;

@@ -79,7 +79,8 @@ impl<C: Clock> RetryQueue<C> {
         if self.queued.contains(&key) || self.collecting.contains(&key) || self.failures.contains_key(&key) {
             return;
         }
-        if self.order.is_empty() && self.collecting.is_empty() {
+        // The timer of `Next::After` must not be replaced by a later one.
+        if (self.order.is_empty() && self.collecting.is_empty()) || self.timer_of.contains_key(&key) {
             return self.extend([key]);
         }
         self.collecting.insert(key.clone());

@@ -8,6 +8,7 @@ use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{CreateTaskRequest, TaskRecord};
 use raft_kv_worker::{Agent, Config};
 use serde_json::json;
+use test_kit::run_until_done;
 
 use crate::agents::work_until;
 use crate::client_files::ClientFiles;
@@ -77,7 +78,8 @@ fn take_back(setting: &[Feature]) {
     let one = &members[0];
     let stolen = ClientFiles::issue(one, "stolen", folder, &["--admin"]);
     let scheduler = ClientFiles::issue(one, "scheduler", folder, &["--orchestrator"]);
-    let _renewing = spawn(scheduler.command(&one.addr, &["cert", "renew", "--watch"]));
+    let mut renewing = spawn(scheduler.command(&one.addr, &["cert", "renew", "--watch"]));
+    renewing.next_json().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut agent = has(Worker).then(|| {
         let config = Config::new(folder.join("worker"), "worker").manager(&one.addr, one.etcd_addr());
@@ -100,7 +102,7 @@ fn take_back(setting: &[Feature]) {
         command.envs(key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key.trim())));
         command
     };
-    let cli = |words: &[&str]| run(operator(words), b"new");
+    let cli = |words: &[&str]| run_until_done(|| run(operator(words), b"new"));
     raft_kv(&["backup", "key", &path("old-key")]).assert_success();
     let archiver = has(Archiver).then(|| {
         let mut archiver = spawn(operator(&[
@@ -124,7 +126,7 @@ fn take_back(setting: &[Feature]) {
     let theft = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", &path("unlock-key")];
     if has(Signer) {
         fs::rename(path("signer"), path("away")).unwrap();
-        assert_ne!(cli(&theft).code, Some(0));
+        assert_ne!(run(operator(&theft), &[]).code, Some(0));
         stolen.cli(&one.addr, &["get", "k"]).assert_success();
         fs::rename(path("away"), path("signer")).unwrap();
     }
@@ -151,6 +153,7 @@ fn take_back(setting: &[Feature]) {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn the_cluster_is_taken_back_with_each_pair_of_features() {
     SETTINGS.into_iter().for_each(take_back);
 }

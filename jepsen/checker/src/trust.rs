@@ -5,12 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind, Operation};
-use crate::{Verdict, recovery};
 
 /// Maximum seconds between two writes through a member, for a machine that is also busy with other
 /// work.
 const BOUND: f64 = 5.0;
+/// QUIC's idle timeout, in seconds. A member that restarts with a renewed key can't reset its old connections.
+const RECONNECT: f64 = 5.0;
 /// An evicted client may still be served for this long, in nanoseconds.
 const GRACE: u64 = 1_000_000_000;
 /// Faults that change which certificates are trusted but make no member unavailable.
@@ -87,7 +89,7 @@ struct Pause {
 }
 
 /// The longest time without a write through any one member while only faults from `FAULTS` are
-/// active. The first write after another fault may take as long as any recovery.
+/// active. The first write after another fault may wait for new connections.
 fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
     let probes = |event: &&Event| event.f == Function::Probe && event.kind == Kind::Ok;
     let nodes: BTreeSet<&str> =
@@ -124,7 +126,7 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
                 } else if let Some(at) = open.iter().position(|fault| *fault == name) {
                     open.remove(at);
                 }
-                let bound = if FAULTS.contains(&name) { BOUND } else { recovery::BOUND };
+                let bound = if FAULTS.contains(&name) { BOUND } else { BOUND + RECONNECT };
                 pauses = nodes.iter().map(|node| (*node, Pause { since: event.time, bound })).collect();
             }
             _ => {}
@@ -216,10 +218,10 @@ mod tests {
             line(-1, "info", "break", 1.0, r#","value":"rotate-ca""#),
             line(-1, "info", "break", 1.5, r#","value":"kill""#),
             line(-1, "info", "heal", 2.0, r#","value":"kill""#),
-            line(-1, "info", "heal", 23.0, r#","value":"rotate-ca""#),
+            line(-1, "info", "heal", 13.0, r#","value":"rotate-ca""#),
             line(1, "invoke", "probe", 24.0, r#","node":"n1""#),
             line(1, "ok", "probe", 24.0, r#","node":"n1""#),
         ];
-        expect(check, &lines, Some("n1 accepted no write for 21.0 s"));
+        expect(check, &lines, Some("n1 accepted no write for 11.0 s"));
     }
 }

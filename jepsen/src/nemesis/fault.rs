@@ -74,7 +74,7 @@ pub struct Fault {
     pub needs: DedicatedResources,
     /// Starts the fault. It may block, while clients keep working.
     pub inject: Action,
-    /// Ends the fault. Returns when the affected members serve again.
+    /// Ends the fault. Returns when the affected members run again; they may have no leader yet.
     pub heal: Action,
 }
 
@@ -118,7 +118,7 @@ impl Fault {
         Ok(victims)
     }
 
-    /// Ends the fault. Returns when the affected members serve again.
+    /// Ends the fault. Returns when the affected members run again; they may have no leader yet.
     ///
     /// # Errors
     /// A member does not recover.

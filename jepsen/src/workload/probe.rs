@@ -22,14 +22,11 @@ pub static WORKLOAD: Workload = Workload {
 
 /// Interval between two writes through a member.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time limit of a write. With a longer one, the recovery time of a suspended member would be the
-/// client's timeout.
-const TIMEOUT: Duration = Duration::from_millis(500);
 
 async fn run(state: RunState) {
     let mut members = JoinSet::new();
     for member in 0..state.directory.len() {
-        members.spawn(beat(state.client(member, true).with_timeout(TIMEOUT)));
+        members.spawn(beat(state.client(member, true)));
     }
     while let Some(ended) = members.join_next().await {
         ended.expect("a client of one member does not panic");

@@ -336,10 +336,18 @@ impl StateShared {
         let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
         for table in Table::ALL {
             let family = family(database.db(), table);
+            // A file that removes only unknown keys would reach the last level unchanged, and stay there. Each
+            // search for the head of a queue would step over it.
+            let mut removes_nothing = table == Table::Live;
             for (key, value) in writes.table(table) {
                 match value {
                     Some(value) => batch.put_cf(family, key, value),
-                    None => batch.delete_cf(family, key),
+                    None if removes_nothing
+                        && matches!(database.db().get_pinned_cf(family, key), Ok(None)) => {}
+                    None => {
+                        removes_nothing = false;
+                        batch.delete_cf(family, key);
+                    }
                 }
             }
         }

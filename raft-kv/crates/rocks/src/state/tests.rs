@@ -342,6 +342,19 @@ fn a_removed_key_is_gone_before_the_flush() {
     assert_eq!(skipped, 1, "a search for keys pays for removed ones");
 }
 
+#[test]
+fn a_key_that_was_never_flushed_leaves_nothing_to_step_over() {
+    let (_dir, state) = new_state();
+    write(&state, vec![put(Table::Live, "a", "1"), put(Table::Live, "b", "1")]);
+    write(&state, vec![remove(Table::Live, "a")]);
+    state.flush().unwrap();
+    state.view(|read| {
+        let before = read.skipped();
+        assert_eq!(read.scan(Table::Live, b"", None).count(), 1);
+        assert_eq!(read.skipped(), before);
+    });
+}
+
 /// Each key is stored, removed or untouched in each of three places: on disk, in a flush that has not
 /// ended, and in later writes. Reads must return the newest.
 #[test]

@@ -17,6 +17,8 @@ use crate::{limits, mutation};
 
 /// An expiry that is not applied within this time is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of expiries that are proposed and not applied yet. Writes wait behind them.
+const MAX_EXPIRING: usize = 4 * limits::MAX_LEASES_PER_EXPIRY;
 
 #[derive(Debug, Default)]
 struct LeaseDeadlines {
@@ -253,6 +255,9 @@ impl LeaseDeadlines {
             self.proposed.pop_first();
             return Some(id);
         }
+        if self.expiring.len() >= MAX_EXPIRING {
+            return None;
+        }
         let &(due, id) = self.by_time.first()?;
         if due > now {
             return None;
@@ -399,8 +404,10 @@ mod tests {
         assert_eq!(leases.expire(s(205) - Duration::from_nanos(1)), NONE);
         assert_eq!(looked_at(&leases), 1);
         let calls = 100_000usize.div_ceil(limits::MAX_LEASES_PER_EXPIRY);
-        let ended: usize = (0..calls).map(|_| leases.expire(s(205)).len()).sum();
-        assert_eq!((ended, leases.expire(s(205)).len()), (100_000, 0));
+        let proposed = Vec::from_iter((0..calls).flat_map(|_| leases.expire(s(205))));
+        assert_eq!(proposed.len(), MAX_EXPIRING, "the others wait until these are applied");
+        leases.applied(&[LeaseChange::Ended { id: proposed[0] }], 1, s(205));
+        assert_eq!(leases.expire(s(205)).len(), 1);
     }
 
     #[test]

@@ -13,7 +13,8 @@ use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
 use crate::member::disk::data_dir::{
-    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, RECOVERED_FOLDER, is_unfinished,
+    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, RECOVERED_FOLDER,
+    SECOND_CLUSTER_FILE, is_unfinished,
 };
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
@@ -24,7 +25,9 @@ use crate::member::disk::unlock;
 use crate::member::start_error::StartError;
 
 /// Expected names in a data directory.
-const KNOWN_NAMES: [&str; 10] = [
+const KNOWN_NAMES: [&str; 12] = [
+    FIRST_MINUTE_FILE,
+    SECOND_CLUSTER_FILE,
     ETCD_GUARD_FILE,
     "cert",
     "log",
@@ -324,6 +327,7 @@ mod tests {
             }
         };
         check("log", None);
+        check("first-minute", None);
         check("incoming", None);
         check("epoch-7", Some((Severity::Note, "epoch 7")));
         check("epoch-7-2", Some((Severity::Note, "epoch 7")));

@@ -40,6 +40,10 @@ pub(crate) const DAMAGE_FILE: &str = "damage";
 pub(crate) const DAMAGED_FOLDER: &str = "damaged";
 /// The folder with the content of a new epoch, once the recovery was decided.
 pub(crate) const RECOVERED_FOLDER: &str = "recovered";
+/// Exists until the first member has run for a minute at a time, or is no longer alone.
+pub(crate) const FIRST_MINUTE_FILE: &str = "first-minute";
+/// Says why that member has stopped: another cluster expects it.
+pub(crate) const SECOND_CLUSTER_FILE: &str = "second-cluster";
 /// The recovery's report. It exists until everything was moved.
 pub(crate) const RECOVERY_REPORT: &str = "report";
 /// What a member writes. The files that identify it are first, and the copy of the file `node` before the

@@ -30,6 +30,7 @@ use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
+use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::files::remove_file;
 use crate::member::start_error::StartError;
 use crate::mutation;
@@ -38,10 +39,6 @@ use crate::service::node::Node;
 
 /// How long rule 3 holds.
 const FIRST_MINUTE: Duration = Duration::from_secs(60);
-/// Exists until the member has run that long at a time, or is no longer alone.
-const FIRST_MINUTE_FILE: &str = "first-minute";
-/// Says why rule 3 has stopped the member.
-const SECOND_CLUSTER_FILE: &str = "second-cluster";
 
 /// The list of members that a member was started with.
 #[derive(Clone, Default)]

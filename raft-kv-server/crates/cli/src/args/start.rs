@@ -22,8 +22,8 @@ use raft_kv::cluster::validate_labels;
 use raft_kv::config::check_name;
 use raft_kv::history::Retention;
 use raft_kv::limits::{
-    ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_REPLACE_AFTER,
-    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+    ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_MEMORY_BYTES,
+    MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -143,7 +143,7 @@ pub struct Settings {
     #[command(flatten)]
     pub signer: SignerArgs,
     /// Memory that the member may use, at least 256MiB [default: 4GiB, or what the machine or the cgroup has if that is less]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     pub memory: Option<u64>,
     /// Maximum rate for sending snapshots to other members, in bytes per second for all transfers
     /// together; 0 for no limit
@@ -273,6 +273,11 @@ fn parse_snapshot_rate(text: &str) -> Result<u64, String> {
     let rate = parse_size(text)?;
     let is_valid = rate == 0 || rate >= MIN_SNAPSHOT_RATE;
     is_valid.then_some(rate).ok_or_else(|| "expected 0 for no limit, or at least 64KiB".to_owned())
+}
+
+fn parse_memory(text: &str) -> Result<u64, String> {
+    let size = parse_size(text).ok().filter(|size| *size >= MIN_MEMORY_BYTES);
+    size.ok_or_else(|| format!("expected a size of at least {}MiB, such as 2GiB", MIN_MEMORY_BYTES >> 20))
 }
 
 fn parse_heartbeat(text: &str) -> Result<Duration, String> {

@@ -12,15 +12,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, Uri};
-use opentelemetry::propagation::TextMapPropagator;
-use opentelemetry::trace::{
-    self, SpanContext, SpanId, SpanKind, TraceContextExt, TraceFlags, TraceId, TraceState,
-};
-use opentelemetry::{Context, InstrumentationScope, KeyValue};
-use opentelemetry_http::{HeaderExtractor, HttpClient, HttpError};
+use opentelemetry::trace::{self, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use parking_lot::Mutex;
 use raft_kv::Node;
@@ -80,8 +76,8 @@ impl Tracer {
     /// Begins the trace of a request, if it is sampled. Only calls of the API are, and not the pages
     /// for monitoring.
     pub fn sample<B>(&self, request: &Request<B>, is_grpc: bool) -> Option<Box<RequestTrace>> {
-        let parent = parent_span(request.headers());
-        if !parent.as_ref().map_or_else(|| rand::random_bool(self.ratio), SpanContext::is_sampled) {
+        let parent = TraceParent::of(request.headers());
+        if !parent.map_or_else(|| rand::random_bool(self.ratio), |parent| parent.sampled) {
             return None;
         }
         let path = request.uri().path();
@@ -96,8 +92,8 @@ impl Tracer {
         } else {
             (format!("POST {path}"), vec![("http.request.method", "POST"), ("url.path", path)])
         };
-        let trace_id = parent.as_ref().map_or_else(|| rand::random::<u128>().into(), SpanContext::trace_id);
-        let parent_id = parent.as_ref().map_or(SpanId::INVALID, SpanContext::span_id);
+        let (trace_id, parent_id) =
+            parent.map_or_else(|| (rand::random(), 0), |parent| (parent.trace_id, parent.span_id));
         let span = SpanData {
             span_kind: SpanKind::Server,
             parent_span_is_remote: parent.is_some(),
@@ -105,7 +101,7 @@ impl Tracer {
                 .into_iter()
                 .map(|(key, text)| KeyValue::new(key, text.to_owned()))
                 .collect(),
-            ..new_span(name, trace_id, parent_id)
+            ..new_span(name, trace_id.into(), parent_id.into())
         };
         Some(Box::new(RequestTrace {
             span,
@@ -139,10 +135,30 @@ fn new_span(name: String, trace_id: TraceId, parent_span_id: SpanId) -> SpanData
 }
 
 /// The client's span that a request belongs to, from the header `traceparent` (W3C Trace Context).
-fn parent_span(headers: &HeaderMap) -> Option<SpanContext> {
-    let context =
-        TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
-    Some(context.span().span_context().clone()).filter(SpanContext::is_valid)
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct TraceParent {
+    trace_id: u128,
+    span_id: u64,
+    sampled: bool,
+}
+
+impl TraceParent {
+    /// Reads the header. Without a valid one, the request has no such span. OpenTelemetry's parser would accept
+    /// short fields and signs.
+    fn of(headers: &HeaderMap) -> Option<Self> {
+        let mut fields = headers.get("traceparent")?.to_str().ok()?.split('-');
+        let mut number = |digits: usize| {
+            let field = fields.next()?;
+            let is_hex = field.len() == digits && field.bytes().all(|byte| byte.is_ascii_hexdigit());
+            is_hex.then(|| u128::from_str_radix(field, 16).ok()).flatten()
+        };
+        let version = number(2)?;
+        let trace_id = number(32)?;
+        let span_id = number(16)?;
+        let flags = number(2)?;
+        let is_valid = version != 0xff && trace_id != 0 && span_id != 0;
+        is_valid.then_some(Self { trace_id, span_id: span_id as u64, sampled: flags & 1 == 1 })
+    }
 }
 
 /// The trace of a request. It is sent when this value is dropped.
@@ -288,6 +304,7 @@ mod tests {
             // An invalid header does not count.
             (1.0, format!("ff-{ids}-01"), Some(false)),
             (1.0, format!("00-{none}-b7ad6b7169203331-01"), Some(false)),
+            (0.0, format!("00-+{}-01", &ids[1..]), None),
             (0.0, format!("00-{ids}"), None),
         ] {
             let trace = tracer(ratio).0.sample(&call(&traceparent), true);

@@ -404,10 +404,19 @@ mod tests {
         assert_eq!(leases.expire(s(205) - Duration::from_nanos(1)), NONE);
         assert_eq!(looked_at(&leases), 1);
         let calls = 100_000usize.div_ceil(limits::MAX_LEASES_PER_EXPIRY);
-        let proposed = Vec::from_iter((0..calls).flat_map(|_| leases.expire(s(205))));
+        let mut proposed = Vec::from_iter((0..calls).flat_map(|_| leases.expire(s(205))));
         assert_eq!(proposed.len(), MAX_EXPIRING, "the others wait until these are applied");
-        leases.applied(&[LeaseChange::Ended { id: proposed[0] }], 1, s(205));
-        assert_eq!(leases.expire(s(205)).len(), 1);
+        leases.applied(&[LeaseChange::Ended { id: proposed.remove(0) }], 1, s(205));
+        let next = leases.expire(s(205));
+        assert_eq!(next.len(), 1);
+        proposed.extend(next);
+        let mut ended = 1;
+        while let Some(id) = proposed.pop() {
+            leases.applied(&[LeaseChange::Ended { id }], 1, s(205));
+            ended += 1;
+            proposed.extend(leases.expire(s(205)));
+        }
+        assert_eq!((ended, leases.expire(s(205)).len()), (100_000, 0));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
 use crate::member::disk::data_dir::{
-    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, RECOVERED_FOLDER,
+    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE, RECOVERED_FOLDER,
     SECOND_CLUSTER_FILE, is_unfinished,
 };
 use crate::member::disk::keyring_file::KEYRING_FILE;
@@ -25,7 +25,8 @@ use crate::member::disk::unlock;
 use crate::member::start_error::StartError;
 
 /// Expected names in a data directory.
-const KNOWN_NAMES: [&str; 12] = [
+const KNOWN_NAMES: [&str; 13] = [
+    MEMBERS_FILE,
     FIRST_MINUTE_FILE,
     SECOND_CLUSTER_FILE,
     ETCD_GUARD_FILE,

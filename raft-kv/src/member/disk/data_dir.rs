@@ -44,6 +44,8 @@ pub(crate) const RECOVERED_FOLDER: &str = "recovered";
 pub(crate) const FIRST_MINUTE_FILE: &str = "first-minute";
 /// Says why that member has stopped: another cluster expects it.
 pub(crate) const SECOND_CLUSTER_FILE: &str = "second-cluster";
+/// The addresses of all members of a converted etcd, one in each line. It exists until the member has started with them.
+pub(crate) const MEMBERS_FILE: &str = "etcd-members";
 /// The recovery's report. It exists until everything was moved.
 pub(crate) const RECOVERY_REPORT: &str = "report";
 /// What a member writes. The files that identify it are first, and the copy of the file `node` before the

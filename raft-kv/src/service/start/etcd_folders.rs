@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use raft_kv_net::write_private;
 
-use crate::member::disk::data_dir::{ETCD_GUARD, ETCD_GUARD_FILE, holds_member};
+use crate::member::disk::data_dir::{ETCD_GUARD, ETCD_GUARD_FILE, MEMBERS_FILE, holds_member};
 use crate::member::disk::files::remove_folder;
 use crate::member::start_error::StartError;
 
@@ -21,8 +21,6 @@ pub(crate) const ETCD: &str = "member";
 pub(crate) const KEPT: &str = "member.etcd";
 /// The database in it.
 pub(crate) const DATABASE: &str = "snap/db";
-/// The addresses of all members, one in each line. It exists until the member has started with them.
-pub(crate) const MEMBERS_FILE: &str = "etcd-members";
 const BUILDING: &str = "converting";
 
 /// Whether the directory contains the data of etcd, or an interrupted conversion of it.

@@ -24,13 +24,12 @@ use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
-use super::etcd_folders::MEMBERS_FILE;
 use super::form_cluster::PAUSE;
 use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
-use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, SECOND_CLUSTER_FILE};
+use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, MEMBERS_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::files::remove_file;
 use crate::member::start_error::StartError;
 use crate::mutation;

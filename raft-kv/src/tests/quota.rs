@@ -1,10 +1,11 @@
 //! The storage quota and low disk space in a running cluster. Writes are rejected before they are
 //! proposed, and work again as soon as there is space.
 
-use raft_kv_types::report;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use raft_kv_types::report;
 
 use super::support::{
     cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,

@@ -415,8 +415,9 @@ pub fn given_endpoints(
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
     use std::cell::Cell;
+
+    use raft_kv_types::report;
 
     use super::*;
 

@@ -365,7 +365,7 @@ impl WorkerClient {
                         self.failed = self.endpoint().map(str::to_owned);
                         // If the manager has died, all its workers are at this point.
                         if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
-                            self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
+                            self.pause = self.longest_pause();
                         }
                         self.leave(Leaving::ForGood);
                     }
@@ -393,7 +393,7 @@ impl WorkerClient {
         } else {
             let failed = endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
             endpoints.rotate_left(failed.map_or(0, |index| index + 1));
-            self.pause = (self.pause * 2).min(self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100);
+            self.pause = (self.pause * 2).min(self.longest_pause());
         }
         let open = WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
         let request = SessionRequest {
@@ -408,6 +408,10 @@ impl WorkerClient {
             sleep(pause).await;
             request.send().await
         });
+    }
+
+    fn longest_pause(&self) -> Duration {
+        self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100
     }
 
     fn response_timeout(&self) -> Duration {
@@ -491,7 +495,7 @@ impl WorkerClient {
             () = self.reporter.0.more.notified(), if connection.unacknowledged.is_none() => SessionEvent::Nothing,
             () = sleep_until(given_up.unwrap_or(connection.beat_at)), if given_up.is_some() => {
                 self.failed = Some(connection.endpoint.clone());
-                self.pause = self.beat * MAX_RECONNECT_PAUSE_PERCENT / 100;
+                self.pause = self.longest_pause();
                 self.leave(Leaving::UnlessItResponds);
                 SessionEvent::Nothing
             }

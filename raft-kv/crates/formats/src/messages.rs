@@ -15,7 +15,6 @@ pub use responses::{
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
     use std::time::SystemTime;
 
     use bytes::Bytes;
@@ -23,6 +22,7 @@ mod tests {
     use raft_kv_store::CommandResponse;
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+    use raft_kv_types::report;
     use raft_kv_types::{
         Alert, AlertKind, ClusterId, Header, LeaseStatus, Member, MemberRecord, MemberRole, NodeId,
         RangeResponse, TxnResponse, WatchBatch,

@@ -55,7 +55,7 @@ pub struct ReportedNode {
 wire_report!(ReportedNode { id, name, role, reason });
 
 impl ReportedNode {
-    #[doc(hidden)] // the store creates it
+    /// A node that a report lists for `reason`.
     pub fn new(id: NodeId, name: &str, role: Role, reason: &str) -> Self {
         Self { id, name: name.into(), role, reason: reason.into() }
     }

@@ -98,7 +98,7 @@ pub struct TenantStatus {
 wire_report!(TenantStatus { id, tenant, limits, usage });
 
 impl TenantStatus {
-    #[doc(hidden)] // the store creates it
+    /// The status of the tenant with the number `id`.
     pub fn new(id: u64, tenant: Tenant, limits: TenantLimits, usage: TenantUsage) -> Self {
         Self { id, tenant, limits, usage }
     }

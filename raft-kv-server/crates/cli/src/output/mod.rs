@@ -391,12 +391,12 @@ pub fn transfer_json(transfer: &TransferStatus, with_member: bool) -> TransferJs
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
     use std::time::Duration;
 
     use bytes::Bytes;
     use raft_kv::cluster::MemberRecord;
     use raft_kv::monitoring::TransferCounts;
+    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;

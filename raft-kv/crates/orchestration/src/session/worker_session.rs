@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::dispatcher_state::{DispatcherInner, NOTHING};
 use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenSealer};
-use super::types::{SessionSettings, SessionUpdate};
+use super::types::SessionUpdate;
 use super::worker_state::WorkerView;
 use crate::limits::MAX_STATUSES_PER_REPORT;
 use crate::store::{Clock, KeyValueStore};
@@ -127,10 +127,10 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     /// [`Error::Stopped`].
     pub async fn next(&mut self) -> Result<SessionUpdate, Error> {
         let inner = self.handle.0.inner.clone();
+        let settings = &inner.settings;
         loop {
             self.handle.still_newest()?;
             let mut turn = None;
-            let settings = self.settings();
             let signalled = self.signal.borrow().changes != self.seen_changes;
             if self.begun && !self.more {
                 let left = self.until_refresh();
@@ -217,15 +217,11 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
 
     fn until_refresh(&self) -> Duration {
         let since = self.clock().now().duration_since(self.sent).unwrap_or_default();
-        self.settings().refresh.saturating_sub(since)
+        self.handle.0.inner.settings.refresh.saturating_sub(since)
     }
 
     fn clock(&self) -> &C {
         self.handle.0.inner.orchestrator.clock()
-    }
-
-    fn settings(&self) -> SessionSettings {
-        self.handle.0.inner.settings.clone()
     }
 }
 
@@ -283,7 +279,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// Stores status reports for the node's tasks and returns one result for each. They are
     /// committed when this returns. Missing tasks and tasks of other nodes get the same result.
     /// Concurrent reports of several sessions on this member share a transaction. The reports of a
-    /// worker that has written too much are delayed. Long texts are truncated.
+    /// worker that has written too much are delayed, so keep serving its heartbeats. Long texts are truncated.
     ///
     /// # Errors
     /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](crate::limits) is

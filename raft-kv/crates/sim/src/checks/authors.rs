@@ -76,8 +76,9 @@ impl AuthorCheck {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
     use std::time::Duration;
+
+    use raft_kv_types::report;
 
     use super::*;
     use crate::checks::changes::tests::change;

@@ -4,11 +4,11 @@
 //! The histories are random: points, compactions, rollbacks with and without a prefix, leases, and
 //! crashes at every batch. Two members remove old versions and crash independently.
 
-use raft_kv_types::report;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
+use raft_kv_types::report;
 
 use super::*;
 use crate::limits::MAX_UNDO_POINTS;

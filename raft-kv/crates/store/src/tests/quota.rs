@@ -5,12 +5,12 @@
 //! computed one. Exactly the commands that would exceed the quota are rejected, both before they
 //! are proposed and when they are applied.
 
-use raft_kv_types::report;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
+use raft_kv_types::report;
 
 use super::*;
 

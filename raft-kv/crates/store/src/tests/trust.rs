@@ -1,11 +1,11 @@
 //! Roots, nodes and join tokens against a simple reference model. After any sequence of changes,
 //! the state machine and the model reject the same changes and contain the same data.
 
-use raft_kv_types::report;
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::Config;
+use raft_kv_types::report;
 
 use super::*;
 

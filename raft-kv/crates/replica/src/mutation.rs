@@ -51,6 +51,8 @@ raft_kv_types::mutations! {
     StalledLeaderStays,
     /// A leader accepts writes faster than any other member applies them.
     SkipFlowControl,
+    /// A leader proposes expiries while the writes of clients wait for a slow follower.
+    ExpireWithoutRoom,
     /// A leader does not wait for a follower that needs seconds for an entry.
     TakeSlowForHung,
     /// The log keeps entries for absent members although the disk is nearly full.

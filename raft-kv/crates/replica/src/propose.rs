@@ -37,6 +37,16 @@ impl<L: LogView> Replica<L> {
         now: Duration,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
+        let limit = if self.core.is_apply_queue_full() {
+            0
+        } else {
+            self.flow_control.limit(now, self.other_leaders())
+        };
+        let room = limit.saturating_sub(self.core.last_index());
+        // The leader's own proposals wait, too. In entries of their own, they could take all room from the clients.
+        if room == 0 && !mutation!(ExpireWithoutRoom) {
+            return Ok(());
+        }
         let term = self.leadership.term;
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
         let ids = self.leases.expire(self.lease_clock.now());
@@ -49,13 +59,7 @@ impl<L: LogView> Replica<L> {
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let limit = if self.core.is_apply_queue_full() {
-            0
-        } else {
-            self.flow_control.limit(now, self.other_leaders())
-        };
-        let room = limit.saturating_sub(self.core.last_index());
-        let forwarded = !self.forwarded.is_empty() && room > 0;
+        let forwarded = !self.forwarded.is_empty();
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();
         let mut revoked = Vec::new();

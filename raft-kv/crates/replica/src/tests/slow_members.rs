@@ -218,6 +218,37 @@ fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
     assert!(cluster.backlog(slow) < backlog);
 }
 
+/// A lease expires in every tick, and the only successor applies an entry in every second one. Returns the writes
+/// that succeed in the last two of five seconds.
+fn writes_between_expiries() -> usize {
+    let (mut cluster, leader, slow) = with_witness();
+    for id in 1..=120 {
+        cluster.ask(leader, Command::LeaseGrant { id, ttl: 6 }.into()).unwrap();
+        cluster.tick();
+    }
+    cluster.hold_apply(slow);
+    let mut writes_in = |ticks: usize| {
+        let before = cluster.successes(leader);
+        for tick in 0..ticks {
+            cluster.request(leader, vec![put("k", 1)]);
+            cluster.apply_some(slow, tick % 2);
+            cluster.tick();
+        }
+        cluster.successes(leader) - before
+    };
+    writes_in(60);
+    let writes = writes_in(40);
+    assert!(cluster.ask(leader, NodeRequest::Lease { id: 60, renew: true }).is_err());
+    writes
+}
+
+#[test]
+fn expiries_leave_room_for_writes_while_the_only_successor_lags() {
+    let writes = writes_between_expiries();
+    let starved = mutation::with(Some(mutation::ExpireWithoutRoom), writes_between_expiries);
+    assert!(writes >= 30 && starved < 10, "{writes} writes, and {starved} with the mutation");
+}
+
 /// The writes in the 15th second for which the only successor has worked on one entry, or has hung.
 fn writes_during_one_entry(works: bool) -> usize {
     let (mut cluster, leader, slow) = with_witness();

@@ -2,7 +2,7 @@
 //! rollback points, and the number of objects, tasks and nodes. A worker gets only information
 //! about itself.
 //!
-//! A part is omitted if the caller may not read it or if no response arrives in time.
+//! A part is omitted if the caller may not read it. One without a response in time is shown as unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,8 +40,9 @@ pub struct Overview {
     alerts: Option<usize>,
     /// The texts of the active alerts about objects.
     failing_objects: Vec<String>,
-    /// Whether the alerts can't be read, although there is a leader and the caller may read them.
-    are_alerts_missing: bool,
+    /// The parts that can't be read, although there is a leader and the caller may read them. Each has its name,
+    /// and the command that reads it alone.
+    unknown: Vec<(&'static str, &'static str)>,
     /// The name and the failing background tasks of each member that has responded.
     failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
 }
@@ -86,12 +87,21 @@ struct CountsJson<'a> {
     nodes: BTreeMap<&'a str, u64>,
 }
 
-/// The response to a request, if one is possible and arrives in time.
-async fn optional<T>(possible: bool, request: impl Future<Output = Result<T, Error>>) -> Option<T> {
+struct NoResponse;
+
+/// The response to a request; `None` if the request is not possible, or is rejected.
+async fn optional<T>(
+    possible: bool,
+    request: impl Future<Output = Result<T, Error>>,
+) -> Result<Option<T>, NoResponse> {
     if !possible {
-        return None;
+        return Ok(None);
     }
-    tokio::time::timeout(PART_TIMEOUT, request).await.ok()?.ok()
+    match tokio::time::timeout(PART_TIMEOUT, request).await {
+        Ok(Ok(response)) => Ok(Some(response)),
+        Ok(Err(Error::Rejected(_))) => Ok(None),
+        _ => Err(NoResponse),
+    }
 }
 
 impl Overview {
@@ -110,17 +120,22 @@ impl Overview {
             let infos = ask_members(args, info, &members).await.unwrap_or_default();
             (members, stale, infos)
         };
-        let load_alerts = async {
-            Some(has_leader.then_some(tokio::time::timeout(PART_TIMEOUT, all_alerts(client)))?.await)
-        };
         let ((members, stale, infos), trust, history, points, counts, alerts) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
             optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, orchestrator.counts()),
-            load_alerts,
+            optional(has_leader, all_alerts(client)),
         );
+        let parts = [
+            trust.is_err().then_some(("rotation", "ca status")),
+            history.is_err().then_some(("history", "quota history")),
+            points.is_err().then_some(("points", "rollback point ls")),
+            counts.is_err().then_some(("tasks", "task ls")),
+            alerts.is_err().then_some(("alerts", "alert ls")),
+        ];
+        let alerts = alerts.unwrap_or_default();
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
@@ -131,8 +146,6 @@ impl Overview {
         Self {
             failing_objects: alerts
                 .iter()
-                .flatten()
-                .flatten()
                 .flatten()
                 .filter(is_about_object)
                 .map(|alert| alert.text.clone())
@@ -145,16 +158,12 @@ impl Overview {
                 ..MembersStatus::default()
             },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
-            trust,
-            history: history.map(|(_, usage)| usage),
-            points: points.map(|(_, list)| list.points.len()),
-            counts,
-            are_alerts_missing: matches!(
-                alerts,
-                Some(Err(_) | Ok(Err(Error::NotDone(_) | Error::Unknown(_))))
-            ),
-            alerts: alerts
-                .and_then(|all| Some(all.ok()?.ok()?.iter().filter(|alert| alert.ended.is_none()).count())),
+            trust: trust.unwrap_or_default(),
+            history: history.unwrap_or_default().map(|(_, usage)| usage),
+            points: points.unwrap_or_default().map(|(_, list)| list.points.len()),
+            counts: counts.unwrap_or_default(),
+            unknown: parts.into_iter().flatten().collect(),
+            alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
             members,
         }
     }
@@ -226,9 +235,9 @@ impl Overview {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
         }
         rows.extend(self.failing_objects.iter().map(|text| ("objects", text.clone())));
-        if self.are_alerts_missing {
-            rows.push(("alerts", "unknown; `raft-kv alert ls` says why".to_owned()));
-        }
+        rows.extend(
+            self.unknown.iter().map(|(name, command)| (*name, format!("unknown; try `raft-kv {command}`"))),
+        );
         for (member, failures) in self.failures.values() {
             rows.extend(failures.iter().map(|BackgroundFailure { task, why, since, .. }| {
                 ("background", format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)))
@@ -338,6 +347,13 @@ pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Fai
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_part_differs_from_one_that_may_not_be_read() {
+        let denied = Error::Rejected(raft_kv::Rejection::NotAllowed { role: "client".into() });
+        assert!(matches!(optional::<()>(true, async { Err(denied) }).await, Ok(None)));
+        assert!(optional::<()>(true, std::future::pending()).await.is_err());
+    }
 
     #[test]
     fn pending_cluster_version_is_shown() {

@@ -162,14 +162,14 @@ pub fn shipped_estimate(workspace: &Workspace) -> String {
     }
 }
 
-/// Builds `raft-kv` from the commit that added the newest fixture. Returns its path.
+/// Builds `raft-kv` from the commit that made the newest fixture. Returns its path.
 pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
     const FIXTURES: &str = "raft-kv-server/crates/cli/tests/formats/*.tar.gz";
     let git = |words: &[&str]| run(Command::new("git").current_dir(&workspace.root).args(words));
     if git(&["rev-parse", "--is-shallow-repository"])? == "true" {
         return Err("this clone lacks earlier commits; run `git fetch --unshallow`".to_owned());
     }
-    let commit = git(&["log", "-1", "--diff-filter=A", "--format=%H", "--", FIXTURES])?;
+    let commit = git(&["log", "-1", "--diff-filter=AM", "--format=%H", "--", FIXTURES])?;
     if commit.is_empty() {
         return Err(format!("no commit adds {FIXTURES}; commit the fixture first"));
     }

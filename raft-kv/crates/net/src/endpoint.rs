@@ -34,6 +34,8 @@ use crate::{limits, tls};
 
 /// Sent by the listener on the first stream after it has admitted the peer.
 pub(crate) const ADMITTED: u8 = 1;
+/// How long a closed endpoint keeps telling its peers so.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An accepted connection whose peer was verified.
 #[derive(Debug)]
@@ -262,11 +264,24 @@ impl Endpoint {
         self.inner.registry.lock().open.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Closes all connections and the listener, and waits up to four seconds until the peers are
-    /// notified. If a handshake was in progress, this takes three seconds.
+    /// Closes all connections and the listener, and waits up to a second until the peers are notified. The port is
+    /// free a moment after this endpoint and its connections are dropped.
     pub async fn close(&self) {
         self.inner.quinn.close(VarInt::from_u32(CLOSE_DONE), b"");
-        let _ = tokio::time::timeout(Duration::from_secs(4), self.inner.quinn.wait_idle()).await;
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.inner.quinn.wait_idle()).await.is_err()
+            && let Err(error) = self.leave_port()
+        {
+            tracing::warn!(%error, "the port stays in use until the last connection has timed out");
+        }
+    }
+
+    /// Moves the remaining connections to another port. If the first packet of a connection closes it, quinn 0.11
+    /// keeps it and the socket until the idle timeout.
+    fn leave_port(&self) -> std::io::Result<()> {
+        let mut any_port = self.local_addr();
+        any_port.set_port(0);
+        // Twice, because quinn also keeps the previous socket.
+        (0..2).try_for_each(|_| self.inner.quinn.rebind(std::net::UdpSocket::bind(any_port)?))
     }
 
     pub(crate) fn quinn(&self) -> &quinn::Endpoint {

@@ -24,9 +24,8 @@ use crate::service::connection::send_response;
 /// How long an announcement counts. Members repeat it several times in this time, so one that has
 /// stopped does not count for long.
 const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
-/// How long to wait until the port is free after the listener was closed. A connection that began at that moment can hold
-/// it until the idle timeout.
-const CLOSE_TIMEOUT: Duration = raft_kv_net::limits::WORKER_IDLE_TIMEOUT.saturating_mul(3);
+/// How long to wait until the port is free after the listener was closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When each member of the list last announced that it has no data, and whether it can create a cluster, by position.
 struct Announcements(Vec<Option<(Instant, bool)>>);

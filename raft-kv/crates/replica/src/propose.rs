@@ -43,23 +43,23 @@ impl<L: LogView> Replica<L> {
             self.flow_control.limit(now, self.other_leaders())
         };
         let room = limit.saturating_sub(self.core.last_index());
-        // The leader's own proposals wait, too. In entries of their own, they could take all room from the clients.
-        if room == 0 && !mutation!(ExpireWithoutRoom) {
-            return Ok(());
-        }
         let term = self.leadership.term;
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
-        let ids = self.leases.expire(self.lease_clock.now());
-        if !ids.is_empty() {
-            batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
+        // Expiries wait like writes. In entries of their own, they could take all room from the clients.
+        if room > 0 || mutation!(ExpireWithoutRoom) {
+            let ids = self.leases.expire(self.lease_clock.now());
+            if !ids.is_empty() {
+                batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
+            }
         }
+        // These can't wait: they must precede the next change of the membership, which needs no room.
         for (id, run) in self.take_due_runs(now) {
             batcher.push(self.internal(Command::RecordRun { id, run }), 0);
         }
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let forwarded = !self.forwarded.is_empty();
+        let forwarded = !self.forwarded.is_empty() && room > 0;
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();
         let mut revoked = Vec::new();

@@ -322,6 +322,10 @@ fn requests_wait_while_the_apply_queue_is_full() {
         [leader, follower].map(|at| (at, cluster.request(at, vec![put("k", 1), NodeRequest::Barrier])));
     cluster.tick();
     assert_eq!(cluster.backlog(leader), backlog);
+    let run = raft_kv_types::MemberRun { number: 2, boot: 1 };
+    let frame = PeerFrame::AnnounceRun { run, end: None };
+    cluster.process(leader, vec![ReplicaInput::Frames(vec![(follower, frame)])]);
+    assert_eq!(cluster.backlog(leader), backlog + 1, "the record of a run does not wait");
     VOTERS.into_iter().for_each(|id| cluster.resume_apply(id));
     for (at, tickets) in waiting {
         assert!(tickets.into_iter().all(|ticket| cluster.wait_for(at, ticket).is_ok()));

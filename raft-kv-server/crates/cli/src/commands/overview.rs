@@ -57,6 +57,7 @@ struct OverviewJson<'a, I> {
     history: Option<HistoryUsageJson>,
     points: Option<usize>,
     alerts: Option<usize>,
+    unknown: Vec<&'static str>,
     #[serde(flatten)]
     counts: Option<CountsJson<'a>>,
 }
@@ -210,6 +211,7 @@ impl Overview {
             history: self.history.as_ref().map(history_json),
             points: self.points,
             alerts: self.alerts,
+            unknown: self.unknown.iter().map(|(name, _)| *name).collect(),
             counts: self.counts.as_ref().map(|counts| CountsJson {
                 objects: &counts.objects,
                 tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),

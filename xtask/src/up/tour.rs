@@ -294,25 +294,25 @@ impl Tour {
         if !whole && self.cluster.members().is_empty() {
             return;
         }
-        println!("\nThe cluster is running. To use it from another terminal:\n");
+        println!("\nThe cluster is running. To use it, paste this into another terminal:\n");
         println!("  export RAFT_KV_ENDPOINTS={}", self.cluster.endpoints(None));
         println!("  export RAFT_KV_CERT_DIR={}", self.cluster.client_dir().display());
         println!("  alias raft-kv={}", self.cluster.binary.display());
-        println!(
-            "  raft-kv put greeting hello\n  raft-kv get greeting\n  raft-kv watch --prefix ''\n  raft-kv member ls\n"
-        );
         println!("  export ETCDCTL_ENDPOINTS={}", self.cluster.etcd_endpoints());
         let [cacert, cert, key] = self.cluster.credentials().map(|path| path.display().to_string());
         println!("  export ETCDCTL_CACERT={cacert} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}");
-        println!("  etcdctl put greeting hello\n");
+        let mut examples = vec!["raft-kv put greeting hello", "etcdctl get greeting", "raft-kv member ls"];
         if let Some(program) = self.workers.program.as_ref().filter(|_| self.cluster.managers.is_some()) {
             println!("  export ORCHESTRATOR_DATA_DIR={}", self.cluster.members()[0].data_dir.display());
             println!("  alias orchestrator={}", program.display());
-            println!(
-                "  orchestrator ps; orchestrator logs tour_web; orchestrator scale tour_web=3; \
-                 orchestrator rollback tour\n"
-            );
+            examples.extend([
+                "orchestrator ps",
+                "orchestrator logs tour_web",
+                "orchestrator scale tour_web=3",
+                "orchestrator rollback tour",
+            ]);
         }
+        println!("\nThen try one of these:\n\n  {}\n", examples.join("\n  "));
         println!("Press Ctrl-C to stop it.");
         let mut reported = BTreeSet::new();
         while !interrupted() {

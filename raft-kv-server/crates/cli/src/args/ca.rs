@@ -17,8 +17,8 @@ pub struct CaArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum CaCommand {
-    /// Replace the cluster's root certificate without downtime, and wait until the old root is no
-    /// longer trusted
+    /// Replace the cluster's root certificate without downtime, and wait until the rotation has
+    /// ended
     Rotate(Box<RotateArgs>),
     /// Show the trusted roots, the progress of a rotation, and every node with a certificate
     Status {

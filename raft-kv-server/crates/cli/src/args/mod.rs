@@ -148,7 +148,7 @@ pub enum Command {
     Cert(CertArgs),
     /// Show the cluster's trusted root certificates, or replace the root without downtime
     Ca(CaArgs),
-    /// Create rollback points, and roll data and objects back to one without downtime
+    /// Create rollback points, and roll data and objects back to one without a restart
     Rollback(RollbackArgs),
     /// Manage the desired state of an orchestrator: versioned objects of any kind
     State(StateArgs),

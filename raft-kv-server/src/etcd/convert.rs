@@ -272,7 +272,7 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
 
 /// The numbers of the keys that a rollback or an undo leaves as they are.
 pub fn kept_counts(counts: raft_kv::backups::KeptCounts) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
-    let raft_kv::backups::KeptCounts { leased, observed, control } = counts;
+    let raft_kv::backups::KeptCounts { leased, observed, control, .. } = counts;
     Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
 }
 

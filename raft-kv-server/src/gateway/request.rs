@@ -104,6 +104,7 @@ fn rejected(why: JsonError) -> Status {
     match why {
         JsonError::TooLarge => Status::invalid_argument("etcdserver: request is too large"),
         JsonError::Invalid(text) => Status::invalid_argument(text),
+        other => Status::invalid_argument(format!("{other:?}")),
     }
 }
 

@@ -103,7 +103,7 @@ impl HandshakeQueue {
 
 fn timed_out() -> HandshakeError {
     let why = format!("not completed within {:?}", limits::CLIENT_HANDSHAKE_TIMEOUT);
-    HandshakeError { reason: "deadline", why }
+    HandshakeError::of("deadline", why)
 }
 
 /// Clients at the same stage of their connection. If there are too many, the one that has been there
@@ -132,7 +132,7 @@ impl ConnectionStage {
             ended = step => Ok(ended),
             () = displaced.notified() => {
                 let why = "the client did not continue, and too many others are connecting".to_owned();
-                Err(HandshakeError { reason: TOO_MANY, why })
+                Err(HandshakeError::of(TOO_MANY, why))
             }
         }
     }

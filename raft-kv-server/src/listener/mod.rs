@@ -360,7 +360,7 @@ impl ListenerContext {
         from: IpAddr,
         peer: Identity,
     ) -> Result<ClientSlots, HandshakeError> {
-        let refused = |why: &str| HandshakeError { reason: TOO_MANY, why: why.to_owned() };
+        let refused = |why: &str| HandshakeError::of(TOO_MANY, why);
         let Some(slot) = self.connections.admit(handshake, from, peer.role) else {
             self.close_unused();
             return Err(refused("there are too many connections, or too many from this address"));
@@ -551,7 +551,7 @@ async fn handshake(
         begun = shared.handshakes.first_data(socket::readable(&stream)) => begun,
         () = shared.needs_connection(Instant::now()) => {
             let why = "the client sent nothing, and there are too many connections".to_owned();
-            return Err(HandshakeError { reason: TOO_MANY, why });
+            return Err(HandshakeError::of(TOO_MANY, why));
         }
     };
     begun?.map_err(failed)?;

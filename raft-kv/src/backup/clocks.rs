@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::report;
 
 use super::incremental::time_text;
 use crate::limits::MAX_BACKUP_CLOCK_SKEW;
@@ -56,7 +57,7 @@ pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<S
 }
 
 fn wrong_clock(why: String, next: &str) -> StorageFailure {
-    StorageFailure { file: "the clock of this machine".into(), why, next: next.into() }
+    report!(StorageFailure { file: "the clock of this machine".into(), why, next: next.into() })
 }
 
 #[cfg(test)]

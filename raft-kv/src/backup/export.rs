@@ -14,7 +14,7 @@ use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_imported, wire_struct,
+    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_imported, report, wire_struct,
 };
 use serde::Serialize;
 
@@ -106,11 +106,11 @@ fn write_snapshot(
 }
 
 fn write_failed(error: io::Error) -> StorageFailure {
-    StorageFailure {
+    report!(StorageFailure {
         file: "the snapshot".into(),
         why: format!("writing it failed: {error}"),
         next: "check the free disk space, then try again".into(),
-    }
+    })
 }
 
 /// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session continues.

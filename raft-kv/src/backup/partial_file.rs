@@ -12,6 +12,7 @@ use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_types::report;
 
 use super::location::{Location, sync_parent};
 #[cfg(feature = "cloud-storage")]
@@ -29,10 +30,12 @@ fn refused(file: impl Into<Location>, why: impl Into<String>) -> StartError {
 
 fn failed(file: impl Into<Location>, action: &'static str) -> impl FnOnce(io::Error) -> StorageFailure {
     let file = file.into().to_string();
-    move |error| StorageFailure {
-        file,
-        why: format!("{action} failed: {error}"),
-        next: "check the free disk space, then make the backup again".into(),
+    move |error| {
+        report!(StorageFailure {
+            file,
+            why: format!("{action} failed: {error}"),
+            next: "check the free disk space, then make the backup again".into(),
+        })
     }
 }
 

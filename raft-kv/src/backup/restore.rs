@@ -26,7 +26,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys, SealingState,
-    Term, TrustState, setters,
+    Term, TrustState, report, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -378,7 +378,7 @@ pub(super) fn rebuild(
         StartError::Storage(failed) if files.named != files.full && failed.file == files.full.to_string() => {
             let next = "use another copy of the file; or, if the archive has an earlier full backup, move this \
                         one out of the archive and restore again";
-            StartError::Storage(StorageFailure { next: next.into(), ..failed })
+            StartError::Storage(report!(StorageFailure { next: next.into(), ..failed }))
         }
         other => other,
     })?;

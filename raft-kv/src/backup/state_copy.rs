@@ -18,7 +18,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{ClusterId, NodeId, SealingKeys};
+use raft_kv_types::{ClusterId, NodeId, SealingKeys, report};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
@@ -152,7 +152,7 @@ fn make(
     let bytes = size + TAR_END;
     let count = files.len() as u64;
     let made = from_millis(now_millis());
-    let info = BackupInfo {
+    let info = report!(BackupInfo {
         cluster,
         member,
         revision,
@@ -162,9 +162,8 @@ fn make(
         version,
         bytes,
         files: count,
-        needs_key,
-        ..BackupInfo::default()
-    };
+        needs_key
+    });
     Ok(Some(StateCopy { info, folder, keys: None, files }))
 }
 

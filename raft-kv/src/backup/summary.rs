@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::report;
 use serde::Serialize;
 
 use super::location::{Location, invalid_backup};
@@ -34,18 +35,18 @@ pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
         }
         BackupError::NotABackup(why) => invalid_backup(file, why),
         BackupError::Rejected(rejection) => StartError::Rejected(rejection),
-        BackupError::Damaged { offset, why } => StartError::Storage(StorageFailure {
+        BackupError::Damaged { offset, why } => StartError::Storage(report!(StorageFailure {
             file: file.to_string(),
             why: format!("the backup is damaged at byte {offset}: {why}"),
             next: "nothing was restored from it; use another copy of the file, or another backup".into(),
-        }),
+        })),
         BackupError::Io(why) if file.is_in_object_storage() => {
             Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
         }
-        BackupError::Io(why) => StartError::Storage(StorageFailure {
+        BackupError::Io(why) => StartError::Storage(report!(StorageFailure {
             file: file.to_string(),
             why,
             next: "nothing was restored from it; check the disk and try again".into(),
-        }),
+        })),
     }
 }

@@ -9,7 +9,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
+use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys, report};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -113,7 +113,7 @@ impl Target {
 
     /// The description of a file with the changes from `since` to `to`, which was current at `time`.
     pub(super) fn info(&self, since: Position, to: Position, time: i64) -> BackupInfo {
-        BackupInfo {
+        report!(BackupInfo {
             cluster: self.header.cluster,
             member: self.header.member,
             term: self.header.term,
@@ -125,9 +125,8 @@ impl Target {
             version: env!("CARGO_PKG_VERSION").into(),
             keys: self.keys.is_some(),
             needs_key: self.needs_key,
-            is_approximate: self.is_approximate,
-            ..BackupInfo::default()
-        }
+            is_approximate: self.is_approximate
+        })
     }
 
     /// The block with which each file begins.

@@ -9,6 +9,7 @@ use raft_kv_types::{EventKind, Index, RevisionEvents};
 
 /// The durations that the threads of a node measure. Clones record into the same histograms.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct StageDurations {
     /// From the arrival of a request until the Raft thread handles it.
     pub queue: Histogram,

@@ -1,5 +1,5 @@
 //! The error of a command: its message, and the exit code that tells the caller what to do next.
-//! Scripts rely on the exit codes, which `docs/src/reference/json.md` documents.
+//! Scripts rely on the exit codes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -180,6 +180,8 @@ pub(crate) fn clap_reason(error: &clap::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::report;
+
     use super::*;
 
     fn check(failure: Failure, code: u8, human: &str, json: &str) {
@@ -223,7 +225,7 @@ mod tests {
             r#"{"error":{"kind":"not_done","message":"not done: the cluster has no leader; try again in a second, or run `raft-kv member ls` to see which members do not respond","retry":true}}"#,
         );
         check(
-            StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() }.into(),
+            report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() }).into(),
             5,
             "raft-kv: stopped: f: w; n",
             r#"{"error":{"kind":"stopped","message":"stopped: f: w; n","retry":false}}"#,
@@ -244,7 +246,7 @@ mod tests {
 
     #[test]
     fn startup_errors_are_distinguished() {
-        let storage = StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() };
+        let storage = report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() });
         check(
             StartError::DataDir { dir: "d".into(), why: "another process uses it".into() }.into(),
             1,

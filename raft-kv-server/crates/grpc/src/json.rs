@@ -17,6 +17,7 @@ pub struct Bounds {
 
 /// Why the input was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum JsonError {
     /// The input exceeds a limit.
     TooLarge,

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::report;
 
 /// Called before each read with its length. If it returns false, the whole check ends: nothing more
 /// is read, and nothing is reported about files that were not read completely.
@@ -39,6 +40,7 @@ pub enum Severity {
 
 /// A difference between a file and what was written.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Problem {
     /// The file or directory.
     pub file: String,
@@ -85,13 +87,13 @@ impl From<Problem> for StorageFailure {
             None => problem.description,
         };
         match problem.severity {
-            Severity::Unseen => Self {
+            Severity::Unseen => report!(Self {
                 file: problem.file,
                 why: description,
                 next:
                     "give this process access to its files (check owner, mode and `ulimit -n`), then restart it"
                         .into(),
-            },
+            }),
             _ => Self::damaged(problem.file, description),
         }
     }

@@ -76,6 +76,7 @@ pub const REPLACED: &str = "replaced";
 
 /// Why a TLS handshake failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct HandshakeError {
     /// The reason as one word, for metrics: `no_certificate`, `expired`, `unknown_root`,
     /// `other_cluster`, `role`, `removed`, `unknown`, `replaced`, `certificate`, `version`,
@@ -94,7 +95,8 @@ impl fmt::Display for HandshakeError {
 impl std::error::Error for HandshakeError {}
 
 impl HandshakeError {
-    fn of(reason: &'static str, why: impl Into<String>) -> Self {
+    /// An error with this label for metrics, and this text.
+    pub fn of(reason: &'static str, why: impl Into<String>) -> Self {
         Self { reason, why: why.into() }
     }
 

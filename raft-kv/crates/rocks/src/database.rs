@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::report;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DB,
     DBCompressionType, Error as RocksError, ErrorKind, LogLevel, Options,
@@ -221,11 +222,11 @@ fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), Storage
     let known = |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
     match names.iter().find(|name| !known(name)) {
         None => Ok(()),
-        Some(name) => Err(StorageFailure {
+        Some(name) => Err(report!(StorageFailure {
             file: folder.display().to_string(),
             why: format!("it holds a table {name:?} that this version does not know"),
             next: "it was written by a newer version: start that version, or a later one".into(),
-        }),
+        })),
     }
 }
 
@@ -254,11 +255,11 @@ pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
 fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
     let text = error.to_string();
     if error.kind() == ErrorKind::IOError && text.contains("LOCK") && !text.contains("ermission denied") {
-        return StorageFailure {
+        return report!(StorageFailure {
             file: folder.join("LOCK").display().to_string(),
             why: "the data directory is in use: another process holds this lock".into(),
             next: "stop the other process, or give this one a data directory of its own".into(),
-        };
+        });
     }
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
     if missing_part {

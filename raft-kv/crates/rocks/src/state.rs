@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use raft_kv_store::tables::{Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
+use raft_kv_types::report;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind, FlushOptions,
     IteratorMode, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot, WriteBatch, WriteOptions,
@@ -483,11 +484,11 @@ impl<'v> StateDbView<'v> {
             Some(is_too_long) if error.kind() == ErrorKind::Incomplete => {
                 is_too_long.set(true);
                 // `view_briefly` never returns this error.
-                StorageFailure {
+                report!(StorageFailure {
                     file: STORE.into(),
                     why: "the read takes too long".into(),
                     next: String::new(),
-                }
+                })
             }
             _ => (self.report)(error),
         }

@@ -69,7 +69,8 @@ impl Default for RunOptions {
 }
 
 /// Why a run failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct RunFailure {
     /// The check that failed.
     pub check: String,
@@ -81,6 +82,7 @@ pub struct RunFailure {
 
 /// The result of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct RunReport {
     /// The seed.
     pub seed: u64,

@@ -808,8 +808,9 @@ impl From<AuthRejection> for Error {
 ///
 /// The process must stop and nothing is retried: after a failed sync, the content of the disk is
 /// unknown.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Default, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}: {why}; {next}")]
+#[non_exhaustive]
 pub struct StorageFailure {
     /// The affected file or directory.
     pub file: String,

@@ -240,6 +240,7 @@ wire_report!(DiffPage { from, to, changes, kept, counts, next });
 
 /// How many keys differ between two states, by kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
 pub struct DiffCounts {
     /// Keys that only the new state has.
     pub created: u64,

@@ -128,6 +128,7 @@ pub fn point_range(prefix: Option<&Bytes>) -> KeyRange {
 /// A named revision. As long as the point exists, its revision can be read, even if later revisions
 /// were compacted.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct RollbackPoint {
     /// The name; unique among points.
     pub name: String,
@@ -153,6 +154,20 @@ wire_struct!(RollbackPoint {
     comment,
     origin
 });
+
+impl Default for RollbackPoint {
+    fn default() -> Self {
+        Self {
+            name: String::new(),
+            revision: 0,
+            created: SystemTime::UNIX_EPOCH,
+            expires: None,
+            author: String::new(),
+            comment: String::new(),
+            origin: PointOrigin::Request,
+        }
+    }
+}
 
 impl RollbackPoint {
     /// The prefix of the keys that it keeps; empty for all keys.
@@ -210,6 +225,7 @@ wire_struct!(PointSchedule { name, every as whole_seconds, keep });
 
 /// A schedule and the time of its last point.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct ScheduleStatus {
     /// The schedule.
     pub schedule: PointSchedule,

@@ -70,6 +70,7 @@ setters!(TenantLimits {
 
 /// What a tenant uses. All members have the same numbers after the same log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
 pub struct TenantUsage {
     /// The size of a prefix's live keys and values, in bytes.
     pub bytes: u64,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::ClusterId;
+use raft_kv_types::report;
 
 use super::catalog::Catalog;
 use crate::backup::incremental::open_backup;
@@ -22,17 +23,7 @@ pub(crate) fn write(part: PartialFile, last: BackupInfo, key: Option<&BackupKey>
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
     let since = revision;
     let since_index = index;
-    let info = BackupInfo {
-        cluster,
-        revision,
-        index,
-        since,
-        since_index,
-        made,
-        version,
-        follows,
-        ..BackupInfo::default()
-    };
+    let info = report!(BackupInfo { cluster, revision, index, since, since_index, made, version, follows });
     part.write(info, key, [Bytes::new()])?.0.finish()
 }
 

@@ -10,7 +10,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, serialize_seconds};
-use raft_kv_types::{ClusterId, Revision};
+use raft_kv_types::{ClusterId, Revision, report};
 use serde::Serialize;
 
 use super::alive::Listing;
@@ -86,7 +86,7 @@ fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartErro
 
 /// The failure for an archive whose files end too early, at `revision` and `time`.
 pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revision, i64)) -> StartError {
-    StorageFailure {
+    report!(StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
         next: format!(
@@ -94,18 +94,18 @@ pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revisio
              --to {revision} or --to {}, or a point from a later full backup on",
             time_text(time)
         ),
-    }
+    })
     .into()
 }
 
 fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
-    StorageFailure {
+    report!(StorageFailure {
         file: Catalog::file(folder, entry).to_string(),
         why: format!("the archive is damaged: {why}"),
         next: "revisions before this file and after the next full backup can still be restored; if this is \
                the last file, restart the archiver to make a full backup"
             .into(),
-    }
+    })
     .into()
 }
 
@@ -129,7 +129,7 @@ fn interrupted(folder: &Location, catalog: &Catalog, breaks: &[String], last: Po
         "get the files from another copy; or, when you no longer need to restore earlier times, remove the \
          full backups before {full}"
     );
-    StorageFailure { file: folder.to_string(), why, next }.into()
+    report!(StorageFailure { file: folder.to_string(), why, next }).into()
 }
 
 /// Reads and verifies every file of the archive in `folder`, and checks that none is missing

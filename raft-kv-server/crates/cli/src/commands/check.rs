@@ -56,7 +56,7 @@ struct ProblemJson<'a> {
 }
 
 fn problem_json(problem: &Problem) -> ProblemJson<'_> {
-    let Problem { ref file, offset, ref description, severity: harm } = *problem;
+    let Problem { ref file, offset, ref description, severity: harm, .. } = *problem;
     ProblemJson { file, offset, problem: description, severity: severity(harm), action: action(harm) }
 }
 

@@ -226,9 +226,12 @@ async fn preview(
     let from = pages.current_revision;
     let to = pages.point_revision;
     let DiffCounts { created, changed, deleted, kept, .. } = pages.counts;
+    let mut counts = pages.counts;
+    counts.created = deleted;
+    counts.deleted = created;
     output.print(
         || PreviewJson {
-            counts: DiffCounts { created: deleted, changed, deleted: created, ..pages.counts },
+            counts,
             from,
             to,
         },
@@ -476,7 +479,7 @@ mod tests {
         let now = SystemTime::now();
         assert_eq!(schedules_text(&[], now), Text::default());
         let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
-        let status = ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) };
+        let status = report!(ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) });
         assert_eq!(
             schedules_text(&[status], now).render(false),
             "\nSCHEDULE  EVERY  KEEP  LAST\nhourly    1h     24    2 minutes ago\n"

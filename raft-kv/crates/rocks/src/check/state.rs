@@ -15,6 +15,7 @@ use crate::database;
 
 /// A summary of an undamaged state.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct StateSummary {
     /// The cluster that it belongs to.
     pub cluster: ClusterId,
@@ -101,7 +102,7 @@ pub(crate) fn check_manifest(
 /// Converts an error from RocksDB to a problem.
 fn problem_from(failed: &StorageFailure) -> Problem {
     let (file, offset) = database::location_in(&failed.why).unwrap_or((failed.file.clone(), None));
-    Problem { file, offset, description: failed.why.clone(), severity: Severity::Damage }
+    Problem::damage(file.as_ref(), offset, &failed.why)
 }
 
 fn read(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFailure> {

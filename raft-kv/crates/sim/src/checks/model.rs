@@ -210,11 +210,11 @@ pub fn difference(
 /// The number of these keys, by class.
 pub fn count(kept: &[KeptKey]) -> KeptCounts {
     let of = |class| kept.iter().filter(|key| key.class == class).count() as u64;
-    KeptCounts {
+    report!(KeptCounts {
         leased: of(StateClass::Leased),
         observed: of(StateClass::Observed),
         control: of(StateClass::Control),
-    }
+    })
 }
 
 impl KeyValueModel {
@@ -306,7 +306,7 @@ mod tests {
             assert_eq!(kept, expect_kept);
             assert_eq!(difference(&then, &after, &range).0, Vec::new(), "no differences remain");
         };
-        let kept = KeptCounts { leased: 2, observed: 1, control: 1 };
+        let kept = report!(KeptCounts { leased: 2, observed: 1, control: 1 });
         check(KeyRange::all(), &["Delete _rk/o/web", "Put a", "Put b", "Delete e"], kept);
         check(KeyRange::prefix("b"), &["Put b"], KeptCounts::default());
     }

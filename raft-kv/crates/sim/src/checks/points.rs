@@ -180,7 +180,7 @@ impl PointCheck {
                 if self.points.contains_key(name) {
                     return Err(());
                 }
-                Ok(PointChangeResponse::Created(RollbackPoint {
+                Ok(PointChangeResponse::Created(report!(RollbackPoint {
                     name: name.clone(),
                     revision: at.unwrap_or(outcome.revision),
                     created: from_millis(*now),
@@ -188,7 +188,7 @@ impl PointCheck {
                     author: author.clone(),
                     comment: comment.clone(),
                     origin: PointOrigin::Request,
-                }))
+                })))
             }
             PointChange::Remove { name } => {
                 self.points.get(name).cloned().map(PointChangeResponse::Removed).ok_or(())
@@ -231,7 +231,7 @@ impl PointCheck {
             }
             (PointChange::SetSchedule(schedule), _) => {
                 let last = self.schedules.get(&schedule.name).and_then(|before| before.last);
-                let status = ScheduleStatus { schedule: schedule.clone(), last };
+                let status = report!(ScheduleStatus { schedule: schedule.clone(), last });
                 self.schedules.insert(schedule.name.clone(), status);
             }
             (PointChange::RemoveSchedule { name }, _) => {
@@ -250,7 +250,7 @@ impl PointCheck {
     }
 
     fn undo(&mut self, made: Revision, author: &str, now: i64, origin: PointOrigin) {
-        let point = RollbackPoint {
+        let point = report!(RollbackPoint {
             name: undo_point_name(made),
             revision: made - 1,
             created: from_millis(now),
@@ -258,7 +258,7 @@ impl PointCheck {
             author: author.to_owned(),
             comment: String::new(),
             origin,
-        };
+        });
         self.points.insert(point.name.clone(), point);
         // There are too few authors for the limit of all together.
         let mut undoes: Vec<(Revision, String)> = Vec::new();
@@ -284,7 +284,7 @@ impl PointCheck {
                 continue;
             }
             status.last = Some(from_millis(now));
-            let point = RollbackPoint {
+            let point = report!(RollbackPoint {
                 name: format!("{name}-{}", stamp(now)),
                 revision,
                 created: from_millis(now),
@@ -292,7 +292,7 @@ impl PointCheck {
                 author: String::new(),
                 comment: String::new(),
                 origin: PointOrigin::Schedule { name: name.clone() },
-            };
+            });
             self.points.entry(point.name.clone()).or_insert(point);
             let ours = PointOrigin::Schedule { name };
             let mut made: Vec<_> = self.points.values().filter(|point| point.origin == ours).collect();
@@ -388,7 +388,7 @@ mod tests {
     }
 
     fn created(name: &str, revision: Revision) -> Result<CommandResponse, Rejection> {
-        let point = RollbackPoint {
+        let point = report!(RollbackPoint {
             name: name.into(),
             revision,
             created: from_millis(1000),
@@ -396,7 +396,7 @@ mod tests {
             author: String::new(),
             comment: String::new(),
             origin: PointOrigin::Request,
-        };
+        });
         Ok(CommandResponse::Point(PointChangeResponse::Created(point)))
     }
 

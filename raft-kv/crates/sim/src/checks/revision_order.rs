@@ -312,13 +312,13 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
         expected.retain(|it| is_on_page(&it.key));
         kept.retain(|it| is_on_page(&it.key));
         let many = |of: fn(&KeyChange) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
-        let counts = DiffCounts {
+        let counts = report!(DiffCounts {
             created: many(|it| it.old.is_none()),
             changed: many(|it| it.old.is_some() && it.new.is_some()),
             deleted: many(|it| it.new.is_none()),
             compared: page.counts.compared,
             kept: count(&kept),
-        };
+        });
         if input.count_only {
             expected.clear();
             kept.clear();
@@ -552,8 +552,11 @@ mod tests {
         assert!(rolled_back(done.clone(), true).is_err(), "another value was restored");
         let miscounted = report!(RollbackResult { compared: 2, events: 2, ..done.clone() });
         assert!(rolled_back(miscounted, false).is_err(), "another number of events was reported");
-        let kept =
-            report!(RollbackResult { compared: 2, kept: KeptCounts { leased: 1, ..kept }, ..done.clone() });
+        let kept = report!(RollbackResult {
+            compared: 2,
+            kept: report!(KeptCounts { leased: 1, ..kept }),
+            ..done.clone()
+        });
         assert!(rolled_back(kept, false).is_err(), "another number of kept keys was reported");
         assert!(
             rolled_back(report!(RollbackResult { to: 3, ..done }), false).is_err(),

@@ -1,4 +1,4 @@
-//! Clauses 3 to 5 of the rule in docs/src/internals/witness.md: the witness is never the only voter, and it
+//! Clauses 3 to 5 of the rule for a witness: the witness is never the only voter, and it
 //! gets no entry before the leader's disk, or before a voter that is in sync.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, RangeRequest, Txn, TxnOp};
+use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, RangeRequest, Txn, TxnOp, report};
 
 use super::error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
@@ -192,6 +192,10 @@ impl StateView for SkipLimitedView<'_> {
         }
         // `check_cost` never returns this error.
         let why = "too many deleted keys".into();
-        Box::new(std::iter::once(Err(StorageFailure { file: STORE.into(), why, next: String::new() })))
+        Box::new(std::iter::once(Err(report!(StorageFailure {
+            file: STORE.into(),
+            why,
+            next: String::new()
+        }))))
     }
 }

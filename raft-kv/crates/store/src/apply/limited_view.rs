@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::report;
 
 use crate::limits::VALUE_READ_BYTES;
 use crate::tables::{Pairs, STORE, StateView, Table, Visitor};
@@ -37,7 +38,9 @@ impl LimitedView<'_> {
         let left = self.left.get().and_then(|left| left.checked_sub(cost));
         self.left.set(left);
         // `read_limited` never returns this error.
-        let stop = || StorageFailure { file: STORE.into(), why: "too many keys".into(), next: String::new() };
+        let stop = || {
+            report!(StorageFailure { file: STORE.into(), why: "too many keys".into(), next: String::new() })
+        };
         left.map(drop).ok_or_else(stop)
     }
 }

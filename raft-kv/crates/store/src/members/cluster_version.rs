@@ -4,7 +4,7 @@
 //! It is part of the replicated state and only changes by a log entry. The state machine follows
 //! it, and not the version of its own build, so members with different builds compute the same
 //! results. It never decreases, so a build that does not support it is always rejected. See
-//! docs/src/internals/decisions/0003-cluster-version.md for the reasons.
+//! decision 0003 for the reasons.
 //!
 //! | version | changes |
 //! |---|---|
@@ -12,6 +12,7 @@
 
 use raft_kv_types::ClusterVersion;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::report;
 
 use crate::members::newer_build;
 use crate::tables::STORE;
@@ -39,11 +40,11 @@ pub fn check_supported(cluster_version: ClusterVersion) -> Result<(), StorageFai
     } else {
         "this build is too new: upgrade all members to an intermediate release first"
     };
-    Err(StorageFailure {
+    Err(report!(StorageFailure {
         file: STORE.into(),
         why: format!(
             "the cluster version is {cluster_version}, but this build supports only versions {OLDEST} to {supported}"
         ),
         next: next.into(),
-    })
+    }))
 }

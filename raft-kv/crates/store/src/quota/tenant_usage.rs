@@ -201,8 +201,9 @@ impl PrefixUsage {
 
 /// Counts the end of a lease of the tenant `id`, which may have been removed since.
 pub fn release_lease(state: &mut Overlay, id: TenantId) -> Result<(), StorageFailure> {
-    if let Some(old) = load::<TenantUsage>(state, Table::Meta, &usage_key(id))? {
-        state.put(Table::Meta, usage_key(id), &TenantUsage { leases: old.leases.saturating_sub(1), ..old });
+    if let Some(mut usage) = load::<TenantUsage>(state, Table::Meta, &usage_key(id))? {
+        usage.leases = usage.leases.saturating_sub(1);
+        state.put(Table::Meta, usage_key(id), &usage);
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
+use raft_kv_types::{KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage, report};
 
 use super::tenant_usage::{TenantId, TenantRecord, Tenants, usage, usage_key};
 use crate::apply::batch::ApplyBatch;
@@ -89,7 +89,7 @@ fn set(
             let id = tenants.added;
             tenants.added += 1;
             tenants.all.insert(at, (tenant.clone(), TenantRecord { id, limits }));
-            (id, TenantUsage { uncounted: prefix.cloned(), ..TenantUsage::default() })
+            (id, report!(TenantUsage { uncounted: prefix.cloned() }))
         }
     };
     if let Some(prefix) = prefix {
@@ -109,7 +109,7 @@ pub fn replace(batch: &mut ApplyBatch, new: Tenants) -> Result<(), StorageFailur
     for (tenant, TenantRecord { id, .. }) in &new.all {
         let prefix = if let Tenant::Prefix(prefix) = tenant { Some(prefix) } else { None };
         let known = load(batch.view(), Table::Meta, &usage_key(*id))?;
-        let mut used = known.unwrap_or(TenantUsage { uncounted: prefix.cloned(), ..TenantUsage::default() });
+        let mut used = known.unwrap_or(report!(TenantUsage { uncounted: prefix.cloned() }));
         if let Some(prefix) = prefix {
             count_more(batch.view(), prefix, &mut used, usize::MAX)?;
         }
@@ -128,7 +128,8 @@ pub fn recount_leases(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
         }
     }
     for (_, TenantRecord { id, .. }) in &batch.state.tenants.all {
-        let used = TenantUsage { leases: leases.remove(id).unwrap_or(0), ..usage(batch.view(), *id)? };
+        let used =
+            report!(TenantUsage { leases: leases.remove(id).unwrap_or(0), ..usage(batch.view(), *id)? });
         batch.overlay.put(Table::Meta, usage_key(*id), &used);
     }
     Ok(())
@@ -247,7 +248,7 @@ pub fn hold_lease(batch: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
         let before = usage(batch.view(), id)?;
         let leases = before.leases + 1;
         check_growth(&tenant, "leases", (before.leases, leases), limits.leases)?;
-        batch.overlay.put(Table::Meta, usage_key(id), &TenantUsage { leases, ..before });
+        batch.overlay.put(Table::Meta, usage_key(id), &report!(TenantUsage { leases, ..before }));
         ids.push(id);
     }
     Ok(ids)
@@ -294,7 +295,7 @@ pub fn miscounted_tenant(view: &dyn StateView) -> Result<Option<Tenant>, Storage
     for (tenant, record) in Tenants::load(view)?.all {
         let Tenant::Prefix(prefix) = &tenant else { continue };
         let mut stored = usage(view, record.id)?;
-        let mut found = TenantUsage { uncounted: Some(prefix.clone()), ..TenantUsage::default() };
+        let mut found = report!(TenantUsage { uncounted: Some(prefix.clone()) });
         count_more(view, prefix, &mut stored, usize::MAX)?;
         count_more(view, prefix, &mut found, usize::MAX)?;
         if stored != found {

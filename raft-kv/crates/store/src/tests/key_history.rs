@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raft_kv_types::error::AuthRejection;
+use raft_kv_types::report;
 use raft_kv_types::time::{from_millis, to_millis};
 
 use super::users::{enable, role_add, role_grant, user_add, user_grant};
@@ -134,7 +135,7 @@ fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
     let grant = Command::LeaseGrant { id: 1, ttl: 10 };
     apply(&mut bench, [grant, put_leased("a", 1), put("b", ""), put("_rk/t/1", ""), delete(KeyRange::all())]);
     let preview = bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
-    assert_eq!(preview.kept_keys, KeptCounts { leased: 1, observed: 1, control: 0 });
+    assert_eq!(preview.kept_keys, report!(KeptCounts { leased: 1, observed: 1, control: 0 }));
     let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
     kept.sort();
     assert_eq!(kept, ["_rk/t/1", "a"]);

@@ -66,7 +66,7 @@ fn a_point_is_listed_as_it_was_created() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
     let asked = creation("before-upgrade", Some(900), 100, "ann", "just in case");
-    let made = RollbackPoint {
+    let made = report!(RollbackPoint {
         name: "before-upgrade".into(),
         revision: 2,
         created: from_millis(100),
@@ -74,7 +74,7 @@ fn a_point_is_listed_as_it_was_created() {
         author: "ann".into(),
         comment: "just in case".into(),
         origin: PointOrigin::Request,
-    };
+    });
     assert_eq!(change(&mut bench, asked), Ok(PointChangeResponse::Created(made.clone())));
     bench.reopen();
     assert_eq!(point(&bench, "before-upgrade"), Some(made.clone()));

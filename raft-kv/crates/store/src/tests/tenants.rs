@@ -1,6 +1,7 @@
 //! The usage and the limits of tenants.
 
 use proptest::prelude::*;
+use raft_kv_types::report;
 
 use super::*;
 use crate::limits::TENANT_COUNT_STEPS;
@@ -54,7 +55,7 @@ fn a_prefix_stays_within_its_limits() {
     bench.reopen();
     assert_eq!(exceeds(&mut bench, put("a/new", "2")), "");
     assert_eq!(exceeds(&mut bench, put("a/new", "22")), "bytes");
-    assert_eq!(usage(&bench, &prefix("a/")), TenantUsage { bytes: 9, keys: 2, ..TenantUsage::default() });
+    assert_eq!(usage(&bench, &prefix("a/")), report!(TenantUsage { bytes: 9, keys: 2 }));
     bench.ask(Command::Tenant(TenantChange::Remove(prefix("a/")))).unwrap();
     assert_eq!(exceeds(&mut bench, put("a/new", "22")), "");
 }
@@ -159,10 +160,7 @@ fn count_during(operations: &[(u8, u8, usize)]) {
     }
     let kvs = bench.range(&RangeRequest::prefix("a")).unwrap().kvs;
     let bytes = kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum();
-    assert_eq!(
-        usage(&bench, &prefix("a")),
-        TenantUsage { bytes, keys: kvs.len() as u64, ..TenantUsage::default() }
-    );
+    assert_eq!(usage(&bench, &prefix("a")), report!(TenantUsage { bytes, keys: kvs.len() as u64 }));
 }
 
 proptest! {

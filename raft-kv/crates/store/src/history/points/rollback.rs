@@ -142,7 +142,7 @@ fn rollback_step(
     }
     done.revision = batch.state.revision;
     done.undo = Some(undo_point_name(batch.state.revision));
-    let undo = RollbackPoint {
+    let undo = report!(RollbackPoint {
         name: undo_point_name(batch.state.revision),
         revision: before,
         created: from_millis(*now),
@@ -150,7 +150,7 @@ fn rollback_step(
         author: author.clone(),
         comment: String::new(),
         origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.state.revision, prefix },
-    };
+    });
     put_undo(batch, undo)?;
     Ok(Some(done))
 }

@@ -5,7 +5,7 @@
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, to_millis};
-use raft_kv_types::{PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus};
+use raft_kv_types::{PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, report};
 use time::OffsetDateTime;
 
 use super::edit;
@@ -70,7 +70,8 @@ pub(super) fn set(
         let why = format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
         return Err(Rejection::invalid("schedules", why).into());
     }
-    let status = ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) };
+    let status =
+        report!(ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) });
     batch.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
     Ok(PointChangeResponse::Done)
 }
@@ -104,7 +105,7 @@ pub(super) fn tidy(batch: &mut ApplyBatch, now: i64) -> Result<PointChangeRespon
 fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
     let name = format!("{}-{}", schedule.name, stamp(now));
     if point(batch.view(), &name)?.is_none() {
-        let point = RollbackPoint {
+        let point = report!(RollbackPoint {
             name,
             revision: batch.state.revision,
             created: from_millis(now),
@@ -112,7 +113,7 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
             author: String::new(),
             comment: String::new(),
             origin: PointOrigin::Schedule { name: schedule.name.clone() },
-        };
+        });
         edit::put(batch, &point);
     }
     let mut made = list(batch.view())?;
@@ -125,7 +126,11 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
         edit::remove(batch, &point.name)?;
     }
     let key = schedule_key(&schedule.name);
-    batch.overlay.put(Table::Points, key, &ScheduleStatus { schedule, last: Some(from_millis(now)) });
+    batch.overlay.put(
+        Table::Points,
+        key,
+        &report!(ScheduleStatus { schedule, last: Some(from_millis(now)) }),
+    );
     Ok(())
 }
 

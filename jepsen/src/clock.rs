@@ -1,19 +1,14 @@
-//! A separate wall clock for each member, which a fault can set wrong. `libfaketime` makes the
+//! A separate wall clock for each member, which a fault can set wrong. `clock.c` makes the
 //! process read its offset from a file. Monotonic time (leases, timeouts) stays correct, as on a
 //! machine whose clock is set.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::background::Background;
 
-/// Paths at which Debian and other distributions install the library for multi-threaded programs.
-const LIBRARIES: &[&str] = &[
-    "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
-    "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
-    "/usr/lib64/faketime/libfaketimeMT.so.1",
-];
 /// How often the offset in the file is updated while the clock is wrong.
 const TICK: Duration = Duration::from_millis(50);
 
@@ -33,23 +28,19 @@ impl Clock {
     /// Creates a clock whose offset is stored in `file`.
     ///
     /// # Errors
-    /// libfaketime is not installed.
+    /// The library can't be compiled, or the file can't be written.
     pub fn new(file: &Path) -> Result<Self, String> {
-        let library = LIBRARIES.iter().map(PathBuf::from).find(|path| path.exists());
-        let library = library
-            .ok_or("clock faults need libfaketime (Debian package faketime); exclude them with --nemesis")?;
+        let library = file.with_extension("so");
+        let mut compiler = Command::new("cc");
+        compiler.args(["-shared", "-fPIC", "-xc", "-", "-o"]).arg(&library);
+        test_kit::run(&compiler, include_bytes!("clock.c"))?.success()?;
         set(file, 0.0).map_err(|error| format!("{}: {error}", file.display()))?;
         Ok(Self { file: file.to_owned(), library, writer: None })
     }
 
     /// Environment variables that the process needs when it starts.
-    pub fn environment(&self) -> [(&'static str, PathBuf); 4] {
-        [
-            ("LD_PRELOAD", self.library.clone()),
-            ("FAKETIME_TIMESTAMP_FILE", self.file.clone()),
-            ("FAKETIME_NO_CACHE", "1".into()),
-            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".into()),
-        ]
+    pub fn environment(&self) -> [(&'static str, PathBuf); 2] {
+        [("LD_PRELOAD", self.library.clone()), ("CLOCK_OFFSET_FILE", self.file.clone())]
     }
 
     /// Makes the clock wrong by this offset from now on.
@@ -76,13 +67,12 @@ impl Clock {
 /// Replaces the file atomically, because the process may read it at any moment.
 fn set(file: &Path, ahead: f64) -> std::io::Result<()> {
     let new = file.with_extension("new");
-    fs::write(&new, format!("{ahead:+.3}\n"))?;
+    fs::write(&new, format!("{:.0}", ahead * 1e9))?;
     fs::rename(new, file)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
     use std::time::{SystemTime, UNIX_EPOCH};
 
     use super::*;
@@ -95,7 +85,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs faketime"]
     fn a_clock_can_be_skewed_and_reset() {
         let dir = tempfile::tempdir().unwrap();
         let mut clock = Clock::new(&dir.path().join("clock")).unwrap();

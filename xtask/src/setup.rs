@@ -21,7 +21,7 @@ pub struct Need {
 /// What every build with RocksDB needs.
 pub const BUILD: &[&Need] = &[&COMPILER, &LIBCLANG];
 /// What the jepsen suites need.
-pub const SUITES: &[&Need] = &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE, &FAKETIME];
+pub const SUITES: &[&Need] = &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE];
 /// What the guides of the documentation need.
 pub const GUIDES: &[&Need] = &[&ROOT, &GO, &NETWORK_TOOLS, &CURL];
 
@@ -74,12 +74,6 @@ pub const STRACE: Need = Need {
     why: "members are tested with failing and slow syncs",
     found: || is_installed("strace"),
     packages: &["strace"],
-};
-pub const FAKETIME: Need = Need {
-    what: "libfaketime",
-    why: "members are tested with wrong clocks",
-    found: || found_below(FAKETIME_DIRS, "libfaketimeMT", ".so"),
-    packages: &["faketime"],
 };
 pub const PYTHON: Need = Need {
     what: "Python with venv",
@@ -143,7 +137,6 @@ const LIBRARY_DIRS: &[&str] = &[
     "/usr/lib64",
     "/usr/lib",
 ];
-const FAKETIME_DIRS: &[&str] = &["/usr/lib/*/faketime", "/usr/lib64/faketime"];
 const HEADER_DIRS: &[&str] = &["/usr/lib/llvm-*/lib/clang/*/include", "/usr/lib/clang/*/include"];
 /// Supported versions of LLVM for generating the bindings, oldest first.
 const LLVM: std::ops::RangeInclusive<u32> = 14..=21;

@@ -9,8 +9,8 @@ use crate::arguments::Arguments;
 use crate::builds::{self, Integrations, TestBuild};
 use crate::fuzz::{self, Fuzzer};
 use crate::setup::{
-    self, BROWSER, DISK_TOOLS, FAKETIME, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
-    PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
+    self, BROWSER, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS, PROTOC,
+    PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
@@ -57,7 +57,7 @@ const CI: &[Step] = &[
     }),
     Step(
         "tests that need tools or root",
-        &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &FAKETIME, &STRACE],
+        &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE],
         |run| {
             eprintln!("building etcd, unless the cache has it");
             test_kit::etcdctl()?;

@@ -98,7 +98,7 @@ fn text<T: Api>(bytes: &[u8]) {
     match json::decode::<T>(bytes, BOUNDS) {
         Ok(message) => keeps(&message),
         Err(JsonError::Invalid(why)) => assert!(!why.is_empty(), "rejected without a reason"),
-        Err(_) => {}
+        Err(error) => assert_eq!(error, JsonError::TooLarge),
     }
 }
 

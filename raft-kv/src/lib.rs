@@ -192,7 +192,7 @@ pub mod history {
 pub mod kv {
     pub use crate::client::RangeStream;
     pub use crate::service::handlers::ranges::RangeChunk;
-    pub use crate::service::handlers::watch_set::WatchSet;
+    pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
     pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::{
         CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef, LeaseStatus,

@@ -233,6 +233,12 @@ pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest and longest interval of progress notifications to idle watches.
 pub const WATCH_PROGRESS_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3600));
+/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger one ends the watch as
+/// compacted.
+pub const MAX_WATCH_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
+/// The same for a watch through the JSON gateway, which holds a whole response in memory. It counts the size in
+/// protobuf, in bytes.
+pub const MAX_JSON_WATCH_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// A watch stream does not keep history in memory if its client has not read from it for this long.
 pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_millis(100);
 

@@ -100,7 +100,7 @@ const ALL: &[Step] = &[
     Step("the console in a browser", &[&PYTHON, &BROWSER], |run| run.clients(&["console"])),
     Step("backups in object storage", &[&PYTHON, &MINIO], |run| run.clients(&["object-storage"])),
     Step("tests for past bugs of etcd", &[&GO], |run| run.clients(&["bugs"])),
-    Step("etcd client for Go during CA rotations", &[&GO], |run| run.clients(&["go"])),
+    Step("etcd client for Go during a rollback and CA rotations", &[&GO], |run| run.clients(&["go"])),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
     Step("managers and workers in Python and Go", &[&PYTHON, &GO, &PROTOC], |run| {
         run.clients(&["python-managers", "go-managers"])

@@ -8,7 +8,6 @@ use raft_kv_grpc::etcdserverpb::cluster_server::ClusterServer;
 use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
 use raft_kv_grpc::etcdserverpb::lease_server::LeaseServer;
 use raft_kv_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
-use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use raft_kv_grpc::raftkv::alerts_server::AlertsServer;
 use raft_kv_grpc::raftkv::feeds_server::FeedsServer;
 use raft_kv_grpc::raftkv::history_server::HistoryServer;
@@ -26,6 +25,7 @@ use crate::etcd::auth::AuthService;
 use crate::etcd::health;
 use crate::etcd::kv::KvService;
 use crate::etcd::large_range::LargeRanges;
+use crate::etcd::watch::WatchService;
 use crate::gateway;
 
 macro_rules! sized {
@@ -53,7 +53,7 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
     let kv = LargeRanges::new(kv, etcd.budget().clone());
     Routes::new(Deadlines::new(health::service(etcd.own_client())))
         .add_service(Deadlines::new(BudgetedService(kv)))
-        .add_service(bounded!(WatchServer, etcd.clone()))
+        .add_service(Deadlines::new(WatchService(etcd.clone())))
         .add_service(bounded!(LeaseServer, etcd.clone()))
         .add_service(bounded!(ClusterServer, etcd.clone()))
         .add_service(bounded!(MaintenanceServer, etcd.clone()))

@@ -64,7 +64,7 @@ async fn main() -> ExitCode {
             "object-storage" => scripts::object_storage(&setting).await.map(|()| 1),
             "console" => scripts::console(&setting).await.map(|()| 1),
             "bugs" => bugs::run(&setting).await,
-            "go" => go::rotation(&setting),
+            "go" => go::rollback(&setting).and_then(|passed| Ok(passed + go::rotation(&setting)?)),
             "kubernetes" => go::kubernetes(&setting),
             "python-managers" => managers::python(&setting),
             "go-managers" => managers::go(&setting),

@@ -1,5 +1,4 @@
-//! Clients in Go: etcd's own, and the storage layer of kube-apiserver. They repeat their checks
-//! until they are killed, while the CA is replaced and members fail.
+//! Clients in Go: etcd's own, and the storage layer of kube-apiserver.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,6 +23,24 @@ pub fn rotation(setting: &ClientTestConfig) -> Result<usize, String> {
         rotate(&server)?;
         client.next_message(&format!("chains of {certificates} certificates"))?;
     }
+    Ok(1)
+}
+
+/// Tests that several watches of one client get all events of a large rollback.
+///
+/// # Errors
+/// See [`rotation`].
+pub fn rollback(setting: &ClientTestConfig) -> Result<usize, String> {
+    let Some(binary) = &setting.binary else { return Ok(0) };
+    let program = build(setting, "rollback")?;
+    let server = setting.start_raft_kv(binary)?;
+    let mut client = start(&program, &server.application_address()?)?;
+
+    let line = client.next_message("waiting for a rollback to")?;
+    let revision = line.split_whitespace().next_back().ok_or("the line has no revision")?;
+    server.cluster.run_json(0, &["rollback", "point", "create", "good", "--rev", revision])?;
+    server.cluster.run_json(0, &["rollback", "to", "good"])?;
+    client.next_message("each watch got all events")?;
     Ok(1)
 }
 

@@ -39,14 +39,18 @@ pub(super) fn request(create: &WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// The approximate encoded size of a batch.
+/// The approximate encoded size of events.
+pub(super) fn event_bytes(events: &[Event]) -> usize {
+    let of = |kv: &KeyValue| kv.key.len() + kv.value.len() + EVENT_OVERHEAD;
+    events.iter().map(|event| of(&event.kv) + event.prev.as_ref().map_or(0, of)).sum()
+}
+
+/// The budget that a batch needs, in bytes.
 pub(super) fn bytes(batch: &WatchBatch) -> usize {
-    let kv = |kv: &KeyValue| kv.key.len() + kv.value.len() + EVENT_OVERHEAD;
-    let event = |event: &Event| kv(&event.kv) + event.prev.as_ref().map_or(0, kv);
     match batch {
-        WatchBatch::Changes(changes) => changes.iter().flat_map(|change| &change.events).map(event).sum(),
-        WatchBatch::Part(change) => change.events.iter().map(event).sum(),
-        WatchBatch::Progress(_) | WatchBatch::Compacted(_) => 0,
+        WatchBatch::Changes(changes) => changes.iter().map(|change| event_bytes(&change.events)).sum(),
+        // A part is not sent as it is: its revision is read again.
+        WatchBatch::Part(_) | WatchBatch::Progress(_) | WatchBatch::Compacted(_) => 0,
     }
 }
 

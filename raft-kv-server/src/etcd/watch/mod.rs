@@ -3,65 +3,60 @@
 //! responses.
 
 mod fragment;
+mod large_revision;
 mod messages;
+mod queue;
 mod stream;
 mod stream_budget;
 
 #[cfg(test)]
 mod tests;
 
+use std::convert::Infallible;
+use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+use http::{HeaderMap, HeaderValue, header};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use prost::Message;
 use raft_kv::auth::Caller;
-use raft_kv_grpc::etcdserverpb::WatchRequest;
-use raft_kv_grpc::etcdserverpb::watch_server::Watch;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::Stream;
+use raft_kv::limits::MAX_CLIENT_MESSAGE_BYTES;
+use raft_kv_grpc::codec::{PREFIX_BYTES, SmallCodec};
+use raft_kv_grpc::etcdserverpb::watch_server::{SERVICE_NAME, Watch};
+use raft_kv_grpc::etcdserverpb::{WatchRequest, WatchResponse};
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::server::NamedService;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::api::response_budget::BudgetedStream;
+use self::queue::{Framing, ResponseQueue};
+use crate::api::response_budget::{self, BudgetPermit, BudgetedStream, ResponseBudget};
 use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender, status};
 
-/// Number of responses that a stream buffers before it waits for the client.
-const QUEUED_RESPONSES: usize = 1;
-
 /// The responses of one stream.
-pub type WatchResponses = BudgetedStream<ResponseQueue>;
+pub type WatchResponses = BudgetedStream<DecodedResponses>;
 
-/// The queue of responses. It signals when the transport requests a response and the queue is
-/// empty.
+/// The responses of one stream as whole messages, each with its budget.
 #[derive(Debug)]
-pub struct ResponseQueue {
-    responses: mpsc::Receiver<stream::Queued>,
-    demand: watch::Sender<bool>,
-}
+pub struct DecodedResponses(ResponseQueue);
 
-impl ResponseQueue {
-    fn new(responses: mpsc::Receiver<stream::Queued>) -> (Self, watch::Receiver<bool>) {
-        let (demand, receiver) = watch::channel(false);
-        (Self { responses, demand }, receiver)
-    }
+impl Stream for DecodedResponses {
+    type Item = (Result<WatchResponse, Status>, BudgetPermit);
 
-    #[cfg(test)]
-    fn queued(&self) -> usize {
-        self.responses.len()
-    }
-}
-
-impl Stream for ResponseQueue {
-    type Item = stream::Queued;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<stream::Queued>> {
-        let polled = self.responses.poll_recv(context);
-        let demand = polled.is_pending();
-        self.demand.send_if_modified(|receiver| std::mem::replace(receiver, demand) != demand);
-        polled
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let decode = |message: Bytes| {
+            WatchResponse::decode(message.slice(PREFIX_BYTES..)).expect("the stream's task has encoded it")
+        };
+        self.0.poll_next_unpin(context).map(|next| next.map(|(message, held)| (message.map(decode), held)))
     }
 }
 
 impl EtcdApi {
-    /// Serves one stream of requests for the caller `identity`, over any transport. With
+    /// Serves one stream of requests for the caller `identity`, with whole messages. With
     /// `needs_leader`, the stream ends when this member lags, or has had no leader for three election
     /// timeouts. Unlike in etcd, this also holds for a new stream, because clients list all keys
     /// again after this error. The end of the requests does not end the responses: they end when
@@ -79,6 +74,19 @@ impl EtcdApi {
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     {
+        let (responses, budget) =
+            self.start_watch(identity, needs_leader, requests, Framing::WholeMessages)?;
+        Ok(budget.limit(DecodedResponses(responses)))
+    }
+
+    /// Starts the task of a stream. Returns its responses, and the budget that they are taken from.
+    fn start_watch(
+        &self,
+        identity: CallerIdentity,
+        needs_leader: bool,
+        requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
+        framing: Framing,
+    ) -> Result<(ResponseQueue, ResponseBudget), Status> {
         // Subscribe before the first permission check, so that no change is missed.
         let auth_changes = Some(self.own_client().auth_changes());
         let client = match self.client_for(&identity) {
@@ -89,18 +97,18 @@ impl EtcdApi {
         };
         let budget = self.budget_for(&client);
         let set = client.watch_set().map_err(status::status)?;
-        let (out, responses) = mpsc::channel(QUEUED_RESPONSES);
+
+        let (out, responses) = queue::channel(framing);
         let etcd = self.clone();
-        let (responses, demand) = ResponseQueue::new(responses);
-        let out = stream::ResponseSink { responses: out, demand };
         let stream =
             stream::StreamTask::new(set, out, budget.clone(), Box::new(move || etcd.client_for(&identity)));
         let ends = stream::EndConditions { departure: self.departure_if(needs_leader), auth_changes };
         tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
-        Ok(budget.limit(responses))
+        Ok((responses, budget))
     }
 }
 
+/// For the JSON gateway.
 #[tonic::async_trait]
 impl Watch for EtcdApi {
     type WatchStream = WatchResponses;
@@ -109,5 +117,65 @@ impl Watch for EtcdApi {
         let needs_leader = Sender::of(&request).needs_leader();
         let identity = self.identify(&request);
         Ok(self.watch_stream(identity, needs_leader, request.into_inner())?.into_response())
+    }
+}
+
+/// The service for gRPC. It bypasses tonic's server, which can only send messages that are in memory as a whole.
+#[derive(Clone, Debug)]
+pub struct WatchService(pub EtcdApi);
+
+impl WatchService {
+    fn respond(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+        if request.uri().path() != "/etcdserverpb.Watch/Watch" {
+            return Err(Status::unimplemented("unknown method"));
+        }
+        if request.headers().get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+            return Err(Status::unimplemented("compressed requests are not supported"));
+        }
+
+        let request = Request::from_http(request);
+        let needs_leader = Sender::of(&request).needs_leader();
+        let identity = self.0.identify(&request);
+        let decoder = SmallCodec::<WatchResponse, WatchRequest>::default().decoder();
+        let requests =
+            Streaming::new_request(decoder, request.into_inner(), None, Some(MAX_CLIENT_MESSAGE_BYTES));
+        let (pieces, budget) = self.0.start_watch(identity, needs_leader, requests, Framing::Pieces)?;
+
+        let pieces = budget.limit(pieces);
+        let tracker = pieces.tracker();
+        let body = response_budget::body(StreamBody::new(pieces.map(frame)), Some(tracker));
+        let mut response = http::Response::new(Body::new(body));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        Ok(response)
+    }
+}
+
+/// A watch stream ends only with an error, which gRPC puts into the trailers.
+fn frame(piece: Result<Bytes, Status>) -> Result<Frame<Bytes>, Status> {
+    match piece {
+        Ok(data) => Ok(Frame::data(data)),
+        Err(status) => {
+            let mut trailers = HeaderMap::new();
+            status.add_header(&mut trailers)?;
+            Ok(Frame::trailers(trailers))
+        }
+    }
+}
+
+impl NamedService for WatchService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl tower::Service<http::Request<Body>> for WatchService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        ready(Ok(self.respond(request).unwrap_or_else(Status::into_http)))
     }
 }

@@ -6,47 +6,24 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_kv::kv::WatchSet;
+use raft_kv::kv::{RevisionEvents, WatchSet};
 use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch, limits};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use rand::Rng;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::{Stream as Requests, StreamExt};
 use tonic::{Code, Status};
 
 use super::fragment;
+use super::large_revision::{LargeRevision, NotSent};
 use super::messages::{self, NO_WATCHER};
+use super::queue::{ResponseSink, StreamEnd};
 use super::stream_budget::StreamBudget;
 use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status;
-
-/// A response in the queue, with its budget.
-pub type Queued = (Result<WatchResponse, Status>, BudgetPermit);
-
-/// Where the responses go.
-pub(super) struct ResponseSink {
-    pub(super) responses: mpsc::Sender<Queued>,
-    /// Whether the transport requests a response. No batch is fetched before that, because the
-    /// events for a client that does not read could not be taken back.
-    pub(super) demand: watch::Receiver<bool>,
-}
-
-/// Why a stream ends.
-enum StreamEnd {
-    /// The client has disconnected.
-    Gone,
-    /// An error that is sent to the client.
-    Failed(Status),
-}
-
-impl From<Status> for StreamEnd {
-    fn from(status: Status) -> Self {
-        Self::Failed(status)
-    }
-}
 
 /// What a stream waits for besides requests and events.
 pub(super) struct EndConditions {
@@ -106,8 +83,7 @@ impl StreamTask {
         S: Requests<Item = Result<WatchRequest, Status>> + Send,
     {
         if let Err(StreamEnd::Failed(status)) = self.serve(requests, ends, interval).await {
-            // The client may already have disconnected.
-            let _ = self.out.responses.send((Err(status), BudgetPermit::default())).await;
+            self.out.fail(status).await;
         }
     }
 
@@ -134,27 +110,21 @@ impl StreamTask {
                     // The watchers stay: a client may send all its requests at once.
                     None => open = false,
                 },
-                next = next_response(&mut self.set, &self.out.responses, &mut self.out.demand, &mut self.budget, self.progress_requested) => match next? {
+                next = next_response(&mut self.set, &self.out, &mut self.budget, self.progress_requested) => match next? {
                     NextResponse::Batch(id, batch, held) => self.batch(id, batch, held).await?,
                     NextResponse::Progress(revision) => self.progress(revision).await?,
                 },
                 _ = ticks.tick() => self.notify().await?,
                 () = changed(&mut auth_changes) => self.recheck().await?,
                 status = &mut departure => return Err(status.into()),
-                () = self.out.responses.closed() => return Ok(()),
+                () = self.out.closed() => return Ok(()),
             }
         }
     }
 
-    /// Waits until the connection accepts the response. This is where a client that does not read
-    /// blocks its own stream.
+    /// Sends a response that is too small to need budget.
     async fn send(&self, response: WatchResponse) -> Result<(), StreamEnd> {
-        self.send_with(response, BudgetPermit::default()).await
-    }
-
-    /// Like [`send`](Self::send), for a response that holds budget until it is sent.
-    async fn send_with(&self, response: WatchResponse, held: BudgetPermit) -> Result<(), StreamEnd> {
-        self.out.responses.send((Ok(response), held)).await.map_err(|_| StreamEnd::Gone)
+        self.out.send(response, BudgetPermit::default()).await
     }
 
     fn header_at(&self, revision: Revision) -> Header {
@@ -242,35 +212,68 @@ impl StreamTask {
     }
 
     async fn batch(&mut self, id: i64, batch: WatchBatch, held: BudgetPermit) -> Result<(), StreamEnd> {
-        let response = messages::watch_response(self.set.header(), id);
+        if let Some(idle) = self.idle_watchers.get_mut(&id) {
+            *idle = false;
+        }
+
         match batch {
-            WatchBatch::Changes(_) | WatchBatch::Part(_) => {
-                let (changes, more) = match batch {
-                    WatchBatch::Part(change) => (vec![change], true),
-                    WatchBatch::Changes(changes) => (changes, false),
-                    _ => unreachable!("matched above"),
-                };
-                let response = WatchResponse { events: messages::events(changes), ..response };
-                if let Some(idle) = self.idle_watchers.get_mut(&id) {
-                    *idle = false;
-                }
-                if !self.watchers.get(&id).is_some_and(|watcher| watcher.fragment) {
-                    return self.send_with(response, held).await;
-                }
-                for mut part in fragment::parts(response, fragment::WHOLE_BELOW) {
-                    part.fragment |= more;
-                    self.send_with(part, held.clone()).await?;
-                }
-                Ok(())
+            WatchBatch::Changes(changes) => self.send_changes(id, changes, held).await,
+            WatchBatch::Part(RevisionEvents { revision, events }) => {
+                drop(events);
+                self.send_large_revision(id, revision).await
             }
-            WatchBatch::Compacted(compact_revision) => {
-                self.forget(id);
-                self.send(WatchResponse { canceled: true, compact_revision, ..response }).await
-            }
+            WatchBatch::Compacted(revision) => self.end_as_compacted(id, revision).await,
             WatchBatch::Progress(revision) => {
                 self.send(messages::watch_response(self.header_at(revision), id)).await
             }
         }
+    }
+
+    async fn send_changes(
+        &self,
+        id: i64,
+        changes: Vec<RevisionEvents>,
+        held: BudgetPermit,
+    ) -> Result<(), StreamEnd> {
+        let head = messages::watch_response(self.set.header(), id);
+        let response = WatchResponse { events: messages::events(changes), ..head };
+        if !self.watchers[&id].fragment {
+            return self.out.send(response, held).await;
+        }
+
+        for part in fragment::parts(response, fragment::WHOLE_BELOW) {
+            self.out.send(part, held.clone()).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_large_revision(&mut self, id: i64, revision: Revision) -> Result<(), StreamEnd> {
+        // The other watchers wait, perhaps for long, and hold no events in that time.
+        self.set.let_go();
+        let budget = self.budget.for_whole_stream();
+
+        let large = LargeRevision { set: &self.set, out: &self.out, budget, id, revision };
+        // Boxed, because thousands of idle streams would otherwise have room for these futures.
+        let sent = match self.watchers[&id].fragment {
+            true => Box::pin(large.send_fragments()).await,
+            false => Box::pin(large.send_message()).await,
+        };
+
+        match sent {
+            Ok(()) => {
+                self.set.skip_parts(id);
+                Ok(())
+            }
+            Err(NotSent::Compacted(revision)) => self.end_as_compacted(id, revision).await,
+            Err(NotSent::Stream(end)) => Err(end),
+        }
+    }
+
+    async fn end_as_compacted(&mut self, id: i64, compact_revision: Revision) -> Result<(), StreamEnd> {
+        self.set.remove(id);
+        self.forget(id);
+        let response = messages::watch_response(self.set.header(), id);
+        self.send(WatchResponse { canceled: true, compact_revision, ..response }).await
     }
 
     /// Responds to a progress request for all watchers.
@@ -340,17 +343,8 @@ fn rejection(error: Error) -> Result<String, StreamEnd> {
         rejected @ (Error::Rejected(_) | Error::NotDone(NotDone::LimitReached { .. })) => {
             Ok(messages::reason(rejected))
         }
-        other => Err(status::status(other).into()),
+        other => Err(other.into()),
     }
-}
-
-/// Waits until the connection requests a response and the queue is empty.
-async fn wait_for_demand(
-    out: &mpsc::Sender<Queued>,
-    demand: &mut watch::Receiver<bool>,
-) -> Result<(), StreamEnd> {
-    demand.wait_for(|demand| *demand).await.map_err(|_| StreamEnd::Gone)?;
-    out.reserve().await.map(drop).map_err(|_| StreamEnd::Gone)
 }
 
 /// The next response to send.
@@ -365,19 +359,18 @@ enum NextResponse {
 /// meantime stay in the ring buffer or on disk. It can be dropped and called again.
 async fn next_response(
     set: &mut WatchSet,
-    out: &mpsc::Sender<Queued>,
-    demand: &mut watch::Receiver<bool>,
+    out: &ResponseSink,
     budget: &mut StreamBudget,
     progress_requested: bool,
 ) -> Result<NextResponse, StreamEnd> {
-    match tokio::time::timeout(limits::WATCH_STALL_TIMEOUT, wait_for_demand(out, demand)).await {
+    match tokio::time::timeout(limits::WATCH_STALL_TIMEOUT, out.wait_for_demand()).await {
         Ok(result) => result?,
         Err(_) => {
             set.let_go();
-            wait_for_demand(out, demand).await?;
+            out.wait_for_demand().await?;
         }
     }
-    let failed = |error| StreamEnd::Failed(status::status(error));
+
     loop {
         if progress_requested
             && !set.is_ready()
@@ -388,9 +381,9 @@ async fn next_response(
         tokio::select! {
             biased;
             id = budget.next_ready() => set.resume(id),
-            ready = set.ready() => ready.map_err(failed)?,
+            ready = set.ready() => ready?,
         }
-        if let Some((id, batch)) = set.try_next().map_err(failed)? {
+        if let Some((id, batch)) = set.try_next()? {
             match budget.take_or_wait(id, messages::bytes(&batch)) {
                 Some(held) => return Ok(NextResponse::Batch(id, batch, held)),
                 None => set.put_back(),

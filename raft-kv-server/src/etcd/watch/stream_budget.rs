@@ -55,6 +55,14 @@ impl StreamBudget {
         id
     }
 
+    /// The budget for a response that all watchers of the stream wait for. They give back what they have got so
+    /// far, because that response may need it.
+    pub(super) fn for_whole_stream(&mut self) -> &ResponseBudget {
+        self.reserved = None;
+        *self.wait.get_mut() = None;
+        &self.budget
+    }
+
     /// A watcher has ended.
     pub(super) fn forget(&mut self, id: i64) {
         self.reserved.take_if(|(owner, _)| *owner == id);

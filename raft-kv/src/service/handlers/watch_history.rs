@@ -12,7 +12,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use raft_kv_store::watch::{HistoryChunk, HistoryRange, Matches, Query, ReadyQueue, WatcherId};
 use raft_kv_store::{StateStore, StateView};
-use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{KeyRange, NodeId};
 use tokio::sync::oneshot;
 
@@ -132,6 +132,26 @@ impl HistoryReader {
 
     fn find(&mut self, (id, in_hub): Ids) -> Option<&mut Behind> {
         self.watchers.get_mut(&id).filter(|watcher| watcher.in_hub == in_hub)
+    }
+
+    /// Reads a chunk for one watcher, apart from the queue. Its search must have ended.
+    pub(crate) async fn read_for(
+        &self,
+        runtime: &NodeRuntime,
+        node: Option<NodeId>,
+        id: i64,
+        wanted: HistoryRange,
+    ) -> Result<HistoryChunk, Error> {
+        let matches = self.watchers[&id].matches.clone().expect("its search has ended");
+        let state = runtime.state().clone();
+        let turn = runtime.watches().reads.turn(node, 1).await;
+
+        let read = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            state.view(|view| matches.read(view, wanted, WATCH_BATCH_BYTES))
+        });
+        let chunk = read.await.map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
+        chunk.map_err(|failed| Error::Stopped(failed.to_string()))
     }
 
     /// Starts a read for the first watchers in the queue, in the turn of `node`, unless the last one is not used up.

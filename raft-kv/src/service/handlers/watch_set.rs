@@ -10,11 +10,9 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use raft_kv_net::BudgetShare;
-use raft_kv_store::watch::{Position, ReadyQueue, WatchPoll, WatcherId};
-#[cfg(doc)]
-use raft_kv_types::error::Rejection;
-use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{Caller, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
+use raft_kv_store::watch::{HistoryRange, Position, ReadyQueue, WatchPoll, WatcherId};
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{Caller, Event, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 
 use super::watch_history::HistoryReader;
@@ -45,6 +43,16 @@ pub struct WatchSet {
     history_first: bool,
     /// The watcher of the last batch, and its position before it.
     before_batch: Option<(i64, WatcherId, Position)>,
+}
+
+/// Some events of a large revision; see [`WatchSet::read_part`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct RevisionPart {
+    /// The events that match the watch, in order. There may be none.
+    pub events: Vec<Event>,
+    /// The number of the next part; `None` after the last one.
+    pub next: Option<u32>,
 }
 
 struct SetWatcher {
@@ -231,6 +239,35 @@ impl WatchSet {
     pub fn resume(&mut self, id: i64) {
         if self.paused.remove(&id) {
             self.ready.wake(id);
+        }
+    }
+
+    /// Reads from the `revision` of which the watch `id` has just got a [`WatchBatch::Part`], for a consumer that
+    /// needs all of it before any other batch. The first part has the number 0. Parts can be read any number of
+    /// times, until [`skip_parts`](Self::skip_parts) is called.
+    ///
+    /// # Errors
+    /// [`Rejection::Compacted`], and those of [`next`](Self::next).
+    ///
+    /// # Panics
+    /// If the last batch of the watch was no part.
+    pub async fn read_part(&self, id: i64, revision: Revision, part: u32) -> Result<RevisionPart, Error> {
+        let runtime = &self.service.member.runtime;
+        let wanted = HistoryRange { from: revision, part, to: revision };
+        let chunk = self.history.read_for(runtime, self.node, id, wanted).await?;
+        let changes =
+            chunk.changes.map_err(|compacted| Rejection::Compacted { requested: revision, compacted })?;
+
+        let watcher = self.watchers[&id].id;
+        let inner = runtime.watches().lock();
+        let events = changes.iter().flat_map(|change| inner.hub.matching_events(watcher, change)).collect();
+        Ok(RevisionPart { events, next: chunk.rest })
+    }
+
+    /// Lets a watch continue after the revision that was read with [`read_part`](Self::read_part).
+    pub fn skip_parts(&mut self, id: i64) {
+        if let Some(watcher) = self.watchers.get(&id) {
+            self.service.member.runtime.watches().lock().hub.skip_parts(watcher.id);
         }
     }
 

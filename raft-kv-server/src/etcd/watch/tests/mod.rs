@@ -2,6 +2,7 @@
 
 mod bugs;
 mod concurrency;
+mod large_revisions;
 mod model;
 mod protocol;
 mod scale;
@@ -22,7 +23,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::WatchResponses;
+use super::{WatchResponses, WatchService};
 use crate::api::{CallerIdentity, EtcdApi};
 
 /// Timeout of every wait.

@@ -8,11 +8,10 @@ use raft_kv::limits::MAX_KEY_BYTES;
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Error, NodeId, NotDone, Role};
 use raft_kv_grpc::codec;
-use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tower::Service;
 
 use super::*;
-use crate::api::response_budget::{BudgetedService, ResponseBudget};
+use crate::api::response_budget::ResponseBudget;
 use crate::etcd::kv::tests::by;
 
 #[tokio::test]
@@ -122,8 +121,8 @@ async fn clients_that_do_not_read_are_limited_and_block_no_others() {
     }
     // 100 MB were sent to the client that reads. For the other one, the service produced only what
     // its connection may buffer: the queue, and the response that waits for space in it.
-    let queued = stalled.responses.get_ref().queued();
-    assert!(queued <= crate::etcd::watch::QUEUED_RESPONSES, "{queued} responses are queued");
+    let queued = stalled.responses.get_ref().0.queued();
+    assert!(queued <= crate::etcd::watch::queue::QUEUED_RESPONSES, "{queued} responses are queued");
     // When the client reads again, no event is missing.
     let mut responses = Vec::new();
     let mut last = [0; 100];
@@ -184,7 +183,7 @@ impl Wire {
             .header("content-type", "application/grpc")
             .body(tonic::body::Body::new(body))
             .unwrap();
-        let mut server = BudgetedService(WatchServer::new(service.clone()));
+        let mut server = WatchService(service.clone());
         let mut body = server.call(request).await.unwrap().into_body();
         // The response to the create request.
         body.frame().await.unwrap().unwrap();

@@ -8,7 +8,7 @@ use tonic::{Code, Request};
 
 use super::*;
 use crate::api::response_budget::ResponseBudget;
-use crate::etcd::watch::{ResponseQueue, stream};
+use crate::etcd::watch::{DecodedResponses, queue, stream};
 
 const BAD_TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
@@ -73,9 +73,8 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     let (kv, reported) = (member.kv.clone(), fails.clone());
     let current_caller = move || reported.lock().clone().map_or_else(|| Ok(kv.clone()), Err);
     let (requests, received) = mpsc::unbounded_channel();
-    let (out, responses) = mpsc::channel(1);
-    let (responses, demand) = ResponseQueue::new(responses);
-    let (out, budget) = (stream::ResponseSink { responses: out, demand }, ResponseBudget::of(1 << 20));
+    let (out, responses) = queue::channel(queue::Framing::WholeMessages);
+    let budget = ResponseBudget::of(1 << 20);
     let set = member.kv.watch_set().unwrap();
     let stream = stream::StreamTask::new(set, out, budget.clone(), Box::new(current_caller));
     let ends = stream::EndConditions {
@@ -84,7 +83,8 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     };
     let received = Box::pin(UnboundedReceiverStream::new(received));
     tokio::spawn(stream.run(received, ends, Duration::from_secs(600)));
-    let mut client = TestStream { requests: Some(requests), responses: budget.limit(responses) };
+    let mut client =
+        TestStream { requests: Some(requests), responses: budget.limit(DecodedResponses(responses)) };
     assert_eq!(client.created(watch("k")).await, 0);
     *fails.lock() = Some(Status::unavailable("etcdserver: no leader"));
     let role = AuthChange::RoleAdd { role: "r".into() };

@@ -3,7 +3,6 @@
 use raft_kv::cluster::RaftRole;
 use raft_kv::{Leadership, NodeId};
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
-use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tokio::sync::watch as channel;
 use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint, Server};
@@ -11,10 +10,10 @@ use tonic::{Code, Request};
 
 use super::*;
 
-async fn connected(service: EtcdApi) -> WatchClient<Channel> {
+pub(super) async fn connected(service: EtcdApi) -> WatchClient<Channel> {
     let (ours, theirs) = tokio::io::duplex(64 * 1024);
     let incoming = tokio_stream::once(Ok::<_, std::io::Error>(theirs));
-    tokio::spawn(Server::builder().add_service(WatchServer::new(service)).serve_with_incoming(incoming));
+    tokio::spawn(Server::builder().add_service(WatchService(service)).serve_with_incoming(incoming));
     let mut ours = Some(hyper_util::rt::TokioIo::new(ours));
     let connector = tower::service_fn(move |_| {
         let ours = ours.take().ok_or_else(|| std::io::Error::other("it is connected once"));

@@ -364,6 +364,23 @@ impl WatchHub {
         }
     }
 
+    /// Moves a watcher that has got a [part](WatchBatch::Part) to the end of that revision. It must be polled.
+    pub fn skip_parts(&mut self, id: WatcherId) {
+        if let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| watcher.part > 0)
+            && let WatcherState::Unsynced { next, .. } = watcher.state
+        {
+            watcher.state = WatcherState::Unsynced { next: next + 1, reading: false };
+            watcher.part = 0;
+            watcher.received_part = false;
+        }
+    }
+
+    /// The events of a change that a watcher has asked for, wherever its position is.
+    pub fn matching_events(&self, id: WatcherId, change: &RevisionEvents) -> Vec<Event> {
+        let picked = self.watchers.get(&id).and_then(|watcher| watcher.pick(change));
+        picked.map_or_else(Vec::new, |change| change.events)
+    }
+
     /// The keys of a watcher.
     pub fn keys(&self, id: WatcherId) -> Option<&KeyRange> {
         Some(&self.watchers.get(&id)?.request.range)

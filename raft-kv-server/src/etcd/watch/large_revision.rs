@@ -1,0 +1,187 @@
+//! Sends a revision that is too large to hold in memory, such as that of a rollback.
+//!
+//! The stream must send nothing else until it is complete: etcd's Go client joins the fragments of one response
+//! at a time, and drops what arrives between them. A watcher without fragments must get the revision in one
+//! message, because its client resumes after the revision of the last event that it has seen.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use raft_kv::kv::{RevisionPart, WatchSet};
+use raft_kv::limits::{MAX_JSON_WATCH_MESSAGE_BYTES, MAX_WATCH_MESSAGE_BYTES};
+use raft_kv::serving::LogLimit;
+use raft_kv::{Error, Event, Header, Rejection, Revision};
+use raft_kv_grpc::codec;
+use raft_kv_grpc::etcdserverpb::WatchResponse;
+use tonic::Status;
+
+use super::queue::{Framing, ResponseSink, StreamEnd};
+use super::{fragment, messages};
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::etcd::convert;
+
+/// Why a watcher has not got the whole revision.
+pub(super) enum NotSent {
+    /// The watcher must end. This is the oldest revision that another one can start at.
+    Compacted(Revision),
+    /// The stream must end.
+    Stream(StreamEnd),
+}
+
+impl From<StreamEnd> for NotSent {
+    fn from(end: StreamEnd) -> Self {
+        Self::Stream(end)
+    }
+}
+
+impl From<Error> for NotSent {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Rejected(Rejection::Compacted { compacted, .. }) => Self::Compacted(compacted),
+            other => Self::Stream(other.into()),
+        }
+    }
+}
+
+/// A revision of which the watcher `id` has got the first part.
+pub(super) struct LargeRevision<'a> {
+    pub(super) set: &'a WatchSet,
+    pub(super) out: &'a ResponseSink,
+    pub(super) budget: &'a ResponseBudget,
+    pub(super) id: i64,
+    pub(super) revision: Revision,
+}
+
+impl LargeRevision<'_> {
+    /// Sends it as the fragments of one response.
+    pub(super) async fn send_fragments(&self) -> Result<(), NotSent> {
+        let head = self.head();
+        let mut next = Some(0);
+        while let Some(number) = next {
+            let (part, held) = self.read_on_demand(number).await?;
+            next = part.next;
+            if part.events.is_empty() && next.is_some() {
+                continue;
+            }
+
+            let response = WatchResponse { events: only_events(part.events).events, ..head.clone() };
+            for mut fragment in fragment::parts(response, fragment::WHOLE_BELOW) {
+                fragment.fragment |= next.is_some();
+                self.out.send(fragment, held.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends it as one message. That begins with its length, so the events are read twice.
+    pub(super) async fn send_message(&self) -> Result<(), NotSent> {
+        let event_bytes = self.measure().await?;
+
+        // In protobuf, messages that follow each other decode as one, with the events of all.
+        let head = self.head().encode_to_vec();
+        let len = u32::try_from(head.len() + event_bytes).expect("it is within the limit");
+        let beginning = Bytes::from([&codec::prefix(len)[..], &head].concat());
+
+        let sent = match self.out.framing {
+            Framing::Pieces => self.send_pieces(beginning, event_bytes).await,
+            Framing::WholeMessages => self.send_whole(&beginning, event_bytes).await,
+        };
+        match sent {
+            // No cancellation can follow half a message.
+            Err(NotSent::Compacted(_)) => Err(compacted_while_sent()),
+            other => other,
+        }
+    }
+
+    /// The encoded size of all events.
+    async fn measure(&self) -> Result<usize, NotSent> {
+        static TOO_LARGE: LogLimit = LogLimit::new();
+        let limit = match self.out.framing {
+            Framing::Pieces => MAX_WATCH_MESSAGE_BYTES,
+            Framing::WholeMessages => MAX_JSON_WATCH_MESSAGE_BYTES,
+        };
+
+        let mut bytes = 0;
+        let mut next = Some(0);
+        while let Some(number) = next.filter(|_| bytes <= limit) {
+            let part = self.read(number).await?;
+            next = part.next;
+            bytes += only_events(part.events).encoded_len();
+        }
+        if bytes <= limit {
+            return Ok(bytes);
+        }
+
+        if let Some(omitted) = TOO_LARGE.admit() {
+            tracing::warn!(
+                revision = self.revision,
+                limit,
+                omitted,
+                "a watch ends as compacted, because a revision is too large for one message; its client must list \
+                 the keys again, or request fragments"
+            );
+        }
+        Err(NotSent::Compacted(self.revision + 1))
+    }
+
+    async fn send_pieces(&self, beginning: Bytes, mut left: usize) -> Result<(), NotSent> {
+        self.out.send_encoded(beginning, BudgetPermit::default()).await?;
+
+        let mut next = Some(0);
+        while left > 0 {
+            let (part, held) = self.read_on_demand(next.ok_or_else(compacted_while_sent)?).await?;
+            next = part.next;
+            let piece = only_events(part.events).encode_to_vec();
+            left = left.checked_sub(piece.len()).ok_or_else(compacted_while_sent)?;
+            if !piece.is_empty() {
+                self.out.send_encoded(piece.into(), held).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_whole(&self, beginning: &[u8], event_bytes: usize) -> Result<(), NotSent> {
+        let len = beginning.len() + event_bytes;
+        let held = self.budget.take(len).await;
+        let mut message = BytesMut::with_capacity(len);
+        message.extend_from_slice(beginning);
+
+        let mut next = Some(0);
+        while let Some(number) = next {
+            let part = self.read(number).await?;
+            next = part.next;
+            only_events(part.events).encode(&mut message).expect("the buffer can grow");
+        }
+        if message.len() != len {
+            return Err(compacted_while_sent());
+        }
+        Ok(self.out.send_encoded(message.freeze(), held).await?)
+    }
+
+    /// The response without events. Clients take an empty last fragment for progress, so it names no later revision.
+    fn head(&self) -> WatchResponse {
+        messages::watch_response(Header { revision: self.revision, ..self.set.header() }, self.id)
+    }
+
+    async fn read(&self, number: u32) -> Result<RevisionPart, Error> {
+        self.set.read_part(self.id, self.revision, number).await
+    }
+
+    /// Reads a part when the client has taken the previous one, and there is budget for it.
+    async fn read_on_demand(&self, number: u32) -> Result<(RevisionPart, BudgetPermit), NotSent> {
+        self.out.wait_for_demand().await?;
+        let size = |part: &RevisionPart| messages::event_bytes(&part.events);
+        Ok(self.budget.fetch(size, || self.read(number)).await?)
+    }
+}
+
+fn only_events(events: Vec<Event>) -> WatchResponse {
+    WatchResponse { events: events.into_iter().map(convert::event).collect(), ..WatchResponse::default() }
+}
+
+/// A compaction has removed events, or their previous values, since they were measured. After this error, clients
+/// resume their watches where they were.
+fn compacted_while_sent() -> NotSent {
+    NotSent::Stream(
+        Status::unavailable("a revision was compacted while it was being sent; watch again").into(),
+    )
+}

@@ -2,8 +2,8 @@
 //! the backlog of the next leader would grow without a bound, and with it the pause after a failure.
 //!
 //! A follower that lags may have a backlog of about one second. With a larger one, the leader appends half as many
-//! entries as the follower applies. So writes never stop for a follower that catches up. Acknowledgements are never
-//! withheld instead: the witness would then get ahead of the only successor.
+//! entries as the follower applies. However slow it is, one entry passes after [`MAX_WRITE_PAUSE`].
+//! Acknowledgements are never withheld instead: the witness would then get ahead of the only successor.
 //!
 //! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass then.
 
@@ -23,6 +23,8 @@ const LAG_MEMORY: Duration = Duration::from_secs(5);
 const SPAN: Duration = Duration::from_secs(2);
 /// The number of entries that any follower may have to apply.
 const MIN_BACKLOG: Index = 4;
+/// The log may grow by one entry after it has not grown for this long.
+const MAX_WRITE_PAUSE: Duration = Duration::from_millis(500);
 /// A follower hangs, and is ignored, if its state machine has not completed a step for this long.
 const MAX_APPLY_PAUSE: Duration = Duration::from_secs(10);
 
@@ -36,6 +38,9 @@ struct FollowerSpeed {
     reports: VecDeque<(Duration, Index)>,
     /// When it had last applied an entry, or had none to apply.
     advanced_at: Duration,
+    /// The end of the leader's log at its last report, and since when the log has ended there.
+    last_index: Index,
+    log_grew_at: Duration,
     /// Until when it counts as working, and as lagging.
     works_until: Duration,
     lags_until: Duration,
@@ -74,7 +79,12 @@ impl FlowControl {
         follower.reports.push_back((now, applied));
         let (_, oldest) = follower.reports[0];
         let per_second = applied.saturating_sub(oldest) / SPAN.as_secs();
-        let slowed = match stands_still {
+
+        if std::mem::replace(&mut follower.last_index, last_index) != last_index {
+            follower.log_grew_at = now;
+        }
+        let is_entry_due = stands_still || now >= follower.log_grew_at + MAX_WRITE_PAUSE;
+        let slowed = match is_entry_due {
             true => last_index + 1,
             false => follower.allowed.min(last_index) + (applied / 2).saturating_sub(before / 2),
         };

@@ -218,6 +218,21 @@ fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
     assert!(cluster.backlog(slow) < backlog);
 }
 
+#[test]
+fn writes_continue_while_the_only_successor_takes_over_a_second_for_each_entry() {
+    let (mut cluster, leader, slow) = with_witness();
+    cluster.hold_apply(slow);
+    cluster.write_for_a_second(leader, slow);
+
+    for round in 0..8 {
+        cluster.apply_some(slow, 1);
+        cluster.run_for(SECOND / 2);
+        let ticket = cluster.request(leader, vec![put("k", 1)])[0];
+        cluster.run_for(SECOND);
+        assert!(matches!(cluster.response(leader, ticket), Some(Ok(_))), "round {round}");
+    }
+}
+
 /// A lease expires in every tick, and the only successor applies an entry in every second one. Returns the writes
 /// that succeed in the last two of five seconds.
 fn writes_between_expiries() -> usize {

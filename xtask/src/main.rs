@@ -56,7 +56,7 @@ Checks and tests
                            raft-kv binary; the options above select other steps for it
      --filter TEXT         only the tests whose name contains this text, also slow ones
   sim --seeds N [--start S] [--bug NAME]
-                           simulate one cluster for each seed, in a single thread each
+                           simulate one cluster for each seed; the first is random by default
      --seed X [--trace]    repeat one seed
      --mutation             check that every mutation is detected
   fuzz [--seconds N] [--target T,…]

@@ -44,11 +44,24 @@ impl SimCertificate {
         Self { node, root: authority.digest, signer: authority.signer, serial, cross }
     }
 
+    /// Its key. Each certificate has a new one.
+    pub(crate) fn key(&self) -> KeyDigest {
+        let mut key = [0; 32];
+        key[..8].copy_from_slice(&self.serial.to_be_bytes());
+        KeyDigest(key)
+    }
+
     pub(crate) fn record(&self, role: Role, name: &str, now: i64) -> CertifiedNode {
         let serial = Bytes::copy_from_slice(&self.serial.to_be_bytes());
         let issued = from_seconds(now);
         let expires = Some(from_seconds(now + NINETY_DAYS));
-        CertifiedNode { serial, issued, expires, ..CertifiedNode::new(self.node, role, name, self.root) }
+        CertifiedNode {
+            key: self.key(),
+            serial,
+            issued,
+            expires,
+            ..CertifiedNode::new(self.node, role, name, self.root)
+        }
     }
 }
 
@@ -74,21 +87,22 @@ pub struct TrustSettings {
     pub roots: Vec<RootDigest>,
     /// Keys that are rejected even if their chain leads to a trusted root.
     pub revoked_keys: Vec<KeyDigest>,
-    /// The serial numbers of nodes' newest certificates that replaced roots have issued.
-    pub kept: Vec<Bytes>,
+    /// The keys that nodes may still use with a certificate of a replaced root, each with that root.
+    pub kept: Vec<(KeyDigest, RootDigest)>,
 }
 
 impl TrustSettings {
     /// The trust settings in a state with these nodes, at the time `now`.
     pub fn of(trusted: &TrustState, nodes: &[CertifiedNode], now: i64) -> Self {
         let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
-        let is_replaced = |issuer| trusted.replaced.iter().any(|root| root.digest == issuer);
-        let kept = nodes.iter().filter(|node| is_replaced(node.issuer));
+        // As with `CertifiedNode::accepts_key`, the previous key counts: the newest certificate may never have arrived.
+        let keys = nodes.iter().flat_map(|node| node.previous_key.into_iter().chain([node.key]));
+        let kept = keys.flat_map(|key| trusted.replaced.iter().map(move |root| (key, root.digest)));
         Self {
             trust_revision: trusted.trust_revision,
             roots: trusted.roots.iter().map(|root| root.digest).collect(),
             revoked_keys: revoked_keys.map(|(key, _)| *key).collect(),
-            kept: kept.map(|node| node.serial.clone()).collect(),
+            kept: kept.collect(),
         }
     }
 
@@ -98,7 +112,7 @@ impl TrustSettings {
         let leads = |root: &RootDigest| self.roots.contains(root);
         !self.revoked_keys.contains(&certificate.signer)
             && (leads(&certificate.root) || certificate.cross.iter().any(leads))
-            || self.kept.iter().any(|serial| serial[..] == certificate.serial.to_be_bytes())
+            || self.kept.contains(&(certificate.key(), certificate.root))
     }
 }
 
@@ -185,7 +199,8 @@ mod tests {
         check(&trust_settings(&[2], &[]), 2, Some(1), true);
         check(&trust_settings(&[2], &[]), 1, None, false);
         check(&trust_settings(&[1], &[2]), 2, Some(1), false);
-        let kept = vec![Bytes::copy_from_slice(&1_u64.to_be_bytes())];
+        let old = SimCertificate::of(&authority(1, None), NODE, 1);
+        let kept = vec![(old.key(), old.root)];
         check(&TrustSettings { kept, ..trust_settings(&[2], &[]) }, 1, None, true);
     }
 }

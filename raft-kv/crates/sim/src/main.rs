@@ -26,7 +26,7 @@ const SEEDS_FOR_A_BUG: u64 = 2000;
 #[derive(Default)]
 struct Arguments {
     seeds: u64,
-    start: u64,
+    start: Option<u64>,
     seed: Option<u64>,
     threads: usize,
     determinism: u64,
@@ -50,7 +50,7 @@ fn parse() -> Result<Arguments, String> {
         let number = |text: String| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
         match word.as_str() {
             "--seeds" => parsed.seeds = number(value()?)?,
-            "--start" => parsed.start = number(value()?)?,
+            "--start" => parsed.start = Some(number(value()?)?),
             "--seed" => parsed.seed = Some(number(value()?)?),
             "--threads" => parsed.threads = number(value()?)?.max(1) as usize,
             "--seconds" => parsed.options.faults = Duration::from_secs(number(value()?)?),
@@ -169,8 +169,12 @@ impl Total {
 }
 
 fn many(arguments: &Arguments) -> bool {
+    // Seeds that have passed before find little.
+    let start = arguments.start.unwrap_or_else(|| rand::random::<u32>().into());
+    eprintln!("the first seed is {start}; `--start {start}` repeats this run");
+
     let began = Instant::now();
-    let total = sweep(arguments, arguments.options, arguments.start, arguments.seeds, arguments.keep_going);
+    let total = sweep(arguments, arguments.options, start, arguments.seeds, arguments.keep_going);
     let took = began.elapsed();
     let vacuous = find_rare_event(&total, arguments);
     if arguments.json {
@@ -399,7 +403,7 @@ fn mutation(arguments: &Arguments) -> bool {
         let rotate = arguments.options.rotate || is_about_rotations(*mutation);
         let together = arguments.options.together || needs_all_features(*mutation);
         let options = RunOptions { mutation: Some(*mutation), rotate, together, ..arguments.options };
-        let total = sweep(arguments, options, arguments.start, seeds, false);
+        let total = sweep(arguments, options, arguments.start.unwrap_or(0), seeds, false);
         let first = total.failed.iter().min_by_key(|report| report.seed);
         match first.and_then(|report| Some((report, report.failure.as_ref()?))) {
             Some((report, failure)) => println!(

@@ -280,8 +280,10 @@ impl Cluster {
         {
             return newest || introducing;
         }
+        let previous_key = Some(certificate.key());
         let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let node = certificate.record(Role::Manager, &self.hosts[host].name, self.wall(host));
+        let node = CertifiedNode { previous_key, ..node };
         self.propose(
             host,
             TrustChange::Issue { node: node.into(), renewal: true, now: self.wall(host) },

@@ -350,8 +350,8 @@ fn credentials_can_be_replaced_while_serving() {
 }
 
 /// Connects with certificates of a replaced root: a client to a member, and that member to another
-/// one. `recorded` says whether the keys of these certificates are in the nodes' records.
-async fn with_replaced_root(recorded: bool) -> [Result<(), Error>; 2] {
+/// one. `keys` gives the newest and the previous key in the record of a node, for the key that it uses.
+async fn with_replaced_root(keys: fn(KeyDigest) -> (KeyDigest, Option<KeyDigest>)) -> [Result<(), Error>; 2] {
     let (old, new) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
     let replaced_roots = vec![old.root.cert_der().to_vec()];
     let server = serve_echo(bind(Credentials { replaced_roots, ..new.node(1, Role::Manager) }, 0));
@@ -359,8 +359,12 @@ async fn with_replaced_root(recorded: bool) -> [Result<(), Error>; 2] {
     let client = Credentials { roots: roots.clone(), ..old.node(2, Role::Client) };
     let member = Credentials { roots, ..old.node(3, Role::Manager) };
     let record = |id, role, of: &Credentials| {
-        let key = if recorded { key_digest_of(&of.chain[0]).unwrap() } else { KeyDigest([1; 32]) };
-        CertifiedNode { key, ..CertifiedNode::new(NodeId(id), role, "tester", RootDigest::default()) }
+        let (key, previous_key) = keys(key_of(of));
+        CertifiedNode {
+            key,
+            previous_key,
+            ..CertifiedNode::new(NodeId(id), role, "tester", RootDigest::default())
+        }
     };
     let records = [record(2, Role::Client, &client), record(3, Role::Manager, &member)];
     server.live().set_records(move |id| records.iter().find(|node| node.id == id).cloned());
@@ -373,10 +377,12 @@ async fn with_replaced_root(recorded: bool) -> [Result<(), Error>; 2] {
 
 #[test]
 fn of_a_replaced_root_only_recorded_certificates_are_accepted() {
-    for accepted in run(with_replaced_root(true)) {
-        accepted.unwrap();
-    }
-    let [client, member] = run(with_replaced_root(false));
+    const OTHER: KeyDigest = KeyDigest([1; 32]);
+    assert_eq!(run(with_replaced_root(|used| (used, None))), [Ok(()), Ok(())]);
+    // A renewal was recorded, but its certificate has not reached the node.
+    assert_eq!(run(with_replaced_root(|used| (OTHER, Some(used)))), [Ok(()), Ok(())]);
+
+    let [client, member] = run(with_replaced_root(|_| (OTHER, None)));
     refused(client, "newer certificate");
     refused(member, "newer certificate");
 }

@@ -144,7 +144,10 @@ const ALL: &[Step] = &[
         counted(command.env("RUSTDOCFLAGS", "-D warnings"))
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
-    Step("simulator, 500 seeds", &[], |run| counted(&mut sim::command(run.workspace, &["--seeds", "500"])?)),
+    Step("simulator, 500 seeds", &[], |run| {
+        // It has test hooks, but is optimized. If it read this variable, seeds would fail.
+        counted(sim::command(run.workspace, &["--seeds", "500"])?.env("RAFT_KV_MUTATION", "SkipFsync"))
+    }),
     Step("simulator with all features together, 300 seeds", &[], |run| {
         counted(&mut sim::command(run.workspace, &["--seeds", "300", "--together"])?)
     }),

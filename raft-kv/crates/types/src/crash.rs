@@ -1,8 +1,8 @@
 //! Crash points: named places where the process kills itself if an environment variable says so.
 //!
 //! Tests use them to check that the next start recovers from a `kill -9` at that place. They are
-//! only compiled with the feature `test-hooks`; otherwise `crash_point!(…)` does nothing. Production
-//! builds must never enable them.
+//! only compiled with the feature `test-hooks`; otherwise `crash_point!(…)` does nothing. An optimized
+//! program ignores the variable, also with that feature.
 
 #[cfg(any(test, feature = "test-hooks"))]
 use std::sync::OnceLock;
@@ -62,7 +62,7 @@ points! {
 fn asked() -> Option<&'static (Point, AtomicU32)> {
     static ASKED: OnceLock<Option<(Point, AtomicU32)>> = OnceLock::new();
     let read = || {
-        let asked = std::env::var(VARIABLE).ok()?;
+        let asked = crate::mutation::test_variable(VARIABLE)?;
         let (name, passes) = asked.split_once(':').unwrap_or((&asked, "0"));
         let known = Point::ALL.iter().find(|(known, _)| *known == name);
         let (_, point) = known.unwrap_or_else(|| panic!("{VARIABLE} names no crash point: {name:?}"));

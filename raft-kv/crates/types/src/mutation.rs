@@ -33,11 +33,17 @@ pub fn with<R>(mutation: Option<Mutation>, run: impl FnOnce() -> R) -> R {
     run()
 }
 
+/// The value of an environment variable for tests. An optimized program reads none; see `build.rs`.
+#[cfg(any(test, feature = "test-hooks"))]
+pub(crate) fn test_variable(name: &str) -> Option<String> {
+    if cfg!(all(test_profile, debug_assertions)) { std::env::var(name).ok() } else { None }
+}
+
 /// Whether `mutation` is enabled on this thread, or for the whole process by the variable `RAFT_KV_MUTATION`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn active(mutation: Mutation) -> bool {
     static OF_PROCESS: std::sync::LazyLock<Option<String>> =
-        std::sync::LazyLock::new(|| std::env::var("RAFT_KV_MUTATION").ok());
+        std::sync::LazyLock::new(|| test_variable("RAFT_KV_MUTATION"));
     ACTIVE.get() == Some(mutation) || OF_PROCESS.as_deref() == Some(mutation.0)
 }
 

@@ -152,6 +152,7 @@ pub mod certificates {
 /// The members of a cluster, their roles and their zones.
 pub mod cluster {
     pub use raft_kv_store::validate_labels;
+    pub use raft_kv_types::error::MemberField;
     pub use raft_kv_types::{
         ClusterVersion, Index, Member, MemberKind, MemberLabels, MemberRecord, MemberRole, Placement,
         Placements, RaftRole, ZONE_LABEL,

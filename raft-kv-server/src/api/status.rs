@@ -5,6 +5,7 @@
 //! contain the address of a member. A test lists every error, so a new one can't get its code by accident.
 
 use raft_kv::auth::AuthRejection;
+use raft_kv::cluster::MemberField;
 use raft_kv::quota::AlarmKind;
 use raft_kv::{Error, NotDone, Rejection, Unknown};
 use tonic::{Code, Status};
@@ -74,12 +75,12 @@ pub fn rejected(rejection: Rejection) -> Status {
         Rejection::LeaseProvided => (InvalidArgument, "etcdserver: lease is provided"),
         Rejection::LeaseNotFound { .. } => (NotFound, "etcdserver: requested lease not found"),
         Rejection::LeaseExists { .. } => (FailedPrecondition, "etcdserver: lease already exists"),
-        Rejection::LeaseOutOfBounds { field, .. } if field == "ttl" => {
+        Rejection::LeaseOutOfBounds { value, max, .. } if value > max => {
             (OutOfRange, "etcdserver: too large lease TTL")
         }
         Rejection::StaleLeader { .. } => return Status::unavailable("etcdserver: leader changed"),
         Rejection::MemberNotFound { .. } => (NotFound, "etcdserver: member not found"),
-        Rejection::MemberConflict { field, .. } if field == "name" => {
+        Rejection::MemberConflict { field: MemberField::Name, .. } => {
             return Status::failed_precondition("another member has that name; choose another");
         }
         Rejection::MemberConflict { .. } => (FailedPrecondition, "etcdserver: Peer URLs already exists"),
@@ -100,7 +101,11 @@ pub fn rejected(rejection: Rejection) -> Status {
         | Rejection::InvalidMemberChange { .. }
         | Rejection::InUse { .. }
         | Rejection::InvalidTaskChange { .. } => return with_own_text(FailedPrecondition),
-        Rejection::InvalidJoinToken { .. } | Rejection::CertificateRejected { .. } => {
+        Rejection::InvalidJoinToken { .. }
+        | Rejection::CertificateRejected { .. }
+        | Rejection::HandshakeFailed { .. }
+        | Rejection::NodeRemoved
+        | Rejection::WorkerExcluded => {
             return with_own_text(Unauthenticated);
         }
         Rejection::ResponseTooLarge { .. }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv::locks::Candidate;
-use raft_kv::{Error, Header, KeyRange};
+use raft_kv::{Error, Header, KeyRange, Rejection};
 use tokio::sync::watch;
 use tonic::{Code, Request, Status};
 
@@ -13,9 +13,10 @@ use crate::api::{CallerIdentity, EtcdApi, Sender, status};
 /// etcd runs locks and elections through a client of its own, and returns the text of an error
 /// without its code. Limits that etcd does not have keep their code, so that clients can wait and retry.
 pub(super) fn failed(error: Error) -> Status {
+    let is_limit_of_etcd =
+        matches!(error, Error::Rejected(Rejection::QuotaExceeded { .. } | Rejection::AlarmActive { .. }));
     let status = status::status(error);
-    let is_own_limit =
-        status.code() == Code::ResourceExhausted && !status.message().starts_with("etcdserver:");
+    let is_own_limit = status.code() == Code::ResourceExhausted && !is_limit_of_etcd;
     if is_own_limit { status } else { Status::unknown(status.message()) }
 }
 

@@ -9,7 +9,6 @@ use std::time::SystemTime;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::pki;
 use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
-use raft_kv_remote::renewal_status::EXCLUDED_WORKER;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId, ReadmitRequest,
@@ -115,7 +114,7 @@ impl Ca {
             && record.key == KeyDigest::of(&pki::request_public_key(&request.request)?)
             && self.member.read(raft_kv_store::read::trusted)?.accepts(record.issuer);
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
-            return bad(EXCLUDED_WORKER);
+            return Err(Rejection::WorkerExcluded.into());
         }
         Ok(self.issue_request(&CertificateSpec::next_of(&record, shown), &request.request).await?.into())
     }
@@ -134,9 +133,7 @@ impl Ca {
             Ok((raft_kv_store::read::node(view, node)?, raft_kv_store::read::revocation(view, node)?))
         })?;
         if revoked.is_some() {
-            let why = "this node was removed from the cluster. To return, a member needs an empty data \
-                       directory, and others enroll again";
-            return bad(why);
+            return Err(Rejection::NodeRemoved.into());
         }
         let Some(record) = record else {
             return bad("the cluster does not know this node; enroll it again with `raft-kv enroll`");

@@ -7,14 +7,10 @@ use raft_kv_net::pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
 use raft_kv_remote::enroll::request_readmission;
 use raft_kv_remote::find_cluster::{FoundServer, connect_with_token, find_cluster};
 use raft_kv_types::SecretString;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::Error;
 
 /// How long to wait for a member that accepts or rejects a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Why a member stops that [has no cluster](ReadmissionToken::finds_no_cluster).
-pub(crate) const LOST_CLUSTER: &str =
-    "the cluster that this member had joined no longer exists; restart it, and it joins the others again";
 
 /// The token that a member was started with. If the other members do not accept its certificate, it gets
 /// another one, and keeps its ID and data.
@@ -34,8 +30,7 @@ impl ReadmissionToken {
         }
         let connecting = MemberConnection::connect(&self.endpoints, credentials, ConnectionPurpose::Client);
         match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
-            Ok(Err(Error::Rejected(Rejection::CertificateRejected { why })))
-                if !why.contains("was removed") => {}
+            Ok(Err(Error::Rejected(why))) if why.needs_new_credentials() => {}
             _ => return false,
         }
         // The request reports other errors.
@@ -75,12 +70,24 @@ mod tests {
     use super::*;
     use raft_kv_remote::fake_server::{Server, serve};
 
+    #[tokio::test]
+    async fn only_a_member_with_the_token_can_say_that_the_cluster_is_lost() {
+        let token = ClusterToken::generate();
+        for (secret, is_lost) in [(token.secret(), true), (ClusterToken::generate().secret(), false)] {
+            let endpoints = vec![serve(Server::Waiting(secret))];
+            let token = ReadmissionToken { text: token.to_string().into(), endpoints };
+            assert_eq!(token.finds_no_cluster().await, is_lost);
+        }
+    }
+
     /// Regression test: a member with data could not start while the others waited for a cluster.
     #[tokio::test]
     async fn waiting_members_do_not_reject_a_certificate() {
         let token = ClusterToken::generate();
         let credentials = LiveTrust::untrusted().unwrap().credentials();
-        for (server, is_needed) in [(Server::Waiting, false), (Server::Member(token.secret()), true)] {
+        for (server, is_needed) in
+            [(Server::Waiting(token.secret()), false), (Server::Member(token.secret()), true)]
+        {
             let endpoints = vec![serve(server)];
             let token = ReadmissionToken { text: token.to_string().into(), endpoints };
             assert_eq!(token.is_needed(&credentials).await, is_needed);

@@ -5,6 +5,7 @@
 //! handshakes at once. Open connections that are no longer trusted are closed soon after.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::call;
@@ -23,7 +24,7 @@ use rand::seq::SliceRandom;
 use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
-use super::readmit::{LOST_CLUSTER, ReadmissionToken};
+use super::readmit::ReadmissionToken;
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
@@ -126,7 +127,10 @@ impl MemberRenewer {
         }
         // A member without data has never voted or stored an entry, so it can leave without harm.
         if matches!(member.now(), Err(Error::NotDone(_))) && token.finds_no_cluster().await {
-            return member.runtime.fail(Error::Stopped(LOST_CLUSTER.into()));
+            member.has_lost_cluster.store(true, Ordering::Release);
+            let why = "the cluster that this member had joined no longer exists; restart it, and it joins the others \
+                       again";
+            return member.runtime.fail(Error::Stopped(why.into()));
         }
         match self.return_with_token().await {
             Ok(()) => {

@@ -34,7 +34,6 @@ use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
-use crate::service::handlers::backup::OUTDATED_KEY;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);
@@ -154,8 +153,11 @@ impl Client {
                 .await
             {
                 Ok(()) => return Ok(()),
-                Err(StartError::Rejected(Rejection::Invalid { field, why })) if field == OUTDATED_KEY => {
-                    return Err(Rejection::Invalid { field, why }.into());
+                Err(error @ StartError::Rejected(Rejection::BackupKeyOutdated)) => return Err(error),
+                Err(error @ StartError::Rejected(Rejection::HandshakeFailed { .. }))
+                    if progress.has_begun =>
+                {
+                    on_event(&ArchiveEvent::Failed { why: error.to_string() });
                 }
                 // After a theft, this can come before the rejection of the key.
                 Err(StartError::Rejected(Rejection::CertificateRejected { why }))

@@ -77,6 +77,8 @@ pub(crate) enum ClientBackend {
 ///
 /// | error | of | cause | what to do |
 /// |---|---|---|---|
+/// | [`Rejection::HandshakeFailed`] | any call | client and server do not trust each other, or a stranger has the address | try again; check the certificates if it lasts |
+/// | [`Rejection::NodeRemoved`] | any call | the client was removed | enroll again |
 /// | [`Rejection::CertificateRejected`] | any call | a certificate has expired, or is no longer trusted | get a new one |
 /// | [`Rejection::NotAllowed`], [`Rejection::Auth`] | any call | the role or the user lacks the permission | use another identity |
 /// | [`Error::NotDone`] | any call | no member, no leader, overload, or a rate limit | repeat it after a pause |

@@ -155,7 +155,12 @@ impl RemoteWatch {
         if self.outage.tries > 2 {
             tokio::time::sleep(PAUSE).await;
         }
-        let begun = self.begin(deadline).await;
+        let mut begun = self.begin(deadline).await;
+        // A stranger at the address of a member ends the watch no sooner than silence does.
+        while begun.as_ref().is_err_and(Error::is_transient) && Instant::now() + PAUSE < deadline {
+            tokio::time::sleep(PAUSE).await;
+            begun = self.begin(deadline).await;
+        }
         match begun {
             Ok(()) => self.outage.accepted = Some(Instant::now()),
             Err(_) => self.outage.since = None,

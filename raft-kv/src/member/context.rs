@@ -48,6 +48,8 @@ pub(crate) struct MemberContext {
     pub(crate) announced: AtomicBool,
     /// Whether the cluster accepts changes; see [`accepts_changes`](Self::accepts_changes).
     pub(crate) formed: AtomicBool,
+    /// Whether it stops because the cluster that it had joined no longer exists.
+    pub(crate) has_lost_cluster: AtomicBool,
     /// A weak reference, because clients can keep this value after the node has ended.
     pub(crate) others: Weak<OtherMembers>,
     pub(crate) trust: LiveTrust,

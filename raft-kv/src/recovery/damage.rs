@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::{check_files, check_log, locate};
-use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::report;
 
 use crate::member::context::MemberContext;
@@ -95,7 +95,10 @@ where
     let [mut pause, longest] = PAUSES;
     loop {
         match ask().await {
-            Err(StartError::Cluster(error @ (Error::NotDone(_) | Error::Unknown(_)))) => {
+            Err(
+                error @ (StartError::Cluster(Error::NotDone(_) | Error::Unknown(_))
+                | StartError::Rejected(Rejection::HandshakeFailed { .. })),
+            ) => {
                 tracing::warn!(
                     %error,
                     "failed to rejoin; retrying. The data on this disk is unchanged. The other members \
@@ -151,21 +154,21 @@ pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure
         return Some(stale);
     }
     let failure = member.runtime.state().failure()?;
-    if failure.is_damage() {
+    if failure.is_damage {
         return Some(failure);
     }
     let (_, files) = member.runtime.state().sst_files().ok()?;
     let end = Instant::now() + SEARCH_TIMEOUT;
     let look = move || check_files(&files, &mut |_| Instant::now() < end).ok();
     let found = tokio::task::spawn_blocking(look).await.ok().flatten()?;
-    found.into_iter().map(StorageFailure::from).find(StorageFailure::is_damage)
+    found.into_iter().map(StorageFailure::from).find(|failure| failure.is_damage)
 }
 
 /// The damage that a read of this member's state has found, or the evidence that the data directory
 /// is an old copy. The files of such a copy are intact, but the member must rejoin as after damage:
 /// it could contradict votes and acknowledgements that it has given since.
 pub(crate) fn damage_of(member: &MemberContext) -> Option<StorageFailure> {
-    let damage = || member.runtime.state().failure().filter(StorageFailure::is_damage);
+    let damage = || member.runtime.state().failure().filter(|failure| failure.is_damage);
     member.runtime.stale_directory().or_else(damage)
 }
 

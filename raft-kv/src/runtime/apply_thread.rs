@@ -198,17 +198,16 @@ impl ApplyStage {
         };
         let mut stage = stage.lock();
         if let Err(failed) = ended {
-            let failed = stopped(&failed);
             // A shutdown is not clean if the last flush fails.
             stage.ended.send_if_modified(|ended| {
                 let clean = *ended == Some(Error::NotDone(NotDone::ShuttingDown));
                 if clean {
-                    *ended = Some(failed.clone());
+                    *ended = Some(stopped(&failed));
                 }
                 clean
             });
             // The Raft thread may have ended in the meantime.
-            let _ = stage.back.send(RaftThreadMessage::Failed(failed));
+            let _ = stage.back.send(RaftThreadMessage::StorageFailed(failed));
         }
         if let Some(flush) = stage.flush.take() {
             let _ = flush.join();
@@ -371,7 +370,7 @@ impl ApplyStage {
             let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
             let message = match flushed {
                 Ok(()) => RaftThreadMessage::Input(ReplicaInput::Flushed(meta)),
-                Err(failed) => RaftThreadMessage::Failed(stopped(&failed)),
+                Err(failed) => RaftThreadMessage::StorageFailed(failed),
             };
             let _ = back.send(message);
         });

@@ -16,7 +16,7 @@ use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
 
-use super::threads::{RaftThreadMessage, RaftThreadSender, drain, stopped};
+use super::threads::{RaftThreadMessage, RaftThreadSender, drain};
 
 /// The most groups in one commit.
 const MAX_GROUPS: usize = 1024;
@@ -151,7 +151,7 @@ impl LogThread {
                 due = Instant::now() + UPKEEP_INTERVAL.max(4 * begun.elapsed());
             }
             if let Err(failed) = result {
-                let _ = self.back.send(RaftThreadMessage::Failed(stopped(&failed)));
+                let _ = self.back.send(RaftThreadMessage::StorageFailed(failed));
                 return;
             }
         }

@@ -97,6 +97,7 @@ pub struct NodeRuntime {
     tenants: Arc<ArcSwap<Tenants>>,
     own_kind: Arc<OwnKind>,
     stale: Arc<OnceLock<StaleDirectory>>,
+    has_found_damage: Arc<AtomicBool>,
     folder: PathBuf,
     incoming: Arc<IncomingSnapshot>,
     checkpoints: snapshots::CheckpointStore,
@@ -160,6 +161,7 @@ impl NodeRuntime {
         let (ended_sender, ended) = watch::channel(None);
         let (collected_sender, collected) = watch::channel(0);
         let stale = Arc::new(OnceLock::new());
+        let has_found_damage = Arc::new(AtomicBool::new(false));
         let log_stats = Arc::new(Mutex::new(LogStats::default()));
         let inbox_bytes = Arc::new(AtomicUsize::new(0));
         let durations = StageDurations::default();
@@ -203,6 +205,7 @@ impl NodeRuntime {
             leadership: leadership_sender,
             ended: ended_sender,
             stale: stale.clone(),
+            has_found_damage: has_found_damage.clone(),
             callers: Default::default(),
             traced: Default::default(),
             next_ticket: 1,
@@ -243,6 +246,7 @@ impl NodeRuntime {
             tenants,
             own_kind,
             stale,
+            has_found_damage,
             folder,
             incoming,
             checkpoints,
@@ -409,6 +413,11 @@ impl NodeRuntime {
     pub fn stale_directory(&self) -> Option<StorageFailure> {
         let stale = self.stale.get()?;
         Some(StorageFailure::damaged(self.folder.display().to_string(), stale.to_string()))
+    }
+
+    /// Whether the loop has ended because it has read damaged data.
+    pub fn has_found_damage(&self) -> bool {
+        self.has_found_damage.load(Ordering::Acquire)
     }
 
     /// The syncs and bytes written by the log so far.

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,7 +15,7 @@ use raft_kv_replica::apply::ApplyWork;
 use raft_kv_replica::replica::{Replica, ReplicaInput, ReplicaOutput};
 use raft_kv_replica::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use raft_kv_replica::wire::PeerFrame;
-use raft_kv_types::error::{Error, NotDone, Unknown};
+use raft_kv_types::error::{Error, NotDone, StorageFailure, Unknown};
 use raft_kv_types::{Leadership, Member, NodeId, StaleDirectory};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -87,6 +87,7 @@ pub(super) struct RaftThread {
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) ended: watch::Sender<Option<Error>>,
     pub(super) stale: Arc<OnceLock<StaleDirectory>>,
+    pub(super) has_found_damage: Arc<AtomicBool>,
     pub(super) callers: HashMap<Ticket, Callers>,
     pub(super) traced: TracedRequests,
     pub(super) next_ticket: Ticket,
@@ -148,9 +149,9 @@ impl RaftThread {
                 tokio::task::yield_now().await;
             }
             let written = if writes.is_empty() { Ok(None) } else { self.log.write(writes) };
-            match written.map_err(|failed| stopped(&failed))? {
+            match written.map_err(|failed| self.storage_failed(&failed))? {
                 Some(proof) => inputs = vec![ReplicaInput::Durable(proof)],
-                None => return self.apply.apply().map_err(|failed| stopped(&failed)),
+                None => return self.apply.apply().map_err(|failed| self.storage_failed(&failed)),
             }
         }
     }
@@ -161,7 +162,8 @@ impl RaftThread {
         let received = inputs.iter().any(has_snapshot);
         let now = Instant::now();
         self.replica.set_wall_clock(SystemTime::now());
-        let effects = self.replica.process(now - self.clock, inputs).map_err(|failed| stopped(&failed))?;
+        let effects =
+            self.replica.process(now - self.clock, inputs).map_err(|failed| self.storage_failed(&failed))?;
         self.measure_commits(&effects, now);
         self.wake = effects.wake.map(|wake| self.clock + wake);
         self.traced.observe(&self.replica, &effects);
@@ -227,6 +229,7 @@ impl RaftThread {
                     drop(answer.send(self.replica.leases_by_expiry()))
                 }
                 RaftThreadMessage::Failed(error) => return Err(error),
+                RaftThreadMessage::StorageFailed(failed) => return Err(self.storage_failed(&failed)),
             }
         }
         self.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -237,6 +240,12 @@ impl RaftThread {
             inputs.push(ReplicaInput::Requests(requests));
         }
         Ok(())
+    }
+
+    /// The error with which the loop ends.
+    fn storage_failed(&self, failed: &StorageFailure) -> Error {
+        self.has_found_damage.store(failed.is_damage, Ordering::Release);
+        stopped(failed)
     }
 
     fn ticket(&mut self, callers: Callers) -> Ticket {

@@ -40,6 +40,7 @@ pub(super) enum RaftThreadMessage {
     RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
     LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
     Failed(Error),
+    StorageFailed(StorageFailure),
 }
 
 /// A message to the apply thread.

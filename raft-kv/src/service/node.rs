@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -13,12 +14,11 @@ use raft_kv_net::pki::{Credentials, UnlockKey};
 use raft_kv_net::{Endpoint, FairQueue, LiveTrust};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
-use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{ClusterId, Leadership, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::context::Service;
-use crate::ca::readmit::LOST_CLUSTER;
 use crate::limits;
 use crate::member::config::{Tuning, state_options};
 use crate::member::disk::data_dir::{DataDir, read_config_from};
@@ -127,10 +127,10 @@ impl Node {
     /// Whether it has stopped because of damage on its disk. The next [`open`](Self::open) then
     /// gets the data from the other members.
     pub fn is_damaged(&self) -> bool {
-        let ended = self.service.member.runtime.ended();
-        let is_reported =
-            matches!(&*ended.borrow(), Some(Error::Stopped(why)) if StorageFailure::is_damage_message(why));
-        is_reported || damage::recorded_damage(self.dir.path()).is_some()
+        let member = &self.service.member;
+        member.runtime.has_found_damage()
+            || damage::damage_of(member).is_some()
+            || damage::recorded_damage(self.dir.path()).is_some()
     }
 
     /// Ends a member that has [stopped](Self::stopped) because its cluster no longer exists, before it got
@@ -140,9 +140,7 @@ impl Node {
     /// # Errors
     /// [`StartError`]: the directory can't be emptied.
     pub async fn leave_lost_cluster(self) -> Result<bool, StartError> {
-        let ended = self.service.member.runtime.ended();
-        let is_lost = matches!(&*ended.borrow(), Some(Error::Stopped(why)) if why == LOST_CLUSTER);
-        if !is_lost {
+        if !self.service.member.has_lost_cluster.load(Ordering::Acquire) {
             return Ok(false);
         }
         let path = self.data_dir().to_path_buf();
@@ -174,7 +172,7 @@ impl Node {
         self.tasks.stop().await;
         // The socket stays open for a short time. Reject all connections on it and release the
         // state.
-        self.service.member.trust.set_standing(|_| NodeStanding::Removed);
+        self.service.member.trust.set_standing(|_| NodeStanding::Unknown);
         self.service.member.trust.set_predecessors(|_| false);
         self.service.member.trust.set_records(|_| None);
         let lock = Arc::downgrade(&self.dir.lock());

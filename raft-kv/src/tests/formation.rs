@@ -206,9 +206,9 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
         listens(first).await;
         for _ in 0..3 {
             let same = announce(first, 1, &list).await;
-            assert_eq!(same, Ok(Response::NoCluster { same_endpoints: true }));
+            assert!(matches!(same, Ok(Response::NoCluster { same_endpoints: true, .. })), "{same:?}");
             let other = announce(first, 2, &other_list).await;
-            assert_eq!(other, Ok(Response::NoCluster { same_endpoints: false }));
+            assert!(matches!(other, Ok(Response::NoCluster { same_endpoints: false, .. })), "{other:?}");
         }
         assert!(!holds_member(&first.data_dir), "the third member may have data");
         // That was the only obstacle. The member may close the connection before its response arrives.

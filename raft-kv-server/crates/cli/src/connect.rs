@@ -14,7 +14,7 @@ use raft_kv::cluster::Member;
 use raft_kv::limits::MAX_TIMEOUT;
 use raft_kv::monitoring::Info;
 use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
-use raft_kv::{Client, Credentials, Error, NodeId, NotDone, Rejection};
+use raft_kv::{Client, Credentials, Error, NodeId, NotDone};
 use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
 use raft_kv_grpc::worker_client;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -262,7 +262,7 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
     };
     let client = match connect(credentials).await {
         // During a CA rotation, the files can be newer or older than what the member uses.
-        Err(Error::Rejected(Rejection::CertificateRejected { .. })) => {
+        Err(Error::Rejected(why)) if why.needs_new_credentials() => {
             sleep(PAUSE).await;
             connect(load_credentials(identity)?.0).await
         }

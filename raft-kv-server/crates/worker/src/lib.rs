@@ -131,7 +131,7 @@ pub enum Error {
     /// The managers have ended the session for good.
     #[error(transparent)]
     Ended(#[from] Ended),
-    /// The managers reject the certificate, or have one that this worker does not trust. Usually it has missed the
+    /// A verified manager rejects the certificate. Usually this worker has missed the
     /// rotation after a theft. Unlike after other errors, it goes on by itself once an operator has readmitted it:
     /// call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
@@ -218,11 +218,7 @@ impl Agent {
             self.is_locked_out = false;
             return Ok(());
         };
-        let rejection = match &error {
-            ClusterError::Rejected(Rejection::CertificateRejected { why }) => Some(why),
-            _ => None,
-        };
-        if rejection.is_some_and(|why| why.contains("was removed")) {
+        if error == ClusterError::Rejected(Rejection::NodeRemoved) {
             return Err(error.into());
         }
         // While the session works, a failed renewal is no reason to disturb the tasks.
@@ -230,8 +226,13 @@ impl Agent {
             return Ok(());
         }
         self.credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-        if rejection.is_some() && times >= MAX_REJECTIONS && !std::mem::replace(&mut self.is_locked_out, true)
-        {
+
+        // A failed handshake does not count: anyone at the address of a manager can cause one.
+        let is_rejected = matches!(
+            error,
+            ClusterError::Rejected(Rejection::WorkerExcluded | Rejection::CertificateRejected { .. })
+        );
+        if is_rejected && times >= MAX_REJECTIONS && !std::mem::replace(&mut self.is_locked_out, true) {
             return Err(Error::LockedOut(error));
         }
         Ok(())

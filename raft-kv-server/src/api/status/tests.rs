@@ -104,12 +104,16 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::ResponseTooLarge { max }, ResourceExhausted, "[the response would have"),
         (Rejection::MemberNotFound { id: NodeId(1) }, NotFound, "etcdserver: member not found"),
         (
-            Rejection::MemberConflict { field: "address".into(), value: ADDRESS.into(), owner: NodeId(1) },
+            Rejection::MemberConflict {
+                field: MemberField::Address,
+                value: ADDRESS.into(),
+                owner: NodeId(1),
+            },
             FailedPrecondition,
             "etcdserver: Peer URLs already exists",
         ),
         (
-            Rejection::MemberConflict { field: "name".into(), value: "n".into(), owner: NodeId(1) },
+            Rejection::MemberConflict { field: MemberField::Name, value: "n".into(), owner: NodeId(1) },
             FailedPrecondition,
             "[another member has that name",
         ),
@@ -130,6 +134,10 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         ),
         (Rejection::InvalidJoinToken { why: why.clone() }, Unauthenticated, "[invalid join token"),
         (Rejection::CertificateRejected { why: why.clone() }, Unauthenticated, "[certificate rejected"),
+        (Rejection::HandshakeFailed { why: why.clone() }, Unauthenticated, "[certificate rejected"),
+        (Rejection::NodeRemoved, Unauthenticated, "[certificate rejected"),
+        (Rejection::WorkerExcluded, Unauthenticated, "[certificate rejected"),
+        (Rejection::BackupKeyOutdated, InvalidArgument, "[invalid backup key"),
         (Rejection::NotAllowed { role: "worker".into() }, PermissionDenied, "etcdserver: permission denied"),
         (Rejection::invalid("field", "why"), InvalidArgument, "[invalid field"),
         (Rejection::Malformed { what: why.clone() }, InvalidArgument, "[data can't be decoded"),
@@ -289,7 +297,7 @@ fn table_contains_every_error() {
     // not compile.
     let auth = 31;
     let rejections =
-        (1..=33).chain([40, 41]).chain(45..=59).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+        (1..=33).chain([40, 41]).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
         .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))

@@ -74,7 +74,7 @@ mod tests {
             Response::ArchivedRecords(ArchivedRecords::default()),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
-            Response::NoCluster { same_endpoints: true },
+            Response::NoCluster { proof: "proof".into(), same_endpoints: true },
             Response::Converting { proof: Bytes::new(), directory: Box::default() },
             Response::Alerts(vec![Alert::new(AlertKind::DiskLow, "s", "t", SystemTime::UNIX_EPOCH)]),
         ];

@@ -124,7 +124,10 @@ pub fn is_node_file_intact(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     match text.rfind(CHECKSUM) {
         Some(_) => verify_checksum(text).is_ok(),
-        None => parse(text).is_err_and(|why| why.contains("newer version")),
+        None => {
+            let format = text.lines().find_map(|line| line.strip_prefix("format = "));
+            format.and_then(|number| number.parse().ok()).is_some_and(|format: u32| format != FORMAT)
+        }
     }
 }
 

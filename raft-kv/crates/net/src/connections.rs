@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use quinn::VarInt;
-use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, Role};
 
@@ -15,12 +14,11 @@ use crate::handshakes::source_of;
 use crate::limits;
 use crate::limits::OPEN_REQUEST_BYTES;
 use crate::pki::{ConnectionPurpose, Identity, TlsSessionId};
+use crate::refusal::refuse;
 use crate::tls::VerifiedPeer;
 
 /// Application close code: the connection is no longer needed.
 pub(crate) const CLOSE_DONE: u32 = 0;
-/// Application close code: the peer was rejected. The reason is an encoded [`Rejection`].
-pub(crate) const CLOSE_REFUSED: u32 = 1;
 /// Application close code: this node has too many connections.
 pub(crate) const CLOSE_BUSY: u32 = 2;
 /// The label of the value that both ends derive for [`TlsSessionId`].
@@ -139,10 +137,6 @@ impl Drop for RegisteredConnection {
             registry.lock().open.remove(&self.number);
         }
     }
-}
-
-pub(crate) fn refuse(connection: &quinn::Connection, rejection: &Rejection) {
-    connection.close(VarInt::from_u32(CLOSE_REFUSED), &rejection.to_bytes());
 }
 
 #[derive(Debug, Default)]

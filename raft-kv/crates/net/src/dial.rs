@@ -3,27 +3,31 @@
 //!
 //! A connection is returned only after the listener has confirmed the admission. This way a
 //! rejection is reported as such, and not as a broken stream later.
+//!
+//! Only the rejection of a verified manager keeps its type. Every other one becomes [`Rejection::HandshakeFailed`],
+//! so that no caller can act on the word of a stranger.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::{ConnectionError, SendStream};
-use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::one_line;
-use raft_kv_types::{KeyDigest, NodeId};
+use raft_kv_types::{KeyDigest, NodeId, Role};
 use tokio::time::Instant;
 
 use crate::connect_first::connect_first;
-use crate::connections::{CLOSE_BUSY, CLOSE_REFUSED, ConnectionRegistry, RegisteredConnection, register};
+use crate::connections::{CLOSE_BUSY, ConnectionRegistry, RegisteredConnection, register};
 use crate::endpoint::{ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, outgoing_transport};
 use crate::frame::{FrameError, FrameReader, write_frames};
 use crate::limits;
+use crate::live_trust::LiveTrust;
 use crate::pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
+use crate::refusal::refusal_of;
 use crate::tls::{DialVerifier, ExpectedServer, VerifiedPeer, alert_rejection, client_config};
 
 /// How long one address of a peer may take to respond before the next one is tried.
@@ -45,25 +49,23 @@ fn unreachable(why: impl Into<String>) -> Error {
     Error::NotDone(NotDone::Unreachable(why.into()))
 }
 
-/// Returns the rejection that closed a connection, if any.
-pub(crate) fn rejection_in(error: &ConnectionError) -> Option<Rejection> {
-    match error {
-        ConnectionError::ApplicationClosed(close)
-            if close.error_code.into_inner() == u64::from(CLOSE_REFUSED) =>
-        {
-            let unclear = || Rejection::CertificateRejected { why: "the peer gave no reason".into() };
-            let rejection = Rejection::from_bytes(close.reason.clone()).ok();
-            // No member's reason has a line break, and a stranger's could forge a line of the log.
-            Some(rejection.filter(|it| !it.to_string().contains(char::is_control)).unwrap_or_else(unclear))
-        }
-        ConnectionError::ConnectionClosed(close) => {
-            u64::from(close.error_code).checked_sub(CRYPTO_ERROR).and_then(alert_rejection)
-        }
-        ConnectionError::TransportError(error) => {
-            u64::from(error.code).checked_sub(CRYPTO_ERROR).and_then(alert_rejection)
-        }
-        _ => None,
-    }
+/// What the TLS alert says that has closed a connection, if there was one.
+fn alert_in(error: &ConnectionError) -> Option<Rejection> {
+    let code = match error {
+        ConnectionError::ConnectionClosed(close) => close.error_code,
+        ConnectionError::TransportError(error) => error.code,
+        _ => return None,
+    };
+    alert_rejection(u64::from(code).checked_sub(CRYPTO_ERROR)?)
+}
+
+/// A rejection that no verified manager has sent.
+fn unverified(rejection: Rejection) -> Error {
+    let why = match rejection {
+        Rejection::CertificateRejected { why } => why,
+        other => format!("the server is not a trusted manager, and says: {other}"),
+    };
+    Rejection::HandshakeFailed { why }.into()
 }
 
 fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
@@ -71,8 +73,8 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         // Another member may respond later.
         return Error::NotDone(NotDone::Witness);
     }
-    if let Some(rejection) = verifier.rejection().or_else(|| rejection_in(error)) {
-        return Error::Rejected(rejection);
+    if let Some(rejection) = verifier.rejection().or_else(|| alert_in(error)) {
+        return unverified(rejection);
     }
     match error {
         ConnectionError::TimedOut => no_response(),
@@ -86,6 +88,7 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         {
             Error::NotDone(NotDone::Busy)
         }
+        ConnectionError::ApplicationClosed(_) => unreachable("the server has closed the connection"),
         // It can contain the reason that the peer has given.
         other => unreachable(one_line(&other.to_string())),
     }
@@ -93,8 +96,7 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
 
 /// Workers are patient. A member has thousands, whose retries would keep it overloaded.
 fn is_worker(credentials: Option<&Credentials>) -> bool {
-    credentials
-        .is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == raft_kv_types::Role::Worker))
+    credentials.is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == Role::Worker))
 }
 
 /// An attempt to connect: purpose, own credentials, and the verifier for the listener.
@@ -103,9 +105,36 @@ struct DialAttempt<'a> {
     credentials: Option<&'a Credentials>,
     verifier: Arc<DialVerifier>,
     registry: &'a Arc<Mutex<ConnectionRegistry>>,
+    /// What a member knows about the other nodes; `None` for a client.
+    live: Option<&'a LiveTrust>,
 }
 
 impl DialAttempt<'_> {
+    /// Why the listener has closed a connection after the handshake, instead of admitting this side.
+    fn not_admitted(&self, connection: &quinn::Connection, error: &ConnectionError) -> Error {
+        let has_expired = self.credentials.is_some_and(|own| own.check_date(SystemTime::now(), "").is_err());
+        match (refusal_of(connection), alert_in(error)) {
+            (Some(rejection), _) if self.is_trusted_manager(connection) => rejection.into(),
+            (Some(rejection), _) => unverified(rejection),
+            // An alert can be forged, but the own clock confirms this one.
+            (None, Some(alert)) if has_expired => alert.into(),
+            (None, _) => failed(error, &self.verifier),
+        }
+    }
+
+    fn is_trusted_manager(&self, connection: &quinn::Connection) -> bool {
+        let peer = VerifiedPeer::outgoing(connection).ok().filter(|_| self.verifier.verifies());
+        peer.is_some_and(|peer| {
+            let node = peer.identity().node;
+            // A key that is only unknown counts: a member that was away has missed renewals.
+            let is_revoked = |live: &LiveTrust| {
+                live.is_removed(node)
+                    || live.key_admitted(node, &peer.key(), peer.leaf(), SystemTime::now()).is_err()
+            };
+            peer.identity().role == Role::Manager && !self.live.is_some_and(is_revoked)
+        })
+    }
+
     async fn to(
         &self,
         quinn: &quinn::Endpoint,
@@ -120,8 +149,8 @@ impl DialAttempt<'_> {
         let all = async {
             let connecting =
                 quinn.connect_with(config, addr, TLS_NAME).map_err(|error| unreachable(error.to_string()))?;
-            let lost = |error: ConnectionError| failed(&error, &self.verifier);
-            let connection = connecting.await.map_err(lost)?;
+            let connection = connecting.await.map_err(|error| failed(&error, &self.verifier))?;
+            let lost = |error: ConnectionError| self.not_admitted(&connection, &error);
             let mut word = connection.accept_uni().await.map_err(lost)?;
             match word.read_to_end(1).await {
                 Ok(word) if word == [ADMITTED] => {}
@@ -211,7 +240,13 @@ impl Endpoint {
             // Without a certificate, the connection does not depend on whether the member knows
             // this one's key.
             let credentials = (purpose != ConnectionPurpose::Join).then_some(&trust.credentials);
-            let dial = DialAttempt { purpose, credentials, verifier, registry: self.registry() };
+            let dial = DialAttempt {
+                purpose,
+                credentials,
+                verifier,
+                registry: self.registry(),
+                live: Some(self.live()),
+            };
             let connection = dial.to(self.quinn(), found[at]).await?;
             // Don't send anything to a removed member, whichever address it has.
             let removed = connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
@@ -354,7 +389,9 @@ impl MemberConnection {
             "no endpoint could be reached ({}); members listen on UDP, by default on port 2380",
             reasons.join("; ")
         );
-        let refused = errors.into_iter().find(|error| matches!(error, Error::Rejected(_)));
+        // A manager's reason comes before a failed handshake.
+        let rejections = errors.into_iter().filter(|error| matches!(error, Error::Rejected(_)));
+        let refused = rejections.min_by_key(Error::is_transient);
         Err(refused.unwrap_or_else(|| unreachable(why)))
     }
 
@@ -369,7 +406,7 @@ impl MemberConnection {
         let found = &resolve(endpoint).await?;
         let connect = |at: usize| async move {
             let verifier = DialVerifier::new(expect()?);
-            let dial = DialAttempt { purpose, credentials, verifier, registry };
+            let dial = DialAttempt { purpose, credentials, verifier, registry, live: None };
             let quinn = quinn::Endpoint::client(any_port(found[at]))
                 .map_err(|error| unreachable(error.to_string()))?;
             dial.to(&quinn, found[at]).await
@@ -392,6 +429,12 @@ impl MemberConnection {
     /// The ID of the TLS session, with which both ends prove that they know a token.
     pub fn session_id(&self) -> TlsSessionId {
         self.connection.session_id()
+    }
+
+    /// The node that the server's certificate names, and its key. On an [unverified](Self::unverified) connection,
+    /// the handshake has only shown that the server owns this key.
+    pub fn server_key(&self) -> Option<(NodeId, KeyDigest)> {
+        VerifiedPeer::outgoing(&self.connection.quic).ok().map(|peer| (peer.identity().node, peer.key()))
     }
 
     /// The endpoint that responded, as it was given.
@@ -444,13 +487,13 @@ impl MemberConnection {
             let max = limits::MAX_REQUEST_FRAME_BYTES as u64;
             return Err(Rejection::RequestTooLarge { len, max }.into());
         }
-        let not_sent = |error: &ConnectionError| match rejection_in(error) {
+        let not_sent = |error: &ConnectionError| match refusal_of(&self.connection.quic) {
             Some(rejection) => Error::Rejected(rejection),
             None => unreachable(format!("the connection broke before the request was sent ({error})")),
         };
         let (send, recv) = self.connection.quic.open_bi().await.map_err(|error| not_sent(&error))?;
         let recv = FrameReader::new(recv, limits::MAX_RESPONSE_FRAME_BYTES);
-        let mut stream = ResponseStream { send, recv, _connection: self.connection.clone() };
+        let mut stream = ResponseStream { send, recv, connection: self.connection.clone() };
         // The server never processes a truncated frame, so a failure here means that nothing was
         // done.
         match write_frames(&mut stream.send, [request]).await {
@@ -474,7 +517,7 @@ pub(crate) fn any_port(to: SocketAddr) -> SocketAddr {
 pub struct ResponseStream {
     send: SendStream,
     recv: FrameReader,
-    _connection: Arc<RegisteredConnection>,
+    connection: Arc<RegisteredConnection>,
 }
 
 impl ResponseStream {
@@ -489,11 +532,8 @@ impl ResponseStream {
     /// [`Error::Unknown`] if the connection failed or the server gave up, [`Error::Rejected`] if
     /// the server closed the connection with a rejection.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        self.recv.next().await.map_err(|error| match error {
-            FrameError::Lost(quinn::ReadError::ConnectionLost(error)) => match rejection_in(&error) {
-                Some(rejection) => Error::Rejected(rejection),
-                None => Error::Unknown(Unknown::ConnectionLost),
-            },
+        self.recv.next().await.map_err(|error| match (error, refusal_of(&self.connection.quic)) {
+            (FrameError::Lost(quinn::ReadError::ConnectionLost(_)), Some(rejection)) => rejection.into(),
             _ => Error::Unknown(Unknown::ConnectionLost),
         })
     }

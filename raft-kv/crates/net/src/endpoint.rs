@@ -21,12 +21,13 @@ use tokio::task::JoinHandle;
 use crate::bulk::BulkConn;
 use crate::connections::{
     CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots, PeerConn,
-    RegisteredConnection, refuse, register,
+    RegisteredConnection, register,
 };
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::{KnownSources, run_handshake, source_of};
 use crate::live_trust::LiveTrust;
 use crate::pki::ConnectionPurpose;
+use crate::refusal::refuse;
 use crate::request::{ClientConn, JoinConn};
 use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;

@@ -51,6 +51,7 @@ mod peers;
 pub mod pki;
 mod process_probe;
 mod public_https;
+mod refusal;
 mod request;
 mod task_panics;
 mod tls;

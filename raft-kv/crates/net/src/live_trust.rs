@@ -292,13 +292,13 @@ impl LiveTrust {
     /// Whether a node with a valid chain may be admitted now; `None` while the node is unknown.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`] if the node was removed, or its certificate has a role
+    /// [`Rejection::NodeRemoved`], or [`Rejection::CertificateRejected`] if its certificate has a role
     /// that the node was not given.
     pub(crate) fn admitted(&self, identity: &Identity) -> Result<Option<()>, Rejection> {
         let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() });
         match self.standing(identity) {
             NodeStanding::Removed if crate::mutation!(AdmitRemoved) => Ok(Some(())),
-            NodeStanding::Removed => bad("this node was removed from the cluster; it must join again"),
+            NodeStanding::Removed => Err(Rejection::NodeRemoved),
             NodeStanding::Known(role) if role.covers(identity.role) => Ok(Some(())),
             NodeStanding::Known(_) => bad("this node was not given that role; request a new certificate"),
             NodeStanding::Unknown if crate::mutation!(AdmitUnknown) => Ok(Some(())),
@@ -314,7 +314,7 @@ impl LiveTrust {
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if the key was replaced.
-    fn key_admitted(
+    pub(crate) fn key_admitted(
         &self,
         node: NodeId,
         key: &KeyDigest,
@@ -350,6 +350,14 @@ impl LiveTrust {
     ) -> Result<(), Rejection> {
         let not_newest = || Rejection::CertificateRejected { why: NOT_NEWEST.into() };
         self.key_admitted(node, key, leaf, now)?.ok_or_else(not_newest)
+    }
+
+    /// Whether this is a key in the record of the node, or the one that this member uses now.
+    pub fn knows_key(&self, node: NodeId, key: &KeyDigest) -> bool {
+        let own =
+            self.current().credentials.chain.first().and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
+        own == Some(*key)
+            || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
     }
 
     /// Whether a newer certificate of the node is in use.

@@ -62,6 +62,8 @@ struct PeerKeys {
     roots: Arc<RootCertStore>,
     server: CertifiedKey,
     client: CertifiedKey,
+    /// Whether the certificate of a listening member must name the host at which it was reached.
+    checks_host: bool,
 }
 
 /// Creates and checks the proofs of peers. Without certificates, it accepts anyone.
@@ -95,7 +97,14 @@ impl PeerProver {
             roots: root_store(&roots)?,
             server: settings.server.read()?,
             client: settings.client.read()?,
+            checks_host: true,
         })))
+    }
+
+    /// Accepts a listening member whatever host its certificate names, for one of which only an address is known.
+    #[must_use]
+    pub fn with_any_host(self) -> Self {
+        Self(self.0.map(|keys| PeerKeys { checks_host: false, ..keys }))
     }
 
     /// Whether `proof` is from a connecting node without a token. It may be invalid.
@@ -139,7 +148,7 @@ impl PeerKeys {
         let names_host = |host: &str| {
             ServerName::try_from(host).is_ok_and(|name| cert.verify_is_valid_for_subject_name(&name).is_ok())
         };
-        if let Some(host) = host.filter(|host| !names_host(host)) {
+        if let Some(host) = host.filter(|host| self.checks_host && !names_host(host)) {
             return Err(format!("does not name the host {host}"));
         }
         let PeerCertificates { allowed_names, allowed_hosts, .. } = &self.settings;

@@ -315,7 +315,7 @@ struct RejectionWarning {
 
 impl RejectionWarning {
     fn note(&mut self, peer: NodeId, error: &Error) {
-        if !matches!(error, Error::Rejected(Rejection::CertificateRejected { .. })) {
+        if !matches!(error, Error::Rejected(why) if why.needs_new_credentials()) {
             self.since = None;
             return;
         }

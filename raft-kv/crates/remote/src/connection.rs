@@ -278,7 +278,7 @@ impl RemoteConnection {
     fn should_retry(&self, error: &Error, since: &mut Option<Instant>) -> bool {
         match error {
             Error::NotDone(_) => true,
-            Error::Rejected(Rejection::CertificateRejected { .. }) if self.renewer.lock().is_some() => {
+            Error::Rejected(why) if why.needs_new_credentials() && self.renewer.lock().is_some() => {
                 since.get_or_insert_with(Instant::now).elapsed() < RENEWAL_TIMEOUT
             }
             _ => false,

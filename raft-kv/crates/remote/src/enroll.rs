@@ -64,7 +64,7 @@ pub async fn enroll_unlocked(
 /// from a lost response.
 ///
 /// # Errors
-/// [`Rejection::InvalidJoinToken`]; [`Rejection::CertificateRejected`] for a node that was removed,
+/// [`Rejection::InvalidJoinToken`]; [`Rejection::NodeRemoved`]; [`Rejection::CertificateRejected`] for a node that is unknown,
 /// has a newer certificate, or was excluded by a CA rotation and not readmitted;
 /// [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
 /// [`Error::Unknown`] the cluster may have recorded a key that is lost.

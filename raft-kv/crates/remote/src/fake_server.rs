@@ -10,8 +10,8 @@ use raft_kv_types::codec::Wire;
 pub enum Server {
     /// It proves to every client that it knows this secret, without checking the client's proof.
     Member(JoinSecret),
-    /// It waits for its cluster.
-    Waiting,
+    /// It waits for the cluster of this secret.
+    Waiting(JoinSecret),
     /// A man in the middle, which forwards all messages to this member and back.
     Middle(String),
 }
@@ -31,8 +31,9 @@ pub fn serve(server: Server) -> String {
                         let response = Response::FoundCluster { proof };
                         ServiceResult::Ok((Header::default(), response)).to_bytes()
                     }
-                    Server::Waiting => {
-                        let response = Response::NoCluster { same_endpoints: true };
+                    Server::Waiting(secret) => {
+                        let proof = secret.prove(TokenClaim::Member, &connection.session_id());
+                        let response = Response::NoCluster { proof, same_endpoints: true };
                         ServiceResult::Ok((Header::default(), response)).to_bytes()
                     }
                     Server::Middle(member) => {

@@ -21,7 +21,7 @@ use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
 /// to date.
 const TIMEOUT: Duration = DEFAULT_REQUEST_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// What the server at an endpoint has said.
+/// What the server at an endpoint has said, with a proof that it knows the secret.
 #[derive(Debug)]
 pub enum FoundServer {
     /// Its cluster knows the token. Requests can be sent on this connection to it.
@@ -57,8 +57,8 @@ pub async fn find_cluster(
     endpoint: &str,
     new_member: Option<Announcement<'_>>,
 ) -> Result<FoundServer, Error> {
+    let connection = MemberConnection::unverified(endpoint).await?;
     let asked = async {
-        let connection = MemberConnection::unverified(endpoint).await?;
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
         let new_member = new_member.map(|Announcement { endpoints, position, can_create }| WaitingMember {
@@ -67,7 +67,7 @@ pub async fn find_cluster(
             can_create,
         });
         let request = Request::FindCluster { proof, new_member };
-        let (_, response) = decode_response(connection.call(request.to_bytes()).await?).map_err(printable)?;
+        let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;
         let verify = |proof| {
             secret
                 .verify_member(endpoint, &session, &proof)
@@ -78,20 +78,26 @@ pub async fn find_cluster(
             Response::Converting { proof, directory } => {
                 verify(proof).map(|()| FoundServer::Converting(directory))
             }
-            Response::NoCluster { same_endpoints } => Ok(FoundServer::Waiting { same_endpoints }),
+            Response::NoCluster { proof, same_endpoints } => {
+                verify(proof).map(|()| FoundServer::Waiting { same_endpoints })
+            }
             other => Err(unexpected(&other)),
         }
     };
     let no_response = |_| Err(Error::NotDone(NotDone::Unreachable("there is no response".into())));
-    tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response)
+    tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response).map_err(untrusted)
 }
 
-/// The error of a server that is not trusted yet. Its text must not forge a line of the log.
-fn printable(error: Error) -> Error {
-    match error.to_string() {
-        text if text.contains(char::is_control) => Error::NotDone(NotDone::Unreachable(one_line(&text))),
-        _ => error,
+/// The error of a server that is not trusted yet. It can only claim not to know the token, and its text must not
+/// forge a line of the log.
+fn untrusted(error: Error) -> Error {
+    let text = error.to_string();
+    let is_expected =
+        matches!(error, Error::NotDone(_) | Error::Rejected(Rejection::InvalidJoinToken { .. }));
+    if is_expected && !text.contains(char::is_control) {
+        return error;
     }
+    Error::NotDone(NotDone::Unreachable(one_line(&text)))
 }
 
 /// Connects to a member at one of `endpoints` that belongs to the cluster of `token`. The secret of

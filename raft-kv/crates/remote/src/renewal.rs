@@ -255,7 +255,7 @@ impl ClientRenewer {
             if is_worker { managers::with_resolved(remote.endpoints()).await } else { Vec::new() };
         let asked = Request::Trust(CaRequest::Watch { endpoints });
         let opened = match remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await {
-            Err(Error::Rejected(Rejection::CertificateRejected { .. })) if is_worker => {
+            Err(Error::Rejected(why)) if is_worker && why.needs_new_credentials() => {
                 return self.rejoin(&remote).await;
             }
             opened => opened?,

@@ -35,15 +35,7 @@ pub struct RenewalStatus {
     pub managers: Vec<ManagerAddress>,
 }
 
-/// Why a worker gets no certificate until an operator acts.
-pub const EXCLUDED_WORKER: &str = "this worker is excluded; run `raft-kv node readmit --workers` on a member";
-
 impl RenewalStatus {
-    /// Whether this worker has missed the rotation after a theft. It goes on once an operator has readmitted it.
-    pub fn awaits_readmission(&self) -> bool {
-        matches!(&self.failed, Some((Error::Rejected(Rejection::CertificateRejected { why }), _)) if why == EXCLUDED_WORKER)
-    }
-
     /// The status of `credentials` after this number of renewals.
     pub(crate) fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_store::check_room;
-use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::error::{Error, MemberField, NotDone, Rejection};
 use raft_kv_types::{ConfChange, Index, Member, MemberRecord, MemberRole, NodeId};
 
 use crate::mutation;
@@ -63,14 +63,14 @@ fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> 
         let owner = member.record.id;
         if member.record.name == record.name && !record.is_announced() {
             return Err(Rejection::MemberConflict {
-                field: "name".into(),
+                field: MemberField::Name,
                 value: record.name.clone(),
                 owner,
             });
         }
         if member.record.addr == record.addr {
             return Err(Rejection::MemberConflict {
-                field: "address".into(),
+                field: MemberField::Address,
                 value: record.addr.clone(),
                 owner,
             });

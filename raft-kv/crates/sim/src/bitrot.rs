@@ -249,7 +249,7 @@ mod tests {
         let store = store();
         damage_some(&store);
         assert_eq!(get(&store, b"c"), Ok(None));
-        assert!(get(&store, b"a").unwrap_err().is_damage());
+        assert!(get(&store, b"a").unwrap_err().is_damage);
         assert!(get(&store, b"c").is_err() && store.flush().is_err(), "every later read fails");
         store.bitrot.restart();
         assert!(store.scrub().is_err() && store.bitrot.failure().is_some());

@@ -116,11 +116,11 @@ impl Cluster {
             Err(why) => {
                 let why = why.with_version_errors();
                 self.hosts[host].bitrot.restart();
-                let damaged = matches!(&why, StopReason::Storage(failed) if failed.is_damage());
+                let damaged = matches!(&why, StopReason::Storage(failed) if failed.is_damage);
                 self.counts.damaged_starts += u64::from(damaged);
                 self.trace.line(self.scheduler.now(), || format!("m{host} cannot start: {why:?}"));
                 // A full or failing disk still has its data. A damaged one has lost it.
-                let lost = !matches!(&why, StopReason::Storage(failed) | StopReason::TooOld(failed) if !failed.is_damage());
+                let lost = !matches!(&why, StopReason::Storage(failed) | StopReason::TooOld(failed) if !failed.is_damage);
                 if lost {
                     self.lose(host);
                 }
@@ -178,7 +178,7 @@ impl Cluster {
         self.hosts[host].detected_damage = self.hosts[host]
             .detected_damage
             .take()
-            .or(Some(failed.clone()).filter(|it| it.is_damage() && !off));
+            .or(Some(failed.clone()).filter(|it| it.is_damage && !off));
         self.end(
             host,
             off,

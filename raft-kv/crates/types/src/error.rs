@@ -44,6 +44,7 @@ impl Error {
     /// make it safe to repeat a write: see [`Error::Unknown`].
     pub fn is_transient(&self) -> bool {
         match self {
+            Self::Rejected(Rejection::HandshakeFailed { .. }) => true,
             Self::Rejected(_) | Self::Unknown(Unknown::UnreadableResponse) => false,
             Self::NotDone(_) | Self::Unknown(_) | Self::Stopped(_) => true,
         }
@@ -360,8 +361,8 @@ pub enum Rejection {
         first"
     )]
     MemberConflict {
-        /// `name` or `address`.
-        field: String,
+        /// Which of the two it is.
+        field: MemberField,
         /// The given name or address.
         value: String,
         /// The member that uses it.
@@ -401,6 +402,31 @@ pub enum Rejection {
         /// Why, and what to do.
         why: String,
     },
+    /// No trusted connection came about, and no verified manager has said why. The certificate of either side may be
+    /// wrong, but anyone at the server's address can cause this error. A program that runs for long tries again.
+    #[error("certificate rejected: {why}")]
+    HandshakeFailed {
+        /// Why, and what to do.
+        why: String,
+    },
+    /// The node was removed from the cluster. No new certificate helps.
+    #[error(
+        "certificate rejected: this node was removed from the cluster; it must join again, a member with an empty \
+        data directory"
+    )]
+    NodeRemoved,
+    /// The worker has missed the rotation after a theft. It gets no certificate until an operator readmits it.
+    #[error(
+        "certificate rejected: this worker is excluded; run `raft-kv node readmit --workers` on a member"
+    )]
+    WorkerExcluded,
+    /// The backup key is older than a theft.
+    #[error(
+        "invalid backup key: it is from before `ca rotate --stolen` or a restore without the old secrets, or from a \
+        machine with a wrong clock, so a thief may have it; create another one with `raft-kv backup key FILE`, and \
+        start a new archive or a full backup with that"
+    )]
+    BackupKeyOutdated,
     /// The role of the caller's certificate does not allow this request.
     #[error(
         "a {role} certificate does not allow this request; use the certificate of a member: run the \
@@ -611,8 +637,28 @@ wire_enum!(Rejection {
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
     54 => FenceClosed { held }, 55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
-    58 => LimitExceeded { tenant, what, limit }, 59 => TooManyFences { max },
+    58 => LimitExceeded { tenant, what, limit }, 59 => TooManyFences { max }, 60 => HandshakeFailed { why },
+    61 => NodeRemoved, 62 => WorkerExcluded, 63 => BackupKeyOutdated,
 });
+
+/// What no two members can have in common.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberField {
+    /// The address for other members.
+    Address,
+    /// The name.
+    Name,
+}
+wire_enum!(MemberField { 1 => Address, 2 => Name });
+
+impl std::fmt::Display for MemberField {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Name => "name",
+            Self::Address => "address",
+        })
+    }
+}
 
 /// The message for an active alarm.
 fn alarmed(kind: AlarmKind) -> String {
@@ -655,13 +701,16 @@ impl Rejection {
             | Self::AlarmActive { .. }
             | Self::QuotaExceeded { .. }
             | Self::InsufficientDiskSpace { .. }
+            | Self::NodeRemoved
+            | Self::WorkerExcluded
+            | Self::BackupKeyOutdated
             | Self::SessionReplaced
             | Self::TooManySessions
             | Self::TooManyFences { .. }
             | Self::ResponseTooLarge { .. } => self,
             Self::LimitExceeded { .. } => Self::invalid("request", "it would exceed a limit of the cluster"),
             Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },
-            Self::CertificateRejected { .. } => Self::CertificateRejected {
+            Self::CertificateRejected { .. } | Self::HandshakeFailed { .. } => Self::CertificateRejected {
                 why: "it is no longer trusted, or none could be issued; try again later, and if that does \
                     not help, let this node join again"
                     .into(),
@@ -688,6 +737,11 @@ impl Rejection {
             | Self::MemberRequired { .. }
             | Self::InvalidMemberChange { .. } => Self::NotAllowed { role: "worker".into() },
         }
+    }
+
+    /// Whether a newer certificate, or newer roots, may help.
+    pub fn needs_new_credentials(&self) -> bool {
+        matches!(self, Self::CertificateRejected { .. } | Self::HandshakeFailed { .. })
     }
 
     /// Creates a [`Rejection::Invalid`] for `field` with the reason `why`.
@@ -818,8 +872,10 @@ pub struct StorageFailure {
     pub why: String,
     /// What to do.
     pub next: String,
+    /// Whether the [data is damaged](Self::damaged), in contrast to a failing disk.
+    pub is_damage: bool,
 }
-wire_struct!(StorageFailure { file, why, next });
+wire_struct!(StorageFailure { file, why, next, is_damage });
 
 impl StorageFailure {
     /// Creates an error for an I/O error on `file` during `action`.
@@ -841,22 +897,17 @@ impl StorageFailure {
                 let it join again"
             }
         };
-        Self { file: file.into(), why: format!("{action} failed: {error}"), next: next.into() }
+        Self {
+            file: file.into(),
+            why: format!("{action} failed: {error}"),
+            next: next.into(),
+            is_damage: false,
+        }
     }
 
     /// Creates an error for a `file` whose content is damaged.
     pub fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { file: file.into(), why: why.into(), next: DAMAGED.into() }
-    }
-
-    /// Whether the [data is damaged](Self::damaged), in contrast to a failing disk.
-    pub fn is_damage(&self) -> bool {
-        self.next == DAMAGED
-    }
-
-    /// Whether `text` is the message of an error about damaged data.
-    pub fn is_damage_message(text: &str) -> bool {
-        text.ends_with(DAMAGED)
+        Self { file: file.into(), why: why.into(), next: DAMAGED.into(), is_damage: true }
     }
 }
 

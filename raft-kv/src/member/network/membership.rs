@@ -70,11 +70,10 @@ pub(crate) async fn detect_removal(
     }
 }
 
-/// Whether the member at `addr`, which must have the ID `id` if given, reports that this one was
+/// Whether a verified manager at `addr`, which must have the ID `id` if given, reports that this one was
 /// removed.
 async fn reports_removal(endpoint: &Endpoint, addr: &str, id: Option<NodeId>) -> bool {
-    let Err(Error::Rejected(rejection)) = endpoint.connect_to(addr, id).await else { return false };
-    let removed = rejection.to_string().contains("removed");
+    let removed = matches!(endpoint.connect_to(addr, id).await, Err(Error::Rejected(Rejection::NodeRemoved)));
     if removed && id.is_none() {
         tracing::error!(
             %addr,

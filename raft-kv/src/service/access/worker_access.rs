@@ -123,11 +123,16 @@ mod tests {
         let rejections = [
             Rejection::InvalidJoinToken { why: text() },
             Rejection::CertificateRejected { why: text() },
+            Rejection::HandshakeFailed { why: text() },
             Rejection::NotAllowed { role: text() },
             Rejection::Invalid { field: text(), why: text() },
             Rejection::Malformed { what: text() },
             Rejection::MemberNotFound { id },
-            Rejection::MemberConflict { field: text(), value: text(), owner: id },
+            Rejection::MemberConflict {
+                field: raft_kv_types::error::MemberField::Name,
+                value: text(),
+                owner: id,
+            },
             Rejection::MemberRequired { id, why: text() },
             Rejection::InvalidMemberChange { id, why: text() },
             Rejection::TooManyOps { list: text(), len: 1, max: 1 },

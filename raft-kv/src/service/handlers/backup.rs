@@ -32,8 +32,6 @@ const AHEAD: usize = 4;
 
 /// By how many milliseconds the clock of the machine that has created a backup key may be ahead.
 const CLOCK_LEAD: i64 = 60_000;
-/// What is invalid if a backup key is older than a theft.
-pub(crate) const OUTDATED_KEY: &str = "backup key";
 
 /// The blocks of a backup.
 pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
@@ -72,10 +70,7 @@ impl Service {
         if (purged..now_millis() + CLOCK_LEAD).contains(&created) {
             return Ok(());
         }
-        let why = "it is from before `ca rotate --stolen` or a restore without the old secrets, or from a machine with a \
-                   wrong clock, so a thief may have it; create another one with `raft-kv backup key FILE`, \
-                   and start a new archive or a full backup with that";
-        Err(Rejection::invalid(OUTDATED_KEY, why).into())
+        Err(Rejection::BackupKeyOutdated.into())
     }
 
     /// Serves a [`Request::ArchivedRecords`].

@@ -228,7 +228,7 @@ pub(crate) async fn open_parts(
 ) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
     match open_disk(dir, &node, tuning) {
         Ok(parts) => Ok((parts, node, keystore)),
-        Err(StartError::Storage(damage)) if damage.is_damage() => {
+        Err(StartError::Storage(damage)) if damage.is_damage => {
             damage::log_damage(dir, &damage);
             if let Some(token) = token
                 && token.is_needed(&credentials).await

@@ -189,14 +189,13 @@ impl FormingMembers {
         verified
             .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?
             .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))?;
+
+        let proof = prover.prove(TokenClaim::Member, session);
         if let Some(directory) = self.formation.converting.lock().clone() {
-            return Ok(Response::Converting {
-                proof: prover.prove(TokenClaim::Member, session),
-                directory: directory.into(),
-            });
+            return Ok(Response::Converting { proof, directory: directory.into() });
         }
         let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
-            return Ok(Response::NoCluster { same_endpoints: true });
+            return Ok(Response::NoCluster { proof, same_endpoints: true });
         };
         let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
         if same_endpoints {
@@ -204,7 +203,7 @@ impl FormingMembers {
         } else {
             self.report_other_list(from);
         }
-        Ok(Response::NoCluster { same_endpoints })
+        Ok(Response::NoCluster { proof, same_endpoints })
     }
 
     fn report_other_list(&self, from: IpAddr) {

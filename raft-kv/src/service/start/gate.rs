@@ -6,7 +6,8 @@
 //!    one cluster. A recovery is exempt, because its purpose is to do without them.
 //! 2. A member that waits for them stops if one earlier in the list has another cluster.
 //! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its address. That cluster
-//!    still counts on it. Anyone can make such calls, so this holds only in its first minute, and not after a theft.
+//!    still counts on it. This holds only in its first minute, and not after a theft, because `rivals.rs` can't
+//!    verify every caller.
 //!
 //! Rule 3 does not find members that are down or cut off. Only `Config::no_create` covers those.
 
@@ -17,17 +18,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{ClusterToken, Keyring, MemberToken};
+use raft_kv_net::pki::{Keyring, MemberToken};
 use raft_kv_net::{Endpoint, write_private};
-use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::form_cluster::PAUSE;
+use super::rivals::Rivals;
 use super::wait_log::WaitLog;
 use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
-use crate::member::config::Tuning;
+use crate::member::config::{Peers, Tuning};
 use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, MEMBERS_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::files::remove_file;
@@ -51,8 +52,7 @@ pub(crate) struct MemberList {
 /// The rules for one start of a member.
 pub(crate) struct Gate {
     list: MemberList,
-    /// The cluster token, or one that no cluster knows.
-    token: ClusterToken,
+    rivals: Arc<Rivals>,
     /// Whether rule 3 holds.
     heeds_callers: bool,
 }
@@ -64,22 +64,30 @@ impl Gate {
         node: &NodeConfig,
         keyring: &Keyring,
         token: Option<&str>,
+        peers: Option<&Peers>,
         list: MemberList,
         Tuning { list_option, .. }: &Tuning,
     ) -> Result<Self, StartError> {
         if let Ok(why) = fs::read_to_string(folder.join(SECOND_CLUSTER_FILE)) {
             return Err(StartError::data_dir(folder, why));
         }
-        let mut gate = Self { list, token: ClusterToken::generate(), heeds_callers: false };
-        if !state.view(is_alone)? {
+        let mut gate = Self { list, rivals: Arc::default(), heeds_callers: false };
+        let token = token.map(str::parse::<MemberToken>);
+        let valid_token = token.clone().and_then(Result::ok);
+        let is_alone = state.view(is_alone)?;
+        let is_forming = state.view(read::holds_state)? && state.view(read::forming)?.is_some();
+        // A member of an established cluster needs no peer certificate any more.
+        if is_forming || log.is_first_run() || folder.join(FIRST_MINUTE_FILE).exists() {
+            gate.rivals = Arc::new(Rivals::new(valid_token.as_ref(), peers)?);
+        }
+        if !is_alone {
             remove_file(&folder.join(FIRST_MINUTE_FILE))?;
             return Ok(gate);
         }
         let others = gate.list.others.len();
-        let token = token.map(str::parse::<MemberToken>);
-        if state.view(read::forming)?.is_some() && state.view(read::epoch)? > 1 {
+        if is_forming && state.view(read::epoch)? > 1 {
             // A restore knows neither the token nor the list.
-            match token.clone().transpose()? {
+            match token.transpose()? {
                 Some(MemberToken::Cluster(token)) if !node.distrusts_token => {
                     raft_kv_store::add_token(state, cluster_token_record(&token, keyring))?;
                 }
@@ -92,17 +100,13 @@ impl Gate {
             }
             raft_kv_store::await_members(state, voters_of_restored_cluster(others, list_option) as u64)?;
         }
-        let token = token.and_then(Result::ok);
-        if others > 0 && state.view(|view| is_started_too_early(view, keyring, token.as_ref()))? {
+        if others > 0 && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))? {
             let error = started_too_early(folder, list_option);
             // Without a token, nothing proves that the others belong to another cluster.
-            if token.is_some() {
+            if valid_token.is_some() {
                 return Err(error);
             }
             tracing::warn!("{error}");
-        }
-        if let Some(MemberToken::Cluster(token)) = token {
-            gate.token = token;
         }
         let follows_theft = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
         if !follows_theft && state.view(read::forming)?.is_none() {
@@ -117,8 +121,12 @@ impl Gate {
     /// Waits until the running member may serve.
     pub(crate) async fn pass(self, node: &mut Node) -> Result<(), StartError> {
         if self.heeds_callers && !mutation!(IgnoreCallers) {
-            let watch =
-                watch_callers(node.service.member.clone(), node.endpoint.clone(), node.data_dir().into());
+            let watch = watch_callers(
+                self.rivals.clone(),
+                node.service.member.clone(),
+                node.endpoint.clone(),
+                node.data_dir().into(),
+            );
             let file = node.data_dir().join(FIRST_MINUTE_FILE);
             node.tasks.once("second-cluster", async move {
                 _ = tokio::time::timeout(FIRST_MINUTE, watch).await;
@@ -139,7 +147,7 @@ impl Gate {
     async fn find_rival(&self, node: &Node) -> StartError {
         let mut unknown: Vec<_> = self.list.others.iter().enumerate().collect();
         loop {
-            let asked = unknown.iter().map(|(_, addr)| is_other_cluster(&node.endpoint, addr, &self.token));
+            let asked = unknown.iter().map(|(_, addr)| self.rivals.has_begun_at(&node.endpoint, addr));
             let answers = join_all(asked).await;
             for ((position, addr), is_other) in std::mem::take(&mut unknown).into_iter().zip(answers) {
                 let why = |advice: &str| {
@@ -190,13 +198,17 @@ fn started_too_early(data_dir: &Path, list_option: &str) -> StartError {
 }
 
 /// Rule 3.
-async fn watch_callers(member: Arc<MemberContext>, endpoint: Endpoint, data_dir: PathBuf) {
+async fn watch_callers(
+    rivals: Arc<Rivals>,
+    member: Arc<MemberContext>,
+    endpoint: Endpoint,
+    data_dir: PathBuf,
+) {
     // A restore or a recovery replaces a cluster, of which a minority may be left.
     let needs_quorum = member.read(read::epoch) != Ok(1);
-    let unknown = ClusterToken::generate();
     let is_rival = async |addr: String| match needs_quorum {
-        true => is_other_cluster(&endpoint, &addr, &unknown).await.then_some(addr),
-        false => is_stranger(&endpoint, &addr).await.then_some(addr),
+        true => rivals.has_quorum_at(&endpoint, &addr).await.then_some(addr),
+        false => rivals.is_at(&endpoint, &addr).await.then_some(addr),
     };
     loop {
         let callers = endpoint.peer_callers();
@@ -230,22 +242,6 @@ fn called_by(addr: &str) -> String {
          return to that cluster, remove this member there and add it again. Then start it with an empty data \
          directory and the list of all members"
     )
-}
-
-/// Whether a server at `addr` responds, and is no member of this cluster.
-async fn is_stranger(endpoint: &Endpoint, addr: &str) -> bool {
-    matches!(endpoint.connect_to(addr, None).await, Err(Error::Rejected(_)))
-}
-
-/// Whether the server at `addr` belongs to another cluster, which knows the token or has a quorum.
-async fn is_other_cluster(endpoint: &Endpoint, addr: &str, token: &ClusterToken) -> bool {
-    // It may join in between.
-    is_stranger(endpoint, addr).await
-        && matches!(
-            find_cluster(&token.secret(), addr, None).await,
-            Ok(FoundServer::Member(_)) | Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))
-        )
-        && is_stranger(endpoint, addr).await
 }
 
 /// A majority of a list with this many `others`.

@@ -8,5 +8,6 @@ pub(crate) mod forming_listener;
 pub(crate) mod from_etcd;
 pub(super) mod gate;
 pub(super) mod restored_member;
+mod rivals;
 pub(crate) mod start_node;
 pub(crate) mod wait_log;

@@ -226,7 +226,8 @@ impl Node {
         voters: usize,
     ) -> Result<Self, StartError> {
         let (node_config, keystore) = new.create_cluster(token, voters).await?;
-        Self::run(Startup::of_new_member(new, None), node_config, keystore).await
+        let readmission = token.map(|token| Readmission::new(token.to_string()));
+        Self::run(Startup::of_new_member(new, readmission), node_config, keystore).await
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -325,7 +326,7 @@ impl Node {
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
         let text = token.as_ref().map(|token| &*token.text.0);
-        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, list, &tuning)?;
+        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, admitted.as_ref(), list, &tuning)?;
         // Load them again: a rejoin under a new id has replaced them.
         let credentials =
             renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;
@@ -359,6 +360,7 @@ impl Node {
             client_url: client_endpoint.url(),
             announced: AtomicBool::new(node.is_announced()),
             formed: AtomicBool::default(),
+            has_lost_cluster: AtomicBool::default(),
             others: Arc::downgrade(&transport.others),
             trust,
             rejoining: Mutex::default(),

@@ -13,7 +13,7 @@ use raft_kv::certificates::{
 };
 use raft_kv::tls::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Client, Credentials, Error, Role};
+use raft_kv::{Client, Credentials, Error, Rejection, Role};
 
 use crate::args::{CertArgs, CertCommand, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;
@@ -118,10 +118,10 @@ async fn renew(
         let now = renewals.borrow_and_update().clone();
         match &now.failed {
             None => output.print(|| &now, || renewals_text(&now))?,
+            // The first waits for an operator. The second can be the work of a stranger.
+            Some((Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }), _)) => {}
             // The member that rejected the renewal may not have applied a recent change yet.
-            Some((error @ Error::Rejected(_), times))
-                if *times >= MAX_REJECTIONS && !now.awaits_readmission() =>
-            {
+            Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
                 return Err(error.clone().into());
             }
             Some((error @ Error::Stopped(_), _)) => return Err(error.clone().into()),

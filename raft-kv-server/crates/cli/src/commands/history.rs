@@ -284,11 +284,11 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
     };
     let mut text = format!("{indent}{sign} {}", escape(&change.key));
     let parts = parts_of(change);
-    for Part { place, old, new } in parts.iter().take(MAX_PARTS) {
+    for Part { place, is_line, old, new } in parts.iter().take(MAX_PARTS) {
         text += &match (place.as_str(), old, new) {
             ("", Some(old), Some(new)) => format!("\t{old} -> {new}"),
             ("", Some(only), None) | ("", None, Some(only)) => format!("\t{only}"),
-            _ if place.starts_with("line ") => {
+            _ if *is_line => {
                 let line = |(sign, line): (char, &Option<String>)| {
                     Some(format!("\n{indent}    {place:9} {sign} {}", line.as_ref()?))
                 };

@@ -3,7 +3,7 @@
 //! run on its machine, without a token.
 
 use raft_kv::certificates::CLUSTER_TOKEN_ID;
-use raft_kv::cluster::{Member, MemberRecord, MemberRole, Placements};
+use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole, Placements};
 use raft_kv::config::{check_addr, check_name};
 use raft_kv::monitoring::Info;
 use raft_kv::quota::check_room;
@@ -139,16 +139,13 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
     check_name(name)?;
     check_addr(addr)?;
     for Member { record, .. } in members {
-        let taken = |field: &str, value: &str| Rejection::MemberConflict {
-            field: field.into(),
-            value: value.into(),
-            owner: record.id,
-        };
+        let taken =
+            |field, value: &str| Rejection::MemberConflict { field, value: value.into(), owner: record.id };
         if record.name == name {
-            return Err(taken("name", name));
+            return Err(taken(MemberField::Name, name));
         }
         if record.addr == addr {
-            return Err(taken("address", addr));
+            return Err(taken(MemberField::Address, addr));
         }
     }
     check_room(members, false)

@@ -55,7 +55,7 @@ pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Marku
 pub fn parts(change: &KeyChange) -> Markup {
     let parts = parts_of(change);
     html! {
-        @for Part { place, old, new } in parts.iter().take(MAX_PARTS) {
+        @for Part { place, old, new, .. } in parts.iter().take(MAX_PARTS) {
             .part {
                 @if !place.is_empty() { code { (text(place)) } }
                 @if let Some(old) = old { del { (text(old)) } }

@@ -28,6 +28,8 @@ const LINE_DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct Part {
     /// The path of a field as in jq, or the number of a line. Empty for the whole value.
     pub place: String,
+    /// Whether it is a line of a text.
+    pub is_line: bool,
     /// `None` if the part was added.
     pub old: Option<String>,
     /// `None` if the part was removed.
@@ -41,7 +43,7 @@ impl Part {
         let common = old.as_ref().zip(new.as_ref()).map_or(0, common);
         let start = if common + CONTEXT_CHARS > MAX_CHARS { common - CONTEXT_CHARS } else { 0 };
         let [old, new] = [old, new].map(|text| text.map(|text| shorten(&text, start)));
-        Self { place, old, new }
+        Self { place, is_line: false, old, new }
     }
 }
 
@@ -88,7 +90,7 @@ pub fn parts_of(change: &KeyChange) -> Vec<Part> {
         change.old.as_ref().zip(change.new.as_ref()).filter(|(old, new)| old.lease != new.lease)
     {
         let [old, new] = [old.lease, new.lease].map(|id| (id != 0).then(|| lease_text(id)));
-        parts.push(Part { place: "lease".into(), old, new });
+        parts.push(Part { place: "lease".into(), is_line: false, old, new });
     }
     parts
 }
@@ -153,11 +155,9 @@ fn add_lines(old: &str, new: &str, parts: &mut Vec<Part>) {
         for offset in (0..removed.len().max(added.len())).take((MAX_PARTS + 1).saturating_sub(parts.len())) {
             let line = |lines: &[&str]| lines.get(offset).map(|line| escape(line.as_bytes()));
             let number = 1 + offset + if offset < added.len() { added.start } else { removed.start };
-            parts.push(Part::new(
-                format!("line {number}"),
-                line(&old[removed.clone()]),
-                line(&new[added.clone()]),
-            ));
+            let part =
+                Part::new(format!("line {number}"), line(&old[removed.clone()]), line(&new[added.clone()]));
+            parts.push(Part { is_line: true, ..part });
         }
     }
 }

@@ -87,7 +87,7 @@ responses! {
     /// [`TokenClaim::Member`](raft_kv_net::pki::TokenClaim::Member).
     24 => FoundCluster { proof: Bytes },
     /// The responding member has no cluster either, but the same token.
-    25 => NoCluster { same_endpoints: bool },
+    25 => NoCluster { proof: Bytes, same_endpoints: bool },
     26 => Alerts(alerts: Vec<Alert>),
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),

@@ -31,7 +31,7 @@ pub enum TokenClaim<'a> {
     Node,
     /// It is the connecting node, and was started with these endpoints.
     Endpoints(&'a [String]),
-    /// It is the listening member, and its cluster knows the secret.
+    /// It is the listening member.
     Member,
 }
 

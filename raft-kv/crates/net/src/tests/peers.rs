@@ -99,8 +99,8 @@ fn a_frame_over_the_limit_closes_the_connection() {
             rogue.dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2))).await.unwrap();
         let mut stream = connection.quic.open_uni().await.unwrap();
         stream.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
-        let closed = connection.quic.closed().await;
-        let rejection = crate::dial::rejection_in(&closed).unwrap().to_string();
+        connection.quic.closed().await;
+        let rejection = crate::refusal::refusal_of(&connection.quic).unwrap().to_string();
         assert!(rejection.contains("the limit is"), "{rejection}");
         one.net.send(NodeId(2), append("others go on"));
         assert_eq!(&two.frame().await.1[..], b"others go on");

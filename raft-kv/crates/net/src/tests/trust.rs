@@ -1,6 +1,7 @@
 //! Certificate checks for each purpose, with all kinds of invalid certificates.
 
-use raft_kv_types::error::NotDone;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeStanding, RootDigest};
 
 use super::*;
@@ -139,6 +140,52 @@ fn a_removed_node_is_rejected_and_its_connections_can_be_closed() {
         refused(gone.call("x".into()).await, "removed");
         refused(dial_client(&server, &credentials).await, "was removed");
         stays.call("x".into()).await.unwrap();
+    });
+}
+
+#[test]
+fn only_a_trusted_manager_can_report_a_removal() {
+    run(async {
+        let ours = TestCa::new(CLUSTER);
+        let member = ours.manager(1);
+        member.live().set_standing(only_removed(3));
+
+        for (server, is_believed) in [
+            (ours.node(2, Role::Manager), true),
+            (ours.node(3, Role::Manager), false),
+            (ours.node(4, Role::Witness), false),
+            (TestCa::new(CLUSTER).node(2, Role::Manager), false),
+        ] {
+            let server = serve_echo(bind(server, 0));
+            server.live().set_standing(only_removed(1));
+            match member.connect_to(&addr(&server), None).await.unwrap_err() {
+                Error::Rejected(Rejection::NodeRemoved) if is_believed => {}
+                Error::Rejected(Rejection::HandshakeFailed { .. }) if !is_believed => {}
+                other => panic!("{:?}: {other:?}", server.live().identity()),
+            }
+        }
+    });
+}
+
+/// A stranger can relay a handshake to a manager, and then close the connection without the keys of its session.
+#[test]
+fn a_reason_without_the_tag_of_the_session_is_ignored() {
+    run(async {
+        let ours = TestCa::new(CLUSTER);
+        let config = crate::tls::server_config(LiveTrust::new(ours.node(2, Role::Manager)).unwrap());
+        let server = quinn::Endpoint::server(config, ([127, 0, 0, 1], 0).into()).unwrap();
+        let server_addr = server.local_addr().unwrap().to_string();
+        let member = ours.manager(1);
+
+        for forged_tag in [&[][..], &[0; 16]] {
+            let close = async {
+                let connection = server.accept().await.unwrap().await.unwrap();
+                let reason = [forged_tag, &Rejection::NodeRemoved.to_bytes()].concat();
+                connection.close(crate::refusal::CLOSE_REFUSED.into(), &reason);
+            };
+            let (connected, ()) = tokio::join!(member.connect_to(&server_addr, None), close);
+            assert!(matches!(connected, Err(Error::NotDone(_))), "{connected:?}");
+        }
     });
 }
 

@@ -189,7 +189,7 @@ fn an_unreadable_file_is_not_reported_as_damaged() {
     let check = |errno: rustix::io::Errno, severity: Severity| {
         let problem = Problem::unreadable(Path::new("x.sst"), &errno.into());
         assert_eq!(problem.severity, severity, "{errno}");
-        assert_eq!(StorageFailure::from(problem).is_damage(), severity == Severity::Damage, "{errno}");
+        assert_eq!(StorageFailure::from(problem).is_damage, severity == Severity::Damage, "{errno}");
     };
     check(rustix::io::Errno::MFILE, Severity::Unseen);
     check(rustix::io::Errno::ACCESS, Severity::Unseen);

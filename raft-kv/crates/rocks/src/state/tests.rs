@@ -283,7 +283,7 @@ fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
     let state = open(dir.path());
     let read = || state.view(|read| read.get(Table::Live, b"a"));
     let first = read();
-    assert_eq!(first.is_err(), state.failure().is_some_and(|failure| failure.is_damage()));
+    assert_eq!(first.is_err(), state.failure().is_some_and(|failure| failure.is_damage));
     // The second read also fails, even if it does not touch the damage itself.
     first.and_then(|_| read())
 }
@@ -301,7 +301,7 @@ fn nothing_is_read_from_a_failed_state() {
     write(&state, vec![put(Table::Live, "a", "1")]);
     state.mark_failed(StorageFailure::damaged("a table", "it has rotted"));
     let read = || state.view(|read| read.get(Table::Live, b"a"));
-    assert!(read().unwrap_err().is_damage());
+    assert!(read().unwrap_err().is_damage);
     assert!(state.view(|read| read.scan(Table::Live, b"", None).next().unwrap()).is_err());
     assert!(state.write(StateBatch { writes: vec![put(Table::Live, "b", "1")] }).is_err());
     assert!(mutation::with(Some(mutation::ServeDamaged), read).is_ok(), "with the bug it is");

@@ -3,7 +3,7 @@
 //! Raft decides who is a member. A committed change cannot be rejected here, so [`admit`] must pass
 //! before it is proposed. The ID of a removed member is never used again.
 
-use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::error::{MemberField, Rejection, StorageFailure};
 use raft_kv_types::{
     ConfChange, ConfState, MemberKind, MemberLabels, MemberRecord, NodeId, Placement, Placements,
     SnapshotMeta, kind_in,
@@ -133,25 +133,28 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
 
 /// Rejects a name that another member uses.
 fn check_name(view: &dyn StateView, record: &MemberRecord) -> Result<(), ApplyError> {
-    if record.is_announced() { Ok(()) } else { check_unique(view, record, "name", |record| &record.name) }
+    if record.is_announced() {
+        Ok(())
+    } else {
+        check_unique(view, record, MemberField::Name, |record| &record.name)
+    }
 }
 
 /// Rejects a name or address that another member uses.
 pub fn check_free(view: &dyn StateView, record: &MemberRecord) -> Result<(), ApplyError> {
     check_name(view, record)?;
-    check_unique(view, record, "address", |record| &record.addr)
+    check_unique(view, record, MemberField::Address, |record| &record.addr)
 }
 
 fn check_unique(
     view: &dyn StateView,
     record: &MemberRecord,
-    field: &str,
+    field: MemberField,
     value: impl Fn(&MemberRecord) -> &String,
 ) -> Result<(), ApplyError> {
     let mut others = records(view)?.into_iter().filter(|other| other.id != record.id);
     match others.find(|other| value(other) == value(record)) {
         Some(other) => {
-            let field = field.into();
             let value = value(record).clone();
             Err(Rejection::MemberConflict { field, value, owner: other.id }.into())
         }

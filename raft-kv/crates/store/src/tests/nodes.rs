@@ -26,7 +26,8 @@ fn from(id: u64, command: impl Into<Proposal>) -> Proposal {
 fn rejected(result: Result<CommandResponse, Rejection>, part: &str) {
     let rejection = result.expect_err("it is refused");
     assert!(
-        matches!(rejection, Rejection::CertificateRejected { .. }) && rejection.to_string().contains(part),
+        matches!(rejection, Rejection::CertificateRejected { .. } | Rejection::NodeRemoved)
+            && rejection.to_string().contains(part),
         "{rejection}"
     );
 }

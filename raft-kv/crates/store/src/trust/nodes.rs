@@ -85,8 +85,7 @@ pub(super) fn issue(
         return Err(Rejection::CertificateRejected { why }.into());
     }
     if revocation(batch.view(), new.id)?.is_some() {
-        let why = "this node was removed from the cluster; let it join again".into();
-        return Err(Rejection::CertificateRejected { why }.into());
+        return Err(Rejection::NodeRemoved.into());
     }
     remove_expired(batch, now)?;
     // The certificate of an interrupted join was never handed out.

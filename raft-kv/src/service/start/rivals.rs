@@ -1,0 +1,111 @@
+//! Recognizes the members of another cluster, for the rules of `gate.rs`.
+//!
+//! They have no certificate that this member trusts. If it has a cluster token or a peer CA, they must prove to have
+//! the same. Otherwise nothing tells them from a stranger.
+
+use raft_kv_net::pki::{ClusterToken, MemberToken, Prover};
+use raft_kv_net::{Endpoint, LiveTrust, PeerProver};
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::log_limit::LogLimit;
+
+use crate::member::config::Peers;
+
+/// What a member recognizes rivals by.
+#[derive(Default)]
+pub(super) struct Rivals {
+    provers: Vec<Box<dyn Prover>>,
+}
+
+impl Rivals {
+    pub(super) fn new(token: Option<&MemberToken>, peers: Option<&Peers>) -> Result<Self, Rejection> {
+        let mut provers: Vec<Box<dyn Prover>> = Vec::new();
+        if let Some(MemberToken::Cluster(token)) = token {
+            provers.push(Box::new(token.secret()));
+        }
+        if let Some(certificates) = peers.and_then(|peers| peers.certificates.as_ref()) {
+            provers.push(Box::new(PeerProver::read(Some(certificates))?.with_any_host()));
+        }
+        Ok(Self { provers })
+    }
+
+    /// Whether the server at `addr` is a member of another cluster, or has the data of one in etcd's format.
+    pub(super) async fn is_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
+        is_foreign(endpoint, addr).await
+            && (self.provers.is_empty() || self.proven_rival(endpoint.live(), addr).await.is_some())
+    }
+
+    /// Whether the server at `addr` has begun another cluster. Without a proof, that must have a quorum.
+    pub(super) async fn has_begun_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
+        if self.provers.is_empty() {
+            return self.has_quorum_at(endpoint, addr).await;
+        }
+        is_foreign(endpoint, addr).await
+            && matches!(self.proven_rival(endpoint.live(), addr).await, Some(FoundServer::Member(_)))
+    }
+
+    /// Whether the server at `addr` is a member of another cluster that has a quorum.
+    pub(super) async fn has_quorum_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
+        if !self.is_at(endpoint, addr).await {
+            return false;
+        }
+
+        // A member rejects an unknown token only when a quorum has confirmed that its state is up to date.
+        let answer = find_cluster(&ClusterToken::generate().secret(), addr, None).await;
+        let has_quorum = matches!(answer, Err(Error::Rejected(Rejection::InvalidJoinToken { .. })));
+        // It may have joined this cluster in between.
+        has_quorum && is_foreign(endpoint, addr).await
+    }
+
+    /// What the server at `addr` says, if it passes a proof and has other data than this cluster's.
+    async fn proven_rival(&self, trust: &LiveTrust, addr: &str) -> Option<FoundServer> {
+        static UNPROVEN: LogLimit = LogLimit::new();
+        for prover in &self.provers {
+            let Ok(found) = find_cluster(&**prover, addr, None).await else { continue };
+            let is_rival = match &found {
+                // A stranger can relay the question to a member of this cluster.
+                FoundServer::Member(connection) => {
+                    connection.server_key().is_some_and(|(node, key)| !trust.knows_key(node, &key))
+                }
+                FoundServer::Converting(_) => true,
+                FoundServer::Waiting { .. } => false,
+            };
+            return is_rival.then_some(found);
+        }
+
+        if let Some(omitted) = UNPROVEN.admit() {
+            tracing::warn!(
+                addr,
+                omitted,
+                "ignoring a server that is no member of this cluster, and has neither its cluster token nor a peer \
+                 certificate; if it belongs to an earlier cluster of these members, stop one of the two clusters"
+            );
+        }
+        None
+    }
+}
+
+/// Whether a server at `addr` responds, and is no member of this cluster.
+async fn is_foreign(endpoint: &Endpoint, addr: &str) -> bool {
+    matches!(endpoint.connect_to(addr, None).await, Err(Error::Rejected(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_remote::fake_server::{Server, serve};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_rival_must_know_the_token_if_there_is_one() {
+        let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::untrusted().unwrap()).unwrap();
+        let token = ClusterToken::generate();
+        let rival = serve(Server::Member(token.secret()));
+        let stranger = serve(Server::Member(ClusterToken::generate().secret()));
+
+        let with_token = Rivals::new(Some(&MemberToken::Cluster(token)), None).unwrap();
+        assert!(with_token.is_at(&endpoint, &rival).await);
+        assert!(!with_token.is_at(&endpoint, &stranger).await);
+        assert!(Rivals::new(None, None).unwrap().is_at(&endpoint, &stranger).await);
+    }
+}

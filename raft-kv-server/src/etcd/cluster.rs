@@ -31,7 +31,7 @@ impl EtcdApi {
         let message = |Member { record, role }| {
             // An announced voter needs no promotion.
             let is_learner = if record.is_announced() { waiting.contains(&record.id) } else { !role.votes() };
-            let has_url = !record.client_url.is_empty() && role != MemberRole::Witness;
+            let has_url = !record.client_url.is_empty();
             pb::Member {
                 id: record.id.0,
                 name: record.name,

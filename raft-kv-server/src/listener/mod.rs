@@ -478,14 +478,15 @@ struct NewConnection {
     slot: ConnectionSlot,
 }
 
-/// Identifies the client, with a TLS handshake if its socket has TLS.
+/// Identifies the client, with a TLS handshake if its socket requires one or it begins one.
 async fn admit_client(shared: &ListenerContext, connection: NewConnection) -> Result<Client, HandshakeError> {
     let NewConnection { stream, protocols, from, is_known, slot } = connection;
     if let Stream::Left(tcp) = &stream {
         set_options(tcp).map_err(|error| HandshakeError::from_io_error(&error))?;
     }
     let mut peer = None;
-    let stream = if protocols.tls {
+    // Our own clients verify the member also on a port that etcd clients use without TLS.
+    let stream = if protocols.tls || socket::begins_with_tls(&stream).await {
         let stream = handshake(shared, stream, from.ip(), is_known).await?;
         peer = shared.trust.https_peer(stream.get_ref().1, &shared.policy)?;
         MaybeTls::Left(stream)

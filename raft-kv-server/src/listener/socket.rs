@@ -5,6 +5,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::task::{Context, Poll};
+use std::time::Duration;
 use std::{fmt, fs, io};
 
 use raft_kv::limits::MAX_UNACCEPTED_CLIENTS;
@@ -175,6 +176,18 @@ pub(super) fn local_ip(stream: &Stream) -> Option<IpAddr> {
         Either::Left(tcp) => tcp.local_addr().ok().map(|to| to.ip().to_canonical()),
         Either::Right(_) => Some(THIS_MACHINE.ip()),
     }
+}
+
+/// Whether a client of a TCP port begins a TLS handshake at once. Nothing is consumed.
+pub(super) async fn begins_with_tls(stream: &Stream) -> bool {
+    /// The type of the first record (RFC 8446, section 5.1). No HTTP request begins with this byte.
+    const HANDSHAKE: u8 = 22;
+    const TIMEOUT: Duration = Duration::from_secs(2);
+
+    let Either::Left(tcp) = stream else { return false };
+    let mut first = [0];
+    let peeked = tokio::time::timeout(TIMEOUT, tcp.peek(&mut first)).await;
+    matches!(peeked, Ok(Ok(1))) && first == [HANDSHAKE]
 }
 
 /// Waits until the client has sent something.

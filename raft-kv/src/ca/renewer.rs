@@ -285,7 +285,9 @@ impl MemberRenewer {
             if self.ca.member.is_witness() { Vec::new() } else { hosts_of(&own.addr, &own.client_url) };
         // The chain also contains the certificates with host names.
         let is_named = |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
-        let named = pki::leaf_host_names(&hosts).iter().all(|name| is_named(name));
+        let named = pki::leaf_host_names(self.ca.member.trust.identity().role, &hosts)
+            .iter()
+            .all(|name| is_named(name));
         let renamed = !named && hosts != self.hosts;
         if moved {
             self.update_chain(&credentials, authority)?;

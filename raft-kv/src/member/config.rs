@@ -59,6 +59,9 @@ pub struct Config {
     /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not stored: set
     /// it at each start.
     pub client_url: Option<String>,
+    /// Shows no client a certificate with this member's IP addresses, so that workers behind a proxy can't learn
+    /// them. etcd clients must then connect to a host name. Not stored: set it at each start.
+    pub hide_addresses: bool,
     /// The root CA of a new cluster, as read by [`read_custom_root`](crate::certificates::read_custom_root). By default
     /// the cluster generates one. Ignored when joining.
     pub custom_root: Option<CustomRoot>,
@@ -91,6 +94,7 @@ setters!(Config {
     client_addr: impl Into<Option<SocketAddr>>,
     advertise_client_addr: impl Into<Option<String>>,
     client_url: impl Into<Option<String>>,
+    hide_addresses: bool,
     peers: impl Into<Option<Peers>>,
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
@@ -113,6 +117,7 @@ impl Config {
             client_addr: None,
             advertise_client_addr: None,
             client_url: None,
+            hide_addresses: false,
             custom_root: None,
             external_signer: None,
             join: None,
@@ -362,6 +367,8 @@ pub struct Overrides {
     pub advertise_client_addr: Option<String>,
     /// See [`Config::client_url`].
     pub client_url: Option<String>,
+    /// See [`Config::hide_addresses`].
+    pub hide_addresses: bool,
     /// Addresses (`host:port`) of other members. They are needed only if none of the members is at
     /// the address that this one last knew; a single new address is enough.
     pub endpoints: Vec<String>,
@@ -384,6 +391,7 @@ setters!(Overrides {
     client_addr: Option<SocketAddr>,
     advertise_client_addr: impl Into<Option<String>>,
     client_url: impl Into<Option<String>>,
+    hide_addresses: bool,
     peers: impl Into<Option<Peers>>,
     endpoints: Vec<String>,
     unlocking: UnlockMode,

@@ -15,8 +15,7 @@ use raft_kv::limits::MAX_TIMEOUT;
 use raft_kv::monitoring::Info;
 use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
 use raft_kv::{Client, Credentials, Error, NodeId, NotDone};
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
-use raft_kv_grpc::worker_client;
+use raft_kv_grpc::etcd_client::manager_channel;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 
@@ -200,15 +199,8 @@ pub fn channel_to<'a>(
 ) -> Result<Channel, Failure> {
     let ConnectionPlan { identity, .. } = plan(args)?;
     let (credentials, _) = load_credentials(&identity)?;
-    let urls = urls.into_iter().filter(|url| !url.is_empty());
-    let places = urls.map(|url| EtcdEndpoint::parse(url, true)).collect::<Result<Vec<_>, _>>();
-    let places = places.map_err(Failure::rejected)?;
-    if places.is_empty() {
-        let why = "no member serves gRPC: all of them run with --etcd-addr off";
-        return Err(Failure::rejected(why));
-    }
-    let tls = worker_client::config(&credentials).map_err(|error| Failure::usage(error.to_string()))?;
-    Ok(channel(&places, 0, Some(tls)))
+    let urls: Vec<_> = urls.into_iter().filter(|url| !url.is_empty()).collect();
+    manager_channel(&urls, &credentials).map_err(Failure::rejected)
 }
 
 /// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect` until a

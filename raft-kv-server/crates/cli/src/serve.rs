@@ -80,9 +80,6 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     let Some(started) = started else { return Ok(()) };
     let node = started?;
     client_tls.keep_current(&node);
-    if settings.hide_addresses {
-        node.trust().hide_addresses();
-    }
     warn_of_ignored_settings(&node, &settings).await;
     let etcd = etcd_api(&node, &settings);
     if settings.compat.is_on() && is_new && signals.until_signal(wait_for_vote(&node)).await.is_none() {
@@ -167,6 +164,7 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
         .client_url(settings.compat.advertise_client_url.clone())
+        .hide_addresses(settings.hide_addresses)
         .no_create(settings.no_create)
         .kind(check::kind(settings).map_err(Failure::usage)?)
         .labels(MemberLabels::from_iter(settings.label.clone()))
@@ -229,6 +227,7 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
         .advertise_addr(listen.advertise_addr.clone())
         .advertise_client_addr(listen.advertise_etcd_addr.clone())
         .client_url(settings.compat.advertise_client_url.clone())
+        .hide_addresses(settings.hide_addresses)
         .endpoints(settings.join.clone())
         .peers(compat::peers(settings))
         .readmission(readmission(settings))

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raft_kv_net::connect_first;
 use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
+use raft_kv_net::pki::{Credentials, TLS_NAME};
+use raft_kv_net::{connect_first, manager_tls_config};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -60,7 +61,8 @@ pub fn without_password(endpoint: &str) -> String {
 pub struct EtcdEndpoint {
     host: String,
     port: u16,
-    tls: bool,
+    /// The name that the server's certificate must have; `None` without TLS.
+    server_name: Option<String>,
 }
 
 impl EtcdEndpoint {
@@ -90,12 +92,12 @@ impl EtcdEndpoint {
         if host.is_empty() || host.contains(['/', '@', '?', '#']) || host.contains(char::is_whitespace) {
             return Err(bad("the host is not valid"));
         }
-        Ok(Self { host: host.to_owned(), port, tls })
+        Ok(Self { host: host.to_owned(), port, server_name: tls.then(|| host.to_owned()) })
     }
 
     /// Whether connections to it use TLS.
     pub fn is_tls(&self) -> bool {
-        self.tls
+        self.server_name.is_some()
     }
 
     /// Opens a connection for HTTP/2.
@@ -104,11 +106,9 @@ impl EtcdEndpoint {
     /// The connection or its TLS handshake failed, or the endpoint uses TLS and `tls` is `None`.
     pub async fn connect(&self, tls: Option<&Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
         let stream = connect_tcp((self.host.as_str(), self.port)).await?;
-        if !self.tls {
-            return Ok(connection(stream));
-        }
+        let Some(name) = &self.server_name else { return Ok(connection(stream)) };
         let config = tls.ok_or_else(|| io::Error::other("https requires root certificates"))?;
-        let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
+        let name = ServerName::try_from(name.clone()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(config.clone()).connect(name, stream).await?;
         Ok(connection(stream))
     }
@@ -116,7 +116,7 @@ impl EtcdEndpoint {
 
 impl std::fmt::Display for EtcdEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let scheme = if self.tls { "https" } else { "http" };
+        let scheme = if self.is_tls() { "https" } else { "http" };
         let bracketed = self.host.contains(':');
         let (open, close) = if bracketed { ("[", "]") } else { ("", "") };
         write!(f, "{scheme}://{open}{}{close}:{}", self.host, self.port)
@@ -208,6 +208,25 @@ pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientC
             connected.map(TokioIo::new).map_err(|errors| io::Error::other(errors.join("; ")))
         }
     }))
+}
+
+/// Like [`channel`], to the managers of the cluster of `credentials`. Each is verified, whatever the scheme of its URL
+/// says: the URLs only tell where to connect.
+///
+/// # Errors
+/// A message that says what is wrong with a URL or with the credentials.
+pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Channel, String> {
+    if urls.is_empty() {
+        return Err("no member serves gRPC: all of them run with --etcd-addr off".into());
+    }
+
+    let mut endpoints = Vec::new();
+    for url in urls {
+        endpoints
+            .push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url, true)? });
+    }
+    let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
+    Ok(channel(&endpoints, 0, Some(tls)))
 }
 
 /// Adds the token to each request.

@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raft_kv_net::connect_first;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
+use raft_kv_net::{connect_first, manager_tls_config};
 use raft_kv_orchestration::limits::{
     DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES,
     MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
@@ -24,8 +24,8 @@ use raft_kv_orchestration::limits::{
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{ObjectKey, TaskStatus, mutation};
 use rand::seq::SliceRandom;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -271,7 +271,7 @@ impl WorkerClient {
         }
         endpoints.shuffle(&mut rand::rng());
         Ok(Self {
-            tls: config(credentials).map_err(|error| error.to_string())?,
+            tls: manager_tls_config(credentials).map_err(|error| error.to_string())?,
             failed: None,
             endpoints,
             pause: PAUSE,
@@ -329,7 +329,7 @@ impl WorkerClient {
     /// # Errors
     /// A message that says what is wrong with the credentials.
     pub fn renew(&mut self, credentials: &Credentials) -> Result<(), String> {
-        self.tls = config(credentials).map_err(|error| error.to_string())?;
+        self.tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
         self.leave(Leaving::ForGood);
         Ok(())
     }
@@ -605,33 +605,13 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
     connection.outgoing.try_send(WorkerSays { says: Some(Says::Report(report)) }).is_ok()
 }
 
-/// Opens a gRPC channel to the client listener of a member with `credentials`.
+/// Opens a gRPC channel to the client listener of a manager with `credentials`.
 ///
 /// # Errors
 /// A message that says why the connection failed.
 pub async fn channel(endpoint: &str, credentials: &Credentials) -> Result<Channel, String> {
-    let tls = config(credentials).map_err(|error| error.to_string())?;
+    let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
     connect(endpoint.to_owned(), tls).await.map_err(|error| error.to_string())
-}
-
-/// The TLS configuration of a node for connections to the client listener of a member.
-///
-/// # Errors
-/// An error for an invalid certificate or key.
-pub fn config(own: &Credentials) -> Result<Arc<ClientConfig>, rustls::Error> {
-    let mut roots = RootCertStore::empty();
-    for root in &own.roots {
-        roots.add(CertificateDer::from(root.clone()))?;
-    }
-    let chain = own.chain.iter().cloned().map(CertificateDer::from).collect();
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, key)?;
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok(Arc::new(config))
 }
 
 async fn connect(endpoint: String, tls: Arc<ClientConfig>) -> Result<Channel, tonic::transport::Error> {

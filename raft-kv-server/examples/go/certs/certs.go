@@ -22,7 +22,7 @@ func Config(dir string) *tls.Config {
 			if err != nil {
 				return err
 			}
-			// Only the certificates of members have this name.
+			// Of the certificates for servers, only those of managers have this name. The witness has another one.
 			options := x509.VerifyOptions{DNSName: "raft-kv", Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool()}
 			options.Roots.AppendCertsFromPEM(roots)
 			for _, cert := range state.PeerCertificates[1:] {

@@ -324,7 +324,8 @@ impl MemberConnection {
         purpose: ConnectionPurpose,
     ) -> Result<Self, Error> {
         // Only an operator who names nothing but the witness means it.
-        let expect = || ExpectedServer::member(credentials, endpoints.len() == 1);
+        let accepts_witness = endpoints.len() == 1 && !is_worker(Some(credentials));
+        let expect = || ExpectedServer::member(credentials, accepts_witness);
         Self::first(endpoints, purpose, Some(credentials), expect).await
     }
 
@@ -435,6 +436,11 @@ impl MemberConnection {
     /// the handshake has only shown that the server owns this key.
     pub fn server_key(&self) -> Option<(NodeId, KeyDigest)> {
         VerifiedPeer::outgoing(&self.connection.quic).ok().map(|peer| (peer.identity().node, peer.key()))
+    }
+
+    /// Whether the server is the witness, which must be sent no key, value or secret.
+    pub fn is_witness(&self) -> bool {
+        self.connection.identity().is_some_and(|server| server.role == Role::Witness)
     }
 
     /// The endpoint that responded, as it was given.

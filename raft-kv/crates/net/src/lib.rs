@@ -83,6 +83,7 @@ pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use request::{ClientConn, JoinConn, RequestStream};
 pub use task_panics::log_panic;
 pub use tls::VerifiedPeer;
+pub use tls::manager_tls_config;
 pub use transfer_progress::{SnapshotTransfer, SnapshotTransfers, TransferRateLimit};
 
 pub use crate::pki::ConnectionPurpose;

@@ -18,7 +18,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, DistinguishedName, SupportedCipherSuite};
+use rustls::{CertificateError, DistinguishedName, OtherError, SupportedCipherSuite};
 
 use crate::chain_verifier::{
     ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider, verify_signatures,
@@ -313,8 +313,8 @@ impl ServerCertVerifier for DialVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.check(leaf, others, now).map(|()| ServerCertVerified::assertion()).map_err(|rejection| {
-            *self.why.lock() = Some(rejection);
-            CertificateError::ApplicationVerificationFailure.into()
+            *self.why.lock() = Some(rejection.clone());
+            CertificateError::Other(OtherError(Arc::new(rejection))).into()
         })
     }
 
@@ -328,6 +328,26 @@ pub(crate) fn client_config(
     credentials: Option<&Credentials>,
     verifier: Arc<DialVerifier>,
 ) -> Result<quinn::ClientConfig, Rejection> {
+    let config = dial_config(purpose.alpn(), credentials, verifier)?;
+    let crypto = QuicClientConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
+    Ok(quinn::ClientConfig::new(Arc::new(crypto)))
+}
+
+/// TLS configuration for HTTP/2 to the client port of a manager. It verifies the server as a connection over QUIC
+/// does. Ask for the name [`TLS_NAME`](crate::pki::TLS_NAME).
+///
+/// # Errors
+/// [`Rejection::CertificateRejected`] if the credentials can't be used.
+pub fn manager_tls_config(credentials: &Credentials) -> Result<Arc<rustls::ClientConfig>, Rejection> {
+    let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
+    dial_config(b"h2", Some(credentials), verifier).map(Arc::new)
+}
+
+fn dial_config(
+    alpn: &[u8],
+    credentials: Option<&Credentials>,
+    verifier: Arc<DialVerifier>,
+) -> Result<rustls::ClientConfig, Rejection> {
     let builder = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider supports TLS 1.3")
@@ -342,11 +362,10 @@ pub(crate) fn client_config(
         }
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![purpose.alpn().to_vec()];
+    config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
-    let crypto = QuicClientConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
-    Ok(quinn::ClientConfig::new(Arc::new(crypto)))
+    Ok(config)
 }
 
 /// What to do if the cluster's root was replaced.

@@ -313,6 +313,7 @@ impl RemoteConnection {
                 }
                 Err(error) => return Err(error),
             };
+            self.check_server(&dialer, &call)?;
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
             let answer = timeout_at(attempt_end, self.ask(&dialer, &request, repeatable)).await;
             drop(in_progress);
@@ -406,6 +407,17 @@ impl RemoteConnection {
         }
     }
 
+    /// The witness is asked only for its status. It would reject the rest, but a hostile one would have read it.
+    fn check_server(&self, dialer: &Arc<MemberConnection>, call: &Request) -> Result<(), Error> {
+        let concerns_keys =
+            || call.policy().needs_keys || matches!(call, Request::Range(_) | Request::ReadTxn(_));
+        if dialer.is_witness() && concerns_keys() {
+            self.discard(dialer);
+            return Err(Error::NotDone(NotDone::Witness));
+        }
+        Ok(())
+    }
+
     /// Waits before the next attempt, or returns `error` if the deadline would pass.
     async fn pause(&self, deadline: Instant, error: Error) -> Result<(), Error> {
         let pause = if matches!(error, Error::Stopped(_)) { LONG_PAUSE } else { PAUSE };
@@ -424,6 +436,7 @@ impl RemoteConnection {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
             let error = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
                 Ok(dialer) => {
+                    self.check_server(&dialer, call)?;
                     let begun = async {
                         tokio::select! {
                             biased;

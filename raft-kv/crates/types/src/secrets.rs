@@ -171,8 +171,7 @@ impl Role {
             Self::Witness => {
                 "see the members, nodes, users and roles, but no key, value or secret, and change only its own \
                  record. With a changed program, it can lie as a voter: that can stop the cluster while it runs, or lose \
-                 acknowledged writes if a member fails, too. If it can redirect traffic, it can pose as a member \
-                 towards clients"
+                 acknowledged writes if a member fails, too"
             }
             Self::Client => "what the certificate was issued for; as an administrator, everything",
             Self::Worker => {

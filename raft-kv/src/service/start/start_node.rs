@@ -79,13 +79,15 @@ struct Startup {
     /// Replace the member's labels, unless there are none.
     labels: MemberLabels,
     peers: Option<Peers>,
+    hide_addresses: bool,
 }
 
 impl Startup {
     fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
-        let NewMember { config: Config { tuning, labels, peers, .. }, client_endpoint, signer, dir, .. } =
-            new;
-        Self { dir, tuning, client_endpoint, signer, list: MemberList::default(), readmission, labels, peers }
+        let NewMember { config, client_endpoint, signer, dir, .. } = new;
+        let Config { tuning, labels, peers, hide_addresses, .. } = config;
+        let list = MemberList::default();
+        Self { dir, tuning, client_endpoint, signer, list, readmission, labels, peers, hide_addresses }
     }
 }
 
@@ -134,6 +136,7 @@ impl Node {
                 client_addr: Some(config.client_addr),
                 advertise_client_addr: config.advertise_client_addr,
                 client_url: config.client_url,
+                hide_addresses: config.hide_addresses,
                 endpoints: endpoints.unwrap_or_default(),
                 readmission: token.map(|token| Readmission { token }),
                 external_signer: config.external_signer,
@@ -308,16 +311,35 @@ impl Node {
             restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning).await?;
         }
         dir.write_config(&node_config)?;
-        let Overrides { endpoints, readmission, labels, peers, .. } = overrides;
+        let Overrides { endpoints, readmission, labels, peers, hide_addresses, .. } = overrides;
         let list = MemberList { others: endpoints, earlier };
-        let startup = Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers };
+        let startup = Startup {
+            dir,
+            tuning,
+            client_endpoint,
+            signer,
+            list,
+            readmission,
+            labels,
+            peers,
+            hide_addresses,
+        };
         Self::run(startup, node_config, keystore).await
     }
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
     async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
-        let Startup { dir, tuning, client_endpoint, signer, list, readmission, labels, peers: admitted } =
-            startup;
+        let Startup {
+            dir,
+            tuning,
+            client_endpoint,
+            signer,
+            list,
+            readmission,
+            labels,
+            peers: admitted,
+            hide_addresses,
+        } = startup;
         let endpoints = list.others.clone();
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
@@ -333,6 +355,9 @@ impl Node {
         let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
         let replaced_roots = replaced_roots(&known, &credentials);
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
+        if hide_addresses {
+            trust.hide_addresses();
+        }
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
         let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {

@@ -259,3 +259,19 @@ fn one_object_is_rolled_back_and_the_others_stay() {
     assert_eq!(member.cli(&["state", "rollback", "service", "web", "--to", &first]).json()["spec"], "web:1");
     assert_eq!(member.cli(&["state", "show", "service", "mail"]).json()["spec"], "mail:2");
 }
+
+#[test]
+fn commands_verify_a_member_that_hides_its_addresses_or_serves_plain_http() {
+    let url = format!("http://{}", crate::process::free_address());
+    let plain = ["--compat-listen-client-urls", &url, "--compat-advertise-client-urls", &url];
+    for options in [&["--hide-addresses"][..], &plain] {
+        let folder = tempfile::tempdir().unwrap();
+        let member = crate::process::Member::init_with(folder.path(), options);
+
+        member.cli_with_input(&["state", "create", "service", "web", "--spec", "-"], b"1").assert_success();
+
+        // Without TLS, the author would be an anonymous client.
+        let history = member.cli_text(&["history", "--limit", "1"]).success().unwrap();
+        assert!(history.contains("member "), "{history}");
+    }
+}

@@ -36,6 +36,16 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     one.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
     let token = one.token_for("witness");
 
+    // Its record, which has no URL to attract clients with.
+    let own_client = client_of(one).await;
+    let record_in = |members: Vec<raft_kv::cluster::Member>| {
+        members.into_iter().map(|member| member.record).find(|record| record.name == "witness").unwrap()
+    };
+    let mut record = record_in(own_client.members().await.unwrap().1);
+    assert_eq!(record.client_url, "");
+    record.client_url = "http://127.0.0.1:1".into();
+    assert_eq!(record_in(own_client.member_update(record).await.unwrap().1).client_url, "");
+
     // Its token.
     for options in [&[][..], &["--replica"]] {
         let command = one.join_command("thief", &token, options);

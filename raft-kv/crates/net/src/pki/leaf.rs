@@ -15,10 +15,9 @@ use rcgen::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509CertificationRequest, X509Extension};
 
-use super::verify::is_predecessor_dns_name;
+use super::verify::{is_predecessor_dns_name, tls_name_of};
 use super::{
-    BACK_DATE, Credentials, Identity, NodeKey, RootKey, TLS_NAME, certificate_validity, client_name_of,
-    moment,
+    BACK_DATE, Credentials, Identity, NodeKey, RootKey, certificate_validity, client_name_of, moment,
 };
 use crate::limits::{MAX_CSR_BYTES, MAX_NAME_BYTES};
 
@@ -132,7 +131,7 @@ pub fn issue(
     if subject.role.is_member() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    params.subject_alt_names = alternative_names(&subject.hosts);
+    params.subject_alt_names = alternative_names(subject.role, &subject.hosts);
     let cert = params
         .signed_by(&key, &root.issuer())
         .map_err(|error| bad(&format!("it can't be issued: {error}")))?;
@@ -194,11 +193,12 @@ pub fn check_external_leaf(
     let unreadable = |_| bad("it has a duplicate or unreadable extension");
     let names = cert.subject_alternative_name().map_err(unreadable)?;
     let names = names.map_or(&[][..], |names| names.value.general_names.as_slice());
-    let asked: Vec<String> = alternative_names(&subject.hosts).iter().map(plain_name).collect();
+    let asked = leaf_host_names(subject.role, &subject.hosts);
+    let required = tls_name_of(subject.role);
     let found: Option<Vec<String>> = names.iter().map(plain_general_name).collect();
     match found {
-        Some(found) if !found.iter().any(|name| name == TLS_NAME) => {
-            Err(bad(&format!("it lacks the alternative name {TLS_NAME}")))
+        Some(found) if !found.iter().any(|name| name == required) => {
+            Err(bad(&format!("it lacks the alternative name {required}")))
         }
         Some(found) if found.iter().all(|name| asked.contains(name)) => Ok(()),
         _ => Err(bad("it has an alternative name that was not requested")),
@@ -258,9 +258,9 @@ pub fn split_hosts(hosts: &[String]) -> [Vec<String>; 3] {
     split
 }
 
-/// Returns the names and IP addresses in a leaf for these hosts, [`TLS_NAME`] first.
-pub fn leaf_host_names(hosts: &[String]) -> Vec<String> {
-    alternative_names(hosts).iter().map(plain_name).collect()
+/// Returns the names and IP addresses in a leaf for these hosts, the name of the role first.
+pub fn leaf_host_names(role: Role, hosts: &[String]) -> Vec<String> {
+    alternative_names(role, hosts).iter().map(plain_name).collect()
 }
 
 fn plain_name(name: &SanType) -> String {
@@ -283,10 +283,11 @@ fn plain_general_name(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-fn alternative_names(hosts: &[String]) -> Vec<SanType> {
-    let fixed = SanType::DnsName(TLS_NAME.try_into().expect("a fixed name"));
+fn alternative_names(role: Role, hosts: &[String]) -> Vec<SanType> {
+    let fixed = SanType::DnsName(tls_name_of(role).try_into().expect("a fixed name"));
     let mut names = vec![fixed];
-    for host in hosts {
+    // A witness chooses its own address, and could choose that of a manager.
+    for host in hosts.iter().filter(|host| role != Role::Witness || is_predecessor_dns_name(host)) {
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
         let name = if let Ok(ip) = bare.parse::<IpAddr>() {

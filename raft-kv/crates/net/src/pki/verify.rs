@@ -9,9 +9,14 @@ use raft_kv_types::{ClusterId, NodeId, Role};
 use super::root::Sha256Digest;
 use super::{Identity, RootDigest};
 
-/// The DNS name in every certificate of a cluster, which every client expects. Nodes are identified
-/// by their IDs, never by host names.
+/// The DNS name that clients expect of a manager. Nodes are identified by their IDs, never by host names.
 pub const TLS_NAME: &str = "raft-kv";
+
+/// The DNS name in the certificates of a role. Only members can use theirs as a server, and the witness has a name of
+/// its own, so that a TLS client in any language can tell a manager by [`TLS_NAME`].
+pub(crate) fn tls_name_of(role: Role) -> &'static str {
+    if role == Role::Witness { "witness.raft-kv" } else { TLS_NAME }
+}
 
 /// The purpose of a connection. Each purpose has its own protocol name, so that both ends agree on
 /// it in the handshake.

@@ -216,3 +216,48 @@ fn a_listener_without_checks_is_detected() {
     });
     assert_eq!(handshake(&live, &removed).unwrap_err().reason, "removed");
 }
+
+/// Whether a client accepts the certificate of a listener, if it connects to `host`.
+fn accepts_server(config: &Arc<ClientConfig>, host: &'static str, server: Credentials) -> bool {
+    let mut client = ClientConnection::new(config.clone(), host.try_into().unwrap()).unwrap();
+    let config = LiveTrust::new(server).unwrap().https_config(&[b"h2"], &Default::default());
+    let mut server = ServerConnection::new(config).unwrap();
+
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+    server.read_tls(&mut &hello[..]).unwrap();
+    server.process_new_packets().unwrap();
+
+    let mut response = Vec::new();
+    server.write_tls(&mut response).unwrap();
+    client.read_tls(&mut &response[..]).unwrap();
+    client.process_new_packets().is_ok() && !client.is_handshaking()
+}
+
+#[test]
+fn no_client_takes_a_witness_for_a_manager() {
+    let ours = TestCa::new(CLUSTER);
+    let worker = ours.node(9, Role::Worker);
+    let own_client = crate::manager_tls_config(&worker).unwrap();
+    // Like those in Go and Python, it checks only the chain and the name.
+    let usual =
+        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let roots = crate::chain_verifier::root_store(&worker.roots).unwrap();
+    let usual_client = Arc::new(usual.with_root_certificates(roots).with_no_client_auth());
+
+    for role in [Role::Manager, Role::Witness, Role::Worker] {
+        let hosts = vec![TLS_NAME.into(), "10.0.0.1".into()];
+        let subject = Subject { cluster: CLUSTER, node: NodeId(1), role, name: String::new(), hosts };
+        let server = ours.root.issue_credentials(&subject, SystemTime::now(), LEAF_VALIDITY).unwrap();
+        for (client, host) in
+            [(&own_client, TLS_NAME), (&usual_client, TLS_NAME), (&usual_client, "10.0.0.1")]
+        {
+            assert_eq!(
+                accepts_server(client, host, server.clone()),
+                role == Role::Manager,
+                "{role} at {host}"
+            );
+        }
+    }
+    assert!(!accepts_server(&own_client, TLS_NAME, ours.with_other_id().node(1, Role::Manager)));
+}

@@ -30,8 +30,10 @@ pub fn config(
     change: &ConfChange,
     after: ConfState,
 ) -> Result<CommandResponse, ApplyError> {
-    if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
-        batch.overlay.put(Table::Members, member_key(record.id), record);
+    match change {
+        ConfChange::AddLearner(record) => put_record(batch, record, None),
+        ConfChange::AddAs(record, kind) => put_record(batch, record, Some(*kind)),
+        _ => {}
     }
     batch.state.applied.conf = after;
     let present = ids(&batch.state.applied.conf);
@@ -60,6 +62,15 @@ pub fn config(
     }
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
+}
+
+/// Stores the record of a member. A witness writes its own, and must not attract clients with it.
+fn put_record(batch: &mut ApplyBatch, record: &MemberRecord, kind: Option<MemberKind>) {
+    let mut record = record.clone();
+    if kind == Some(MemberKind::Witness) {
+        record.client_url.clear();
+    }
+    batch.overlay.put(Table::Members, member_key(record.id), &record);
 }
 
 /// Changes the placements. There is no record while all members have the default one.
@@ -126,7 +137,8 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
     if old.name != record.name {
         trust::count_as_new(batch, record.id)?;
     }
-    batch.overlay.put(Table::Members, member_key(record.id), record);
+    let kind = kind_in(&placements::placements(batch.view())?, record.id);
+    put_record(batch, record, kind);
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
 }

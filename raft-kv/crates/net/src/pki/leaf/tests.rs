@@ -224,7 +224,7 @@ fn signed_elsewhere(role: Role, key: &NodeKey, change: impl FnOnce(&mut Certific
     if role == Role::Manager {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    params.subject_alt_names = alternative_names(&subject.hosts);
+    params.subject_alt_names = alternative_names(subject.role, &subject.hosts);
     change(&mut params);
     let public = SubjectPublicKeyInfo::from_der(&key.public()).unwrap();
     let root = RootKey::generate(ClusterId(0xc1), at(NOW));

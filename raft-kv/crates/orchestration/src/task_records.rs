@@ -3,15 +3,15 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{NodeId, wire_struct};
 
 use crate::limits::{MAX_SLOT_SCAN, MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::{task_bytes, task_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
-use crate::types::{Task, TaskState, TaskStatus};
+use crate::types::{ObjectKey, Task, TaskState, TaskStatus};
 use crate::{layout, rules};
 
 /// Generates an unpredictable ID of [`TASK_ID_LEN`] lowercase letters and digits.
@@ -45,6 +45,44 @@ fn indexes(task: &Task) -> Vec<Bytes> {
     keys
 }
 
+/// The value in the index by node, unless the task has no references. With it, a session resumes without reading
+/// the tasks.
+#[derive(Default)]
+pub struct IndexedRefs {
+    pub refs: Vec<ObjectKey>,
+    /// See [`Task::needs_objects`].
+    pub are_needed: bool,
+}
+wire_struct!(IndexedRefs { refs, are_needed });
+
+/// Writes the index by node. The node's session watches it, and sends the task again.
+fn notify_worker<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task) {
+    let Some(node) = task.node else { return };
+    let value = match task.refs.is_empty() {
+        true => Bytes::new(),
+        false => IndexedRefs { refs: task.refs.clone(), are_needed: task.needs_objects() }.to_bytes(),
+    };
+    txn.put(layout::task_by_node(node, &task.id), value);
+}
+
+/// Replaces the status of a task that was read in this transaction.
+pub async fn set_status<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    mut task: Task,
+    status: TaskStatus,
+) -> Result<(), Error> {
+    // A task is created and deleted together with its status.
+    txn.require_unchanged(&layout::task_status(&task.id)).await?;
+    txn.put(layout::task_status(&task.id), status.to_bytes());
+
+    let needed_objects = task.needs_objects();
+    task.status = status;
+    if needed_objects && !task.needs_objects() {
+        notify_worker(txn, &task);
+    }
+    Ok(())
+}
+
 /// Writes a task without its status. Removes the index keys of `before` that no longer apply.
 fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task, before: Option<&Task>) {
     let after = indexes(task);
@@ -53,17 +91,10 @@ fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task, before: Opt
         txn.remove(key.clone());
     }
     txn.put(layout::task(&task.id), task_bytes(task));
-    let by_node = task.node.map(|node| layout::task_by_node(node, &task.id));
-    for key in after {
-        // The index by node is written with every change, because the node's session watches it. With the
-        // references, a session resumes without reading the tasks.
-        let is_by_node = Some(&key) == by_node.as_ref();
-        if is_by_node && !task.refs.is_empty() {
-            txn.put(key, task.refs.to_bytes());
-        } else if is_by_node || !had.contains(&key) {
-            txn.put(key, Bytes::new());
-        }
+    for key in after.into_iter().filter(|key| !had.contains(key)) {
+        txn.put(key, Bytes::new());
     }
+    notify_worker(txn, task);
 }
 
 pub async fn create<S: KeyValueStore>(
@@ -125,6 +156,10 @@ pub async fn set_desired<S: KeyValueStore>(
     }
     let task = Task { desired, updated: now, version: CHANGED, ..before.clone() };
     txn.require_unchanged(&layout::task(id)).await?;
+    if task.needs_objects() {
+        // A report that ends the task must not be undone in the index.
+        txn.require_unchanged(&layout::task_status(id)).await?;
+    }
     write(txn, &task, Some(&before));
     Ok(task)
 }

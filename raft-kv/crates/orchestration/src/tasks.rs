@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use raft_kv_types::NodeId;
-use raft_kv_types::codec::Wire;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
@@ -18,7 +17,7 @@ use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::task_of;
-use crate::task_records::{read, trim};
+use crate::task_records::{read, set_status, trim};
 use crate::transaction::Transaction;
 use crate::txn_builder::TxnBuilder;
 use crate::types::{Task, TaskState, TaskStatus};
@@ -169,16 +168,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                     answers.push(Reported::NotAssigned);
                     continue;
                 };
-                let known = newest.entry(id).or_insert(task.status);
+                let known = newest.entry(id).or_insert_with(|| task.status.clone());
                 if status.state < TaskState::Accepted || !rules::may_follow(known.state, status.state) {
                     answers.push(Reported::Outdated);
                     continue;
                 }
                 answers.push(Reported::Committed);
                 if *known != *status {
-                    // A task is created and deleted together with its status.
-                    txn.require_unchanged(&layout::task_status(id)).await?;
-                    txn.put(layout::task_status(id), status.to_bytes());
+                    set_status(&mut txn, task, status.clone()).await?;
                     *known = status.clone();
                 }
             }

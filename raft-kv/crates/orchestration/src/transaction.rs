@@ -4,7 +4,6 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{KeyRange, KeyValue, NodeId};
 
@@ -222,11 +221,10 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         let builder = &mut self.builder;
         let plan = async {
             builder.fetch(vec![layout::task(id), layout::task_status(id)]).await?;
-            rules::manager_status(&task_records::needed(builder, id).await?, &status)?;
+            let task = task_records::needed(builder, id).await?;
+            rules::manager_status(&task, &status)?;
             builder.require_same_existence(&layout::task(id)).await?;
-            builder.require_unchanged(&layout::task_status(id)).await?;
-            builder.put(layout::task_status(id), status.to_bytes());
-            Ok(())
+            task_records::set_status(builder, task, status).await
         };
         let planned = plan.await;
         self.record(planned)

@@ -304,6 +304,12 @@ impl Task {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
     }
 
+    /// Whether its worker gets the objects that it refers to. As in SwarmKit, that ends when the desired or the
+    /// reported state is past [`Running`](TaskState::Running).
+    pub(crate) fn needs_objects(&self) -> bool {
+        !self.refs.is_empty() && self.desired.max(self.status.state) <= TaskState::Running
+    }
+
     /// Gives a new task its worker, so that it needs no further change to start.
     #[must_use]
     pub fn assigned(mut self, worker: NodeId) -> Self {

@@ -25,10 +25,11 @@ pub struct AssignedTask {
     /// The state that the managers want.
     pub desired: TaskState,
     /// The state that the node itself last reported, at the time of the read. Recent reports may be
-    /// missing, and a report alone does not cause an update. A node that has lost its state uses
+    /// missing, and a report alone need not cause an update. A node that has lost its state uses
     /// this to avoid running an ended task again.
     pub reported: TaskState,
-    /// The objects that the task requires. They are sent as well.
+    /// The objects that the task requires. They are sent as well, until `desired` or `reported` is past
+    /// [`Running`](TaskState::Running).
     pub refs: Vec<ObjectKey>,
 }
 

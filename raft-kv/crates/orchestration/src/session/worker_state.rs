@@ -16,8 +16,8 @@ use crate::limits::MAX_PAGE_BYTES;
 use crate::object_records::plain_spec;
 use crate::store::KeyValueStore;
 use crate::stored::{object_of, task_of};
-use crate::types::Object;
-use crate::types::ObjectKey;
+use crate::task_records::IndexedRefs;
+use crate::types::{Object, ObjectKey, Task};
 use crate::{layout, mutation, page, stored};
 
 /// Maximum number of tasks or objects that one transaction reads with their values.
@@ -30,6 +30,7 @@ const LOOK_AT_ONCE: usize = 100;
 struct SentTask {
     /// Revision of the task's last change; 0 if the worker's version is unknown.
     changed: Revision,
+    /// Empty once the task has ended, or is to end.
     refs: Vec<ObjectKey>,
 }
 
@@ -61,7 +62,7 @@ pub struct StateChanges {
 }
 
 impl WorkerView {
-    /// The objects that the worker's tasks refer to, including those that do not exist.
+    /// The objects that the worker's tasks need, including those that do not exist.
     pub fn needed(&self) -> impl Iterator<Item = &ObjectKey> {
         self.tasks.values().flat_map(|task| &task.refs)
     }
@@ -80,15 +81,20 @@ impl WorkerView {
         page::scan(store, layout::tasks_of_node(node), position.seen, |_, kvs| entries.extend(kvs)).await?;
         for kv in entries {
             let changed = if kv.mod_revision <= position.base { kv.mod_revision } else { 0 };
-            let refs = if kv.value.is_empty() { Vec::new() } else { stored::read(&kv)? };
+            let IndexedRefs { mut refs, are_needed } =
+                if kv.value.is_empty() { IndexedRefs::default() } else { stored::read(&kv)? };
+            // A worker that has not got the end of a task still has its objects.
+            if are_needed || changed == 0 {
+                held.objects.extend(refs.iter().map(|key| (key.clone(), 0)));
+            }
+            if !are_needed {
+                refs.clear();
+            }
             held.tasks.extend(layout::last_part(&kv.key).map(|id| (id, SentTask { changed, refs })));
         }
         let sent = |task: &&SentTask| task.changed != 0;
         let certain: Vec<ObjectKey> =
             held.tasks.values().filter(sent).flat_map(|task| task.refs.clone()).collect();
-        for key in held.tasks.values().flat_map(|task| task.refs.clone()) {
-            held.objects.insert(key, 0);
-        }
         for (key, changed) in read_revisions(store, &certain, position.seen).await? {
             held.objects.insert(key, if changed <= position.base { changed } else { 0 });
         }
@@ -146,11 +152,13 @@ impl WorkerView {
         {
             for (id, read) in ids.iter().zip(read_tasks(store, ids, revision).await?) {
                 let Some(task) = read else { continue };
+                let refs = if task.needs_objects() { task.refs.clone() } else { Vec::new() };
+                let task = AssignedTask::from(task);
                 if !budget.take(task.weight()) {
                     more = true;
                     break;
                 }
-                held.tasks.insert((*id).clone(), SentTask { changed: index[*id], refs: task.refs.clone() });
+                held.tasks.insert((*id).clone(), SentTask { changed: index[*id], refs });
                 tasks.push(task);
             }
         }
@@ -244,13 +252,13 @@ async fn read_tasks<S: KeyValueStore>(
     store: &S,
     ids: &[&String],
     revision: Revision,
-) -> Result<Vec<Option<AssignedTask>>, Error> {
+) -> Result<Vec<Option<Task>>, Error> {
     let keys = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]);
     let found = read(store, keys, revision, false).await?;
     let mut tasks = Vec::with_capacity(ids.len());
     for pair in found.chunks(2) {
         let task = match &pair[0] {
-            Some(kv) => Some(AssignedTask::from(task_of(kv, pair[1].as_ref())?)),
+            Some(kv) => Some(task_of(kv, pair[1].as_ref())?),
             None => None,
         };
         tasks.push(task);

@@ -213,7 +213,9 @@ async fn history(steps: &[Step]) -> Result<(), String> {
             return Err(format!("task {id} is outdated"));
         }
     }
-    let expect: BTreeMap<ObjectKey, Bytes> = (own.values().flat_map(|task| &task.2))
+    let running = own.values().filter(|task| task.1 <= TaskState::Running);
+    let expect: BTreeMap<ObjectKey, Bytes> = running
+        .flat_map(|task| &task.2)
         .filter_map(|key| Some((key.clone(), model.objects.get(key)?.clone())))
         .collect();
     let objects = worker.objects.iter().map(|(key, object)| (key.clone(), object.spec.clone()));
@@ -592,6 +594,34 @@ async fn a_new_monitor_lets_workers_reconnect_before_it_orphans_tasks() {
         assert_eq!(orch.task(id).await.unwrap().unwrap().status.state, state, "{id}");
     }
     duty.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_loses_the_objects_of_a_task_that_ends() {
+    let (_, orch) = orchestrator();
+    for (id, object) in [("stopped", 0), ("failed", 1), ("orphaned", 2), ("running", 3)] {
+        put_object(&orch, object, 1).await.unwrap();
+        give(&orch, id, NODE, &[object]).await;
+    }
+    let objects_of = async |worker: &mut TestWorker| {
+        let mut session = reopen(&orch, worker).await.unwrap();
+        worker.catch_up(&mut session).await.unwrap();
+        Vec::from_iter(worker.objects.keys().cloned())
+    };
+    let mut worker = TestWorker::default();
+    assert_eq!(objects_of(&mut worker).await.len(), 4);
+
+    orch.set_desired("stopped", TaskState::Shutdown).await.unwrap();
+    orch.report(NODE, vec![("failed".into(), status(TaskState::Failed))]).await.unwrap();
+    orch.set_task_status("orphaned", status(TaskState::Orphaned)).await.unwrap();
+    assert_eq!(objects_of(&mut worker).await, [secret(3)]);
+
+    put_object(&orch, 0, 2).await.unwrap();
+    assert_eq!(objects_of(&mut worker).await, [secret(3)]);
+    assert_eq!(objects_of(&mut TestWorker::default()).await, [secret(3)]);
+
+    give(&orch, "again", NODE, &[1]).await;
+    assert_eq!(objects_of(&mut worker).await, [secret(1), secret(3)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,7 @@
 mod directory;
 mod operator;
 mod replacement;
+mod replay;
 mod resources;
 mod restored;
 
@@ -44,6 +45,8 @@ pub struct Member {
     build: Option<PathBuf>,
     /// Its process, if it was started and not stopped from here.
     process: Option<Process>,
+    /// The revision that it served before a crash, until it is restarted.
+    served_revision: Option<i64>,
     /// Its own disk, in runs that cut power or inject disk faults.
     disk: Option<Disk>,
     /// Its own clock, in runs that change clocks.
@@ -363,6 +366,7 @@ impl Cluster {
     /// A member does not serve. The error includes the end of its log.
     pub fn restart(&mut self, members: &[usize]) -> Result<(), String> {
         members.iter().try_for_each(|&index| self.start_again(index))?;
+        members.iter().try_for_each(|&index| self.check_first_read(index))?;
         members.iter().try_for_each(|&index| self.await_serving(index))
     }
 

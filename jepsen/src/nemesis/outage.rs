@@ -11,7 +11,10 @@ const KILL: Fault = Fault {
     targets: Targets::Any,
     impact: Impact::Member,
     needs: DedicatedResources::NONE,
-    inject: Each(|context, index| context.cluster.kill(index)),
+    inject: Together(|context, victims| {
+        context.cluster.note_revisions(victims);
+        victims.iter().try_for_each(|&index| context.cluster.kill(index))
+    }),
     heal: Action::RESTART,
 };
 
@@ -29,7 +32,10 @@ const POWER_CUT: Fault = Fault {
     name: "power-cut",
     about: "one member's machine loses power and all unsynced data",
     needs: DedicatedResources::DISKS,
-    inject: Together(|context, victims| context.cluster.cut_power(victims)),
+    inject: Together(|context, victims| {
+        context.cluster.note_revisions(victims);
+        context.cluster.cut_power(victims)
+    }),
     heal: Together(|context, victims| context.cluster.restore_power(victims)),
     ..KILL
 };

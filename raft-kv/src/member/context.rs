@@ -18,6 +18,7 @@ use raft_kv_types::{
     TransferCounts, report,
 };
 use rand::RngCore;
+use tokio::sync::watch;
 
 use crate::member::disk::disk_monitor::DiskMonitor;
 use crate::member::disk::keystore::Keystore;
@@ -48,6 +49,8 @@ pub(crate) struct MemberContext {
     pub(crate) announced: AtomicBool,
     /// Whether the cluster accepts changes; see [`accepts_changes`](Self::accepts_changes).
     pub(crate) formed: AtomicBool,
+    /// Whether it has replayed its log since its start; see `start/replay.rs`.
+    pub(crate) has_replayed: watch::Sender<bool>,
     /// Whether it stops because the cluster that it had joined no longer exists.
     pub(crate) has_lost_cluster: AtomicBool,
     /// A weak reference, because clients can keep this value after the node has ended.
@@ -153,7 +156,24 @@ impl MemberContext {
             self.runtime.barrier(timeout).await?;
         }
         self.check_has_keys()?;
-        if linearizable { Ok(()) } else { self.freshness.check() }
+        if linearizable {
+            return Ok(());
+        }
+        self.check_replayed()?;
+        self.freshness.check()
+    }
+
+    /// Fails if this member's state may be older than one that it has served before its start.
+    pub(crate) fn check_replayed(&self) -> Result<(), Error> {
+        if *self.has_replayed.borrow() { Ok(()) } else { Err(Error::NotDone(NotDone::NoState)) }
+    }
+
+    /// Waits until [`check_replayed`](Self::check_replayed) passes, for the time of a request.
+    pub(crate) async fn replayed(&self) -> Result<(), Error> {
+        let mut has_replayed = self.has_replayed.subscribe();
+        let waited =
+            tokio::time::timeout(self.runtime.request_timeout(), has_replayed.wait_for(|has| *has)).await;
+        waited.map(drop).map_err(|_| Error::NotDone(NotDone::Deadline))
     }
 
     /// Whether this member's certificate is that of the witness.

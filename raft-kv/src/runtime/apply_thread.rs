@@ -25,6 +25,7 @@ use raft_kv_types::{
 };
 use tokio::sync::watch;
 
+use super::audit_lines::AuditLines;
 use super::own_kind::OwnKind;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped};
@@ -159,6 +160,7 @@ fn keys_in(command: &Command) -> usize {
 /// What applies entries. Locked while something is applied or removed.
 pub(super) struct ApplyStage {
     pub(super) applier: Applier<StateDb>,
+    pub(super) audit: AuditLines,
     pub(super) state: StateDb,
     pub(super) watches: Arc<WatchRegistry>,
     pub(super) checkpoints: CheckpointStore,
@@ -302,6 +304,7 @@ impl ApplyStage {
         mut report: ApplyReport,
         changes: Vec<RevisionEvents>,
     ) -> Result<(), StorageFailure> {
+        self.audit.write(std::mem::take(&mut report.audit));
         self.uncollected_changes += self.counts.add(&changes);
         if report.raised {
             // Watchers read their events from the store, or learn that these are compacted.

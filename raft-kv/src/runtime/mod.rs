@@ -6,6 +6,7 @@
 //! A failed disk or a bug in one of the three stops the node. No request is answered after that.
 
 mod apply_thread;
+mod audit_lines;
 mod client_probe;
 mod durations;
 mod history_searcher;
@@ -27,6 +28,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
+pub(crate) use audit_lines::AUDITED_FILE;
 pub use durations::{EventCounts, StageDurations};
 pub(crate) use history_searcher::OnFound;
 use own_kind::OwnKind;
@@ -172,6 +174,7 @@ impl NodeRuntime {
         let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
             applier,
+            audit: audit_lines::AuditLines::new(&folder, identity.me, replica.last_index()),
             state: state.clone(),
             watches: watches.clone(),
             checkpoints: checkpoints.clone(),

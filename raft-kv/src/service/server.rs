@@ -107,7 +107,13 @@ async fn serve_request(
         Ok(call) => check_role(&service, &stream, call),
         Err(_) => Ok(()),
     };
-    let call = checked.and(call);
+    let mut call = checked.and(call);
+    // The port is open during the replay, because members need it to find a quorum. They ask no more for that than
+    // the witness may.
+    if service.member.check_replayed().is_err() && call.as_ref().is_ok_and(|call| !call.policy().from_witness)
+    {
+        call = service.member.replayed().await.and(call);
+    }
     // Exists until the response has arrived.
     let mut rejoining = None;
     let answered = match call {

@@ -5,7 +5,8 @@ use std::fs;
 use test_kit::copy;
 
 use super::support::{
-    block_on, cluster, config, eventually, join, make_leader, open, tuning, until, value, wait_for_voters,
+    block_on, cluster, config, eventually, join, make_leader, open, retried, tuning, until, value,
+    wait_for_voters,
 };
 use crate::cluster::MemberRole;
 use crate::config::Overrides;
@@ -154,4 +155,31 @@ async fn a_leader_whose_runtime_is_blocked_hands_over() {
     healthy.client().put("k", "v").await.unwrap();
     release.send(()).unwrap();
     blocked.join().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_does_not_serve_its_past_after_a_crash() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let write = async |node: &Node| {
+        let mut revision = 0;
+        for _ in 0..50 {
+            revision = retried(async || node.client().put("k", "v").await).await;
+        }
+        revision
+    };
+    let reopen = async || {
+        retried(async || Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await).await
+    };
+    let revision_of = |node: &Node| node.local().local_header().unwrap().revision;
+
+    let served = write(&nodes[2]).await;
+    nodes.pop();
+    let restarted = reopen().await;
+    assert_eq!(revision_of(&restarted), served);
+
+    // Without a quorum, it can't know that its last entry was committed.
+    let served = write(&restarted).await;
+    drop((nodes, restarted));
+    assert!(revision_of(&reopen().await) >= served - 1);
 }

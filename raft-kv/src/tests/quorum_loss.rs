@@ -189,7 +189,8 @@ async fn a_member_that_still_runs_stops_after_a_recovery() {
 /// The two lost members run again. They have a majority of the old epoch and serve their data. The
 /// two epochs reject each other, and no data passes between them.
 async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Path; 2]) {
-    let old = [opened(dirs[0]).await, opened(dirs[1]).await];
+    // A member that is alone would ask the survivor, and learn that it was removed.
+    let old: [Node; 2] = tokio::join!(opened(dirs[0]), opened(dirs[1])).into();
     let theirs = old[0].client().with_timeout(TIMEOUT);
     let (header, _) = theirs.put_with(put("theirs", "alone")).await.unwrap();
     assert!(header.revision < client.info().await.unwrap().0.revision);

@@ -391,6 +391,8 @@ async fn serve(
             }
         });
         tokio::select! {
+            // A member that has stopped during its start is not ready.
+            biased;
             stopped = &mut ended => stopped,
             () = wait_for_data(&node) => {
                 report_ready(&node)?;

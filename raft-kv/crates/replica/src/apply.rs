@@ -79,6 +79,8 @@ pub struct ApplyReport {
     pub space: SpaceStatus,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
+    /// The lines for the audit log.
+    pub audit: Vec<AuditEvent>,
     /// Bytes of entries applied.
     pub bytes: usize,
     /// Whether the store has so many writes in memory that it should be flushed soon.
@@ -249,11 +251,6 @@ impl<S: StateStore> Applier<S> {
         applied: raft_kv_store::ApplyOutput,
         bytes: usize,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
-        for AuditEvent { index, action, caller, through, object } in &applied.audit {
-            // As text and not with `%`, because only text is escaped: names can contain line breaks.
-            let object = Some(object.as_str()).filter(|object| !object.is_empty());
-            tracing::info!(target: "audit", action, caller = caller.as_str(), through = through.as_str(), object, index);
-        }
         let members =
             if applied.members_changed { Some(self.store.view(raft_kv_store::read::members)?) } else { None };
         let placements = if applied.members_changed {
@@ -297,6 +294,7 @@ impl<S: StateStore> Applier<S> {
             erase_to,
             space: self.space(machine),
             tenants: machine.tenants().clone(),
+            audit: applied.audit,
             bytes,
             ..ApplyReport::default()
         };

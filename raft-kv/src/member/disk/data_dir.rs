@@ -21,6 +21,7 @@ use super::metadata_copies;
 use super::metadata_copies::COPIES_FILE;
 use crate::member::config::{Tuning, log_options};
 use crate::member::start_error::StartError;
+use crate::runtime::AUDITED_FILE;
 
 /// Exists while a restore is incomplete.
 pub(crate) const RESTORING_FILE: &str = "restoring";
@@ -50,11 +51,12 @@ pub(crate) const MEMBERS_FILE: &str = "etcd-members";
 pub(crate) const RECOVERY_REPORT: &str = "report";
 /// What a member writes. The files that identify it are first, and the copy of the file `node` before the
 /// file itself, which it would restore.
-const MEMBER_FILES: [&str; 13] = [
+const MEMBER_FILES: [&str; 14] = [
     COPIES_FILE,
     NODE_FILE,
     KEYRING_FILE,
     DAMAGE_FILE,
+    AUDITED_FILE,
     "log",
     "state",
     "state.old",

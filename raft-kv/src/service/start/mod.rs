@@ -7,6 +7,7 @@ pub(crate) mod form_cluster;
 pub(crate) mod forming_listener;
 pub(crate) mod from_etcd;
 pub(super) mod gate;
+mod replay;
 pub(super) mod restored_member;
 mod rivals;
 pub(crate) mod start_node;

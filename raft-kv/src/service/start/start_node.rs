@@ -13,11 +13,12 @@ use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::{MemberLabels, NodeStanding};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::create_member::{NewMember, open_parts, store_joined_member};
 use super::form_cluster::{find_own_endpoint, form_cluster, join_cluster};
 use super::gate::{Gate, MemberList, voters_of_new_cluster};
+use super::replay::wait_for_replay;
 use super::restored_member;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
@@ -267,6 +268,10 @@ impl Node {
 
     /// Restarts a member from its data directory.
     ///
+    /// It returns when the member has replayed its log, and has caught up with a quorum. It waits at most five
+    /// [election timeouts](Tuning::election_timeout) for the latter. Without a quorum, serializable reads and watches
+    /// may lack the last writes before a crash.
+    ///
     /// # Errors
     /// [`StartError`]: the directory holds no member, is in use, unreadable, damaged or written by
     /// a newer version; the certificate has expired; or the address is in use.
@@ -385,6 +390,7 @@ impl Node {
             client_url: client_endpoint.url(),
             announced: AtomicBool::new(node.is_announced()),
             formed: AtomicBool::default(),
+            has_replayed: watch::Sender::new(false),
             has_lost_cluster: AtomicBool::default(),
             others: Arc::downgrade(&transport.others),
             trust,
@@ -441,6 +447,7 @@ impl Node {
         }
         let client_listener = Mutex::new(client_endpoint.listener);
         let mut node = Self { service, endpoint, served, tasks, dir, client_listener };
+        wait_for_replay(&node.service.member).await;
         gate.pass(&mut node).await?;
         Ok(node)
     }

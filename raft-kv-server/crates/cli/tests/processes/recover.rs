@@ -90,17 +90,17 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     assert!(page.is_err() || page.is_ok_and(|page| !page.contains("200 OK")), "an old member was accepted");
 
     // A lost member that is started again learns that it was removed. It exits with instructions.
-    let alone = Member::start(&["start"], &others[0]).unwrap();
-    alone
-        .running
-        .finish()
-        .unwrap()
+    // That can happen during the start, or after it.
+    let until_exit = |words: &[&str]| match Member::start(words, &others[0]) {
+        Ok(member) => member.running.finish().unwrap(),
+        Err(failed_start) => failed_start,
+    };
+    until_exit(&["start"])
         .assert_fails(5, &["was removed", "move or empty its data directory", "to join again"]);
     // It can't return with its old data, neither with its ID nor with a token.
     let token = token_file(folder.path(), &member.token());
     let words = ["start", "--token-file", &token, "--join", &member.addr];
-    let again = Member::start(&words, &others[0]).unwrap();
-    again.running.finish().unwrap().assert_fails(5, &["was removed", "to join again"]);
+    until_exit(&words).assert_fails(5, &["was removed", "to join again"]);
     // Its directory is moved away, and the member joins again with an empty one.
     let kept = others[0].with_extension("epoch-1");
     fs::rename(&others[0], &kept).unwrap();

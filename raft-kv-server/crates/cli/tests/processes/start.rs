@@ -196,3 +196,19 @@ fn settings_that_can_not_work_are_reported() {
     let start = ["start", "--data-dir", path_str(&data_dir), "--etcd-addr", &addr, "--metrics-addr", &addr];
     raft_kv(&start).assert_fails(2, &["metrics-addr and etcd-addr have the same address"]);
 }
+
+#[test]
+fn a_replay_repeats_no_audit_line() {
+    let (_folder, mut member) = crate::process::one_member();
+    let compact = |member: &mut Member| {
+        let revision = member.put("k", "v");
+        crate::process::with_client(&member.data_dir, None, async |client| {
+            client.compact(revision, false).await.unwrap()
+        });
+        let line = member.running.next_message("through").unwrap();
+        assert!(line.contains(&format!(r#""object":"{revision}""#)), "{line}");
+    };
+
+    compact(&mut member);
+    compact(&mut Member::restart(&member.kill()));
+}

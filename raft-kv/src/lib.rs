@@ -110,7 +110,7 @@ pub mod backups {
     pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
     pub use crate::backup::etcd_snapshot::{EtcdSnapshot, EtcdSummary, is_etcd_snapshot};
     pub use crate::backup::export::{ExportSummary, export_backup};
-    pub use crate::backup::incremental::RestoreTo;
+    pub use crate::backup::incremental::{ArchiveEnd, RestoreTo};
     pub use crate::backup::location::Location;
     #[cfg(feature = "cloud-storage")]
     pub use crate::backup::object::ObjectLocation;

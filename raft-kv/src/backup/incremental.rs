@@ -14,10 +14,12 @@ use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::codec::Wire;
+use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     Attribution, RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum,
 };
+use serde::Serialize;
 use time::OffsetDateTime;
 
 use super::location::{Location, invalid_backup};
@@ -38,8 +40,47 @@ pub(crate) enum StoredChange {
     Records(RecordChanges),
     /// The data keys for the secrets in these records. Only in encrypted files.
     Keys(SealingKeys),
+    /// Why the archiver has ended. Only in the file that records the end of an archive.
+    Ended(ArchiveEnd),
 }
-wire_enum!(StoredChange { 1 => Revision { at, events }, 2 => Records(changes), 3 => Keys(keys) });
+wire_enum!(StoredChange { 1 => Revision { at, events }, 2 => Records(changes), 3 => Keys(keys), 4 => Ended(why) });
+
+/// Why the cluster has shut out an archiver. The archive lacks the revocations that came with that.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ArchiveEnd {
+    /// `ca rotate --stolen` has banned its backup key.
+    Theft,
+    /// It has lost its certificate or its permission. After a theft, that can come first.
+    AccessRevoked,
+}
+wire_enum!(ArchiveEnd { 1 => Theft, 2 => AccessRevoked });
+
+impl ArchiveEnd {
+    /// The end that this rejection of an archiver's request means, if any.
+    pub(crate) fn of(rejection: &Rejection) -> Option<Self> {
+        match rejection {
+            Rejection::BackupKeyOutdated => Some(Self::Theft),
+            Rejection::NodeRemoved | Rejection::CertificateRejected { .. } | Rejection::Auth(_) => {
+                Some(Self::AccessRevoked)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for ArchiveEnd {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Theft => "the archive ends before `ca rotate --stolen`, so it still trusts all that was stolen",
+            Self::AccessRevoked => {
+                "the archive ends before its archiver lost its access, perhaps by `ca rotate --stolen`, so it still \
+                 trusts all that was revoked then"
+            }
+        })
+    }
+}
 
 impl StoredChange {
     /// Encodes it with its length.

@@ -16,7 +16,7 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
-use super::incremental::{ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
+use super::incremental::{ArchiveEnd, ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
 use super::location::Location;
 use super::summary::backup_error;
 use crate::member::start_error::StartError;
@@ -119,6 +119,7 @@ impl Replayed {
             let has = self.replay.position();
             match change {
                 StoredChange::Keys(keys) => self.keys.extend(keys.keys),
+                StoredChange::Ended(_) => {}
                 StoredChange::Revision { at, events } if events.revision > has.revision => {
                     applies &= events.revision <= files.certain.revision || to.includes(events.revision, at);
                     if applies {
@@ -173,7 +174,10 @@ impl Replayed {
                 false => lost.push(revocation),
             }
         }
+        let ended = later.ended.filter(|_| with_secrets);
+        lost.extend(ended.map(|why| LaterRevocation::unknown(why.to_string())));
         let remedy = match later.unreadable {
+            _ if ended.is_some() => "Restore with --new-secrets, or use a backup from after that",
             Some(_) => "Get the files from another copy, or move a damaged full backup out of the archive",
             None => "Restore a later point",
         };
@@ -205,6 +209,8 @@ pub(crate) struct LaterState {
     pub(crate) keys: Vec<DataKey>,
     /// Why there may be an even newer one.
     pub(crate) unreadable: Option<String>,
+    /// Why there certainly is one, in which secrets were revoked.
+    pub(crate) ended: Option<ArchiveEnd>,
 }
 
 impl LaterState {
@@ -230,7 +236,7 @@ impl LaterState {
                     match change {
                         StoredChange::Records(changes) => records.apply(changes),
                         StoredChange::Keys(more) => keys.extend(more.keys),
-                        StoredChange::Revision { .. } => {}
+                        StoredChange::Revision { .. } | StoredChange::Ended(_) => {}
                     }
                 }
                 reached = reached.max(reader.finish()?.info.position());
@@ -242,6 +248,6 @@ impl LaterState {
             Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),
             Err(error) => return Err(error),
         };
-        Ok(Self { records, end, keys, unreadable })
+        Ok(Self { records, end, keys, unreadable, ended: None })
     }
 }

@@ -386,6 +386,7 @@ pub(super) fn rebuild(
         later = LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
     }
     later.unreadable = later.unreadable.or(files.shortened.clone());
+    later.ended = files.ended;
     data_keys.extend(keys.iter().flat_map(|keys| &keys.keys).chain(&later.keys).cloned());
     let mut object_keys = ObjectKeys::default();
     state.view(|view| object_keys.collect(view, &data_keys))?;

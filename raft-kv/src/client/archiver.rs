@@ -28,7 +28,9 @@ use crate::backup::archive::catalog::{ArchiveFile, Catalog};
 use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
-use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, current_revision_request};
+use crate::backup::incremental::{
+    ArchiveEnd, Assembled, RevisionAssembler, StoredChange, current_revision_request,
+};
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
 use crate::backup::secrets::Encryption;
@@ -148,10 +150,19 @@ impl Client {
             ArchiveProgress { has_begun: false, archived: 0, revision: 0, complete_at: Instant::now() };
         loop {
             let before = archive.catalog.last();
-            match self
+            let result = self
                 .archive_until_failure(&mut archive, plan, &mut progress, stop.as_mut(), &mut on_event)
-                .await
+                .await;
+            if let Err(StartError::Rejected(rejection)) = &result
+                && let Some(end) = ArchiveEnd::of(rejection).filter(|_| progress.has_begun)
+                && let Err(error) = archive.record_end(end, plan.key.as_ref()).await
             {
+                on_event(&ArchiveEvent::Failed {
+                    why: format!("{end}, and that could not be recorded in it: {error}"),
+                });
+            }
+
+            match result {
                 Ok(()) => return Ok(()),
                 Err(error @ StartError::Rejected(Rejection::BackupKeyOutdated)) => return Err(error),
                 Err(error @ StartError::Rejected(Rejection::HandshakeFailed { .. }))
@@ -160,14 +171,14 @@ impl Client {
                     on_event(&ArchiveEvent::Failed { why: error.to_string() });
                 }
                 // After a theft, this can come before the rejection of the key.
-                Err(StartError::Rejected(Rejection::CertificateRejected { why }))
-                    if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) =>
-                {
+                Err(StartError::Rejected(
+                    why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
+                )) if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) => {
                     let why = format!(
                         "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup key FILE`, \
                          and start a new archive with that"
                     );
-                    return Err(Rejection::CertificateRejected { why }.into());
+                    return Err(Rejection::invalid("archiver", why).into());
                 }
                 // Object storage also denies access for a while, for example if a clock is wrong.
                 Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
@@ -364,6 +375,7 @@ impl Client {
         }
         let why = match timeout(STOP_TIMEOUT, session.catch_up(&mut watch)).await {
             Ok(Ok(())) => return Ok(StopReason::Stopped),
+            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => return Err(why.into()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("that took more than {} s", STOP_TIMEOUT.as_secs()),
         };

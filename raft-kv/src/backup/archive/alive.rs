@@ -1,6 +1,6 @@
 //! The file in which an archiver records that it is alive: where the archive ends, and the last time at
 //! which the cluster had no other changes. So a restore can tell an idle cluster from a stopped archiver,
-//! and notices if the last files were removed.
+//! and notices if the last files were removed. If the cluster has shut out the archiver, the file says why.
 //!
 //! It is an incremental backup without changes, and is replaced each time. It must never name a position
 //! that no file has reached.
@@ -12,19 +12,35 @@ use raft_kv_types::ClusterId;
 use raft_kv_types::report;
 
 use super::catalog::Catalog;
-use crate::backup::incremental::open_backup;
+use crate::backup::incremental::{ArchiveEnd, ChangesReader, StoredChange, open_backup};
 use crate::backup::location::{ALIVE, Location};
 use crate::backup::partial_file::{PartialFile, exists};
-use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
 
 /// Records that the archive ends where `last` ends, and at its time.
-pub(crate) fn write(part: PartialFile, last: BackupInfo, key: Option<&BackupKey>) -> Result<(), StartError> {
+pub(crate) fn write(
+    part: PartialFile,
+    last: BackupInfo,
+    ended: Option<ArchiveEnd>,
+    key: Option<&BackupKey>,
+) -> Result<(), StartError> {
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
     let since = revision;
     let since_index = index;
     let info = report!(BackupInfo { cluster, revision, index, since, since_index, made, version, follows });
-    part.write(info, key, [Bytes::new()])?.0.finish()
+    let ended = ended.map(|why| StoredChange::Ended(why).block());
+    part.write(info, key, ended.into_iter().chain([Bytes::new()]))?.0.finish()
+}
+
+fn read(file: &Location, key: Option<&BackupKey>) -> Result<(BackupInfo, Option<ArchiveEnd>), StartError> {
+    let mut reader = ChangesReader::open(file, key)?;
+    let mut ended = None;
+    while let Some(item) = reader.next()? {
+        if let StoredChange::Ended(why) = item {
+            ended = Some(why);
+        }
+    }
+    Ok((reader.finish()?.info, ended))
 }
 
 /// The files of an archive, and where they should end.
@@ -32,16 +48,17 @@ pub(crate) struct Listing {
     pub(crate) catalog: Catalog,
     /// What the archiver recorded last, or why the end of the archive is lost.
     pub(crate) end: Result<BackupInfo, String>,
+    pub(crate) ended: Option<ArchiveEnd>,
 }
 
 impl Listing {
     pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
         // It is read first, because the archiver writes it last.
         let file = folder.join(ALIVE);
-        let recorded = match exists(&file)?.then(|| verify_backup(&file, key)) {
-            None => Err(format!("the file {ALIVE}, which records its end, is missing")),
-            Some(Ok(found)) => Ok(found.info),
-            Some(Err(StartError::Storage(failed))) => Err(format!("{ALIVE}: {}", failed.why)),
+        let (recorded, ended) = match exists(&file)?.then(|| read(&file, key)) {
+            None => (Err(format!("the file {ALIVE}, which records its end, is missing")), None),
+            Some(Ok((info, ended))) => (Ok(info), ended),
+            Some(Err(StartError::Storage(failed))) => (Err(format!("{ALIVE}: {}", failed.why)), None),
             Some(Err(error)) => return Err(error),
         };
         let catalog = Catalog::read(folder)?;
@@ -51,7 +68,7 @@ impl Listing {
             }
             recorded => recorded.and_then(|info| catalog.check_end(info.position()).map(|()| info)),
         };
-        Ok(Self { catalog, end })
+        Ok(Self { catalog, end, ended })
     }
 }
 

@@ -29,6 +29,7 @@ use super::alive::{self, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::backup::clocks::check_past;
+use crate::backup::incremental::ArchiveEnd;
 use crate::backup::location::{ALIVE, Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
@@ -212,7 +213,7 @@ impl ArchiveFolder {
     pub(crate) async fn lost_end(&self, key: Option<&BackupKey>) -> Result<Option<String>, StartError> {
         let folder = self.folder.clone();
         let key = key.cloned();
-        let Listing { catalog, end } = blocking(move || Listing::read(&folder, key.as_ref())).await?;
+        let Listing { catalog, end, .. } = blocking(move || Listing::read(&folder, key.as_ref())).await?;
         Ok(end.err().filter(|_| !catalog.is_empty()))
     }
 
@@ -224,7 +225,28 @@ impl ArchiveFolder {
     ) -> Result<(), StartError> {
         self.dated = self.dated.max(to_millis(last.made));
         let key = key.cloned();
-        self.change(move |folder| alive::write(create_partial_file(folder, ALIVE)?, last, key.as_ref())).await
+        self.change(move |folder| alive::write(create_partial_file(folder, ALIVE)?, last, None, key.as_ref()))
+            .await
+    }
+
+    /// Records why the archive ends. That lasts until an archiver has archived what came after.
+    pub(crate) async fn record_end(
+        &self,
+        why: ArchiveEnd,
+        key: Option<&BackupKey>,
+    ) -> Result<(), StartError> {
+        let key = key.cloned();
+        self.change(move |folder| {
+            // Without a recorded end, the archive is empty, or a restore needs a decision anyway.
+            let Listing { end: Ok(last), ended, .. } = Listing::read(folder, key.as_ref())? else {
+                return Ok(());
+            };
+            if ended == Some(why) || ended == Some(ArchiveEnd::Theft) {
+                return Ok(());
+            }
+            alive::write(create_partial_file(folder, ALIVE)?, last, Some(why), key.as_ref())
+        })
+        .await
     }
 
     /// Reads and verifies `entry`, so that the next incremental backup can continue it.

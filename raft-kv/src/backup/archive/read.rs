@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
-use crate::backup::incremental::{RestoreTo, time_text};
+use crate::backup::incremental::{ArchiveEnd, RestoreTo, time_text};
 use crate::backup::location::{Location, blocking};
 use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
@@ -51,6 +51,8 @@ pub struct ArchiveSummary {
     pub encrypted: bool,
     /// What it can restore of its newest state only if it is encrypted.
     pub needs_key: KeyedContent,
+    /// Set if the cluster has shut out the archiver. A restore then needs a decision.
+    pub ended: Option<ArchiveEnd>,
 }
 
 /// Revisions that are missing in an archive, because they were compacted before they were archived.
@@ -158,7 +160,7 @@ pub fn verify_archive(
 
 fn verified(
     folder: &Location,
-    Listing { catalog, end }: &Listing,
+    Listing { catalog, end, ended }: &Listing,
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, StartError> {
     let Some(first) = catalog.fulls.first().copied() else {
@@ -236,6 +238,7 @@ fn verified(
         gaps: catalog.gaps().into_iter().map(gap).collect(),
         encrypted: key.is_some(),
         needs_key: newest_content.1,
+        ended: *ended,
     })
 }
 
@@ -258,6 +261,7 @@ pub(crate) struct SelectedFiles {
     pub(crate) shortened: Option<String>,
     /// The missing file, if that is why the changes after `full` end where they do.
     pub(crate) missing: Option<String>,
+    pub(crate) ended: Option<ArchiveEnd>,
 }
 
 /// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are `file`
@@ -284,11 +288,12 @@ pub(crate) async fn select_files(
             alive: None,
             shortened: None,
             missing: None,
+            ended: None,
         });
     }
     let folder = file.clone();
     let key = key.cloned();
-    let Listing { catalog, end } = blocking(move || read(&folder, key.as_ref())).await?;
+    let Listing { catalog, end, ended } = blocking(move || read(&folder, key.as_ref())).await?;
     if !changes.is_empty() {
         return Err(refused(&file, "an archive includes its incremental backups; do not give others"));
     }
@@ -318,6 +323,7 @@ pub(crate) async fn select_files(
         shortened: end.as_ref().err().map(|why| format!("the archive was shortened: {why}")),
         missing,
         alive: end.ok(),
+        ended,
         named: file,
     })
 }

@@ -273,3 +273,33 @@ fn check_full_disk(disk: &Path) {
         check_restore(&dir, &folder.path().join("new"), revision, &written);
     }
 }
+
+#[test]
+fn an_archive_that_a_theft_has_ended_is_restored_only_with_a_decision() {
+    use crate::process::{command_on, one_member, path_str, raft_kv, spawn};
+
+    let (folder, member) = one_member();
+    let [key, archive] = ["key", "archive"].map(|name| folder.path().join(name));
+    let [key, archive] = [&key, &archive].map(|path| path_str(path));
+    raft_kv(&["backup", "key", key]).assert_success();
+    let words = ["backup", "archive", archive, "--key-file", key, "--every", "1s"];
+    let mut archiver = spawn(command_on(&member.data_dir, &words));
+    archiver.next_json().unwrap();
+    let verify = || raft_kv(&["backup", "verify", archive, "--key-file", key, "--json"]).json();
+    assert!(verify()["ended"].is_null());
+
+    member.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
+    archiver.finish().unwrap().assert_fails(1, &["new archive"]);
+    assert!(verify()["ended"].is_string());
+
+    let restore = |name: &str, decision: &[&str]| {
+        let dir = folder.path().join(name);
+        raft_kv(
+            &[&["backup", "restore", archive, "--key-file", key, "--data-dir", path_str(&dir)], decision]
+                .concat(),
+        )
+    };
+    restore("undecided", &[]).assert_fails(1, &["--stolen", "--new-secrets", "--undo-revocations"]);
+    restore("new", &["--new-secrets"]).assert_success();
+    restore("old", &["--undo-revocations"]).assert_success();
+}

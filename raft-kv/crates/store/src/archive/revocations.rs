@@ -42,7 +42,12 @@ enum Remedy {
 impl LaterRevocation {
     /// Stands for those that are unknown, because a backup can't be read.
     pub fn unreadable(why: &str) -> Self {
-        Self { what: format!("there may be others that can't be read ({why})"), remedy: Remedy::Impossible }
+        Self::unknown(format!("there may be others that can't be read ({why})"))
+    }
+
+    /// Stands for those that no backup has. `what` says why there are some.
+    pub fn unknown(what: String) -> Self {
+        Self { what, remedy: Remedy::Impossible }
     }
 
     /// The node whose access it concerns, if any.

@@ -239,5 +239,7 @@ fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
         ("times", format!("{begins} to {ends}")),
         ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
     ];
-    verdict(folder, found.encrypted, found.needs_key) + fields(rows.into_iter().chain(gaps))
+    let ended =
+        found.ended.map(|why| ("ENDED", format!("{why}; see `raft-kv backup restore --new-secrets`")));
+    verdict(folder, found.encrypted, found.needs_key) + fields(rows.into_iter().chain(gaps).chain(ended))
 }

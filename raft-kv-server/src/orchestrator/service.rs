@@ -2,6 +2,7 @@
 //! the fence of a leader.
 
 use bytes::Bytes;
+use raft_kv::auth::AuthRejection;
 use raft_kv::limits::MAX_KEYS_PER_LIST_STEP;
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
@@ -12,8 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::api::EtcdApi;
-use crate::api::departure::Departure;
+use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -119,24 +119,27 @@ pub fn page(after: Bytes, limit: u32) -> Page {
 
 /// Streams the changes of `subject`. The stream ends with the first error, or when the client should
 /// continue at another member.
-pub fn stream<T: Send + 'static>(
+pub fn stream<R, T: Send + 'static>(
     etcd: &EtcdApi,
-    orchestrator: &ClusterOrchestrator,
+    request: &Request<R>,
     subject: FollowTarget,
     after: i64,
     message: fn(ChangeStep) -> T,
-) -> Response<ReceiverStream<Result<T, Status>>> {
+) -> RpcResult<ReceiverStream<Result<T, Status>>> {
+    let follow = reading(etcd, request)?.follow(subject, after);
     let (steps, taken) = mpsc::channel(1);
-    tokio::spawn(forward_steps(orchestrator.follow(subject, after), etcd.departure(), message, steps));
-    Response::new(ReceiverStream::new(taken))
+    tokio::spawn(forward_steps(etcd.clone(), etcd.identify(request), follow, message, steps));
+    Ok(Response::new(ReceiverStream::new(taken)))
 }
 
 async fn forward_steps<T>(
+    etcd: EtcdApi,
+    caller: CallerIdentity,
     mut follow: ChangeStream<Client, SystemClock>,
-    mut departure: Departure,
     message: fn(ChangeStep) -> T,
     steps: mpsc::Sender<Result<T, Status>>,
 ) {
+    let mut departure = etcd.departure();
     loop {
         let step = tokio::select! {
             step = follow.next() => step,
@@ -149,6 +152,16 @@ async fn forward_steps<T>(
             Err(Error::NotDone(_)) => {
                 tokio::time::sleep(raft_kv::limits::ORCHESTRATION_WATCH_RETRY_PAUSE).await;
                 continue;
+            }
+            // Some user or role has changed. The stream continues with what the caller may do now.
+            Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {
+                match etcd.client_for(&caller) {
+                    Ok(client) => {
+                        follow.set_orchestrator(Orchestrator::new(client.into(), SystemClock));
+                        continue;
+                    }
+                    Err(status) => (Err(status), true),
+                }
             }
             Err(error) => (Err(status(error)), true),
         };

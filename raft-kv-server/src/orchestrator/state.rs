@@ -127,14 +127,13 @@ impl State for EtcdApi {
     type WatchStream = ReceiverStream<Result<ObjectsChanged, Status>>;
 
     async fn watch(&self, request: Request<WatchObjectsRequest>) -> RpcResult<Self::WatchStream> {
-        let orchestrator = service::reading(self, &request)?;
-        let WatchObjectsRequest { kind, after_revision } = request.into_inner();
-        Ok(service::stream(
+        let WatchObjectsRequest { kind, after_revision } = request.get_ref().clone();
+        service::stream(
             self,
-            &orchestrator,
+            &request,
             FollowTarget::Objects(kind),
             after_revision,
             messages::objects_changed,
-        ))
+        )
     }
 }

@@ -105,9 +105,8 @@ impl Tasks for EtcdApi {
     type WatchStream = ReceiverStream<Result<TasksChanged, Status>>;
 
     async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
-        let orchestrator = service::reading(self, &request)?;
-        let after = request.into_inner().after_revision;
-        Ok(service::stream(self, &orchestrator, FollowTarget::Tasks, after, messages::tasks_changed))
+        let after = request.get_ref().after_revision;
+        service::stream(self, &request, FollowTarget::Tasks, after, messages::tasks_changed)
     }
 
     async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
@@ -140,9 +139,8 @@ impl Tasks for EtcdApi {
     type WatchNodesStream = ReceiverStream<Result<NodesChanged, Status>>;
 
     async fn watch_nodes(&self, request: Request<WatchNodesRequest>) -> RpcResult<Self::WatchNodesStream> {
-        let orchestrator = service::reading(self, &request)?;
-        let after = request.into_inner().after_revision;
-        Ok(service::stream(self, &orchestrator, FollowTarget::Workers, after, messages::nodes_changed))
+        let after = request.get_ref().after_revision;
+        service::stream(self, &request, FollowTarget::Workers, after, messages::nodes_changed)
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {

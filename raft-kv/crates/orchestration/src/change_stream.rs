@@ -146,6 +146,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         }
     }
 
+    /// Continues through another orchestrator of the same cluster, for example one with renewed permissions.
+    pub fn set_orchestrator(&mut self, orchestrator: Orchestrator<S, C>) {
+        self.orchestrator = orchestrator;
+    }
+
     /// The steps as a [`Stream`], which ends after its first error.
     pub fn into_stream(self) -> impl Stream<Item = Result<ChangeStep, Error>> + Send + Unpin {
         Box::pin(stream::try_unfold(self, async |mut steps| Ok(Some((steps.next().await?, steps)))))

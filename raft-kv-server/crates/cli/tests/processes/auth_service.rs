@@ -156,3 +156,43 @@ async fn users_roles_and_logins() {
     service.user_delete(by(&admin, delete("root"))).await.unwrap();
     node.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
+    use raft_kv_grpc::raftkv::state_server::State;
+    use raft_kv_grpc::raftkv::{CreateObjectRequest, StateObject, StateRef, WatchObjectsRequest};
+
+    let folder = tempfile::tempdir().unwrap();
+    let node = member(folder.path()).await;
+    let etcd = EtcdApi::new(node.local(), node.cluster(), node.id());
+    let service = AuthService::new(etcd.clone());
+    let admin = certificate(&node, IssuedFor::Administrator).await;
+    for user in ["root", "alice"] {
+        service.user_add(by(&admin, add(user))).await.unwrap();
+        service.user_grant_role(by(&admin, grant_role(user, "root"))).await.unwrap();
+    }
+    service.auth_enable(by(&admin, AuthEnableRequest {})).await.unwrap();
+    let login = async |name: &str| {
+        let login = AuthenticateRequest { name: name.into(), password: "p".into() };
+        service.authenticate(by(&admin, login)).await.unwrap().into_inner().token
+    };
+    let root = login("root").await;
+    let create = async |id: &str| {
+        let key = Some(StateRef { kind: "service".into(), id: id.into() });
+        let object = Some(StateObject { key, name: id.into(), ..Default::default() });
+        etcd.create(with_token(&root, CreateObjectRequest { object, ..Default::default() })).await.unwrap();
+    };
+    let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
+    let mut steps =
+        etcd.watch(with_token(&login("alice").await, watch)).await.unwrap().into_inner().into_inner();
+    steps.recv().await.unwrap().unwrap();
+
+    service.user_add(with_token(&root, add("bob"))).await.unwrap();
+    create("first").await;
+    assert_eq!(steps.recv().await.unwrap().unwrap().objects.len(), 1);
+
+    let revoke = AuthUserRevokeRoleRequest { name: "alice".into(), role: "root".into() };
+    service.user_revoke_role(with_token(&root, revoke)).await.unwrap();
+    create("second").await;
+    assert_eq!(steps.recv().await.unwrap().unwrap_err().code(), Code::PermissionDenied);
+}

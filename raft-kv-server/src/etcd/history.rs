@@ -47,6 +47,7 @@ pub(super) fn author(Attribution { author, time }: Attribution) -> pb::Author {
     pb::Author {
         kind: kind.into(),
         user: author.user,
+        on_behalf_of: author.on_behalf_of,
         name: author.name,
         node: author.node.map_or(0, |node| node.0),
         member: author.member.0,

@@ -129,11 +129,11 @@ impl LocalMember {
         self
     }
 
-    /// Like [`unrestricted`](Self::unrestricted), and the history names `user` together with the caller. It is
-    /// any name of up to 256 bytes. If the caller has logged in, its own user is named instead.
+    /// Like [`unrestricted`](Self::unrestricted), and the history records that the caller acts for `user`.
+    /// That is any name of up to 256 bytes. It is kept apart from a login, because nothing has verified it.
     pub fn on_behalf_of(&self, user: impl Into<String>) -> Client {
         let mut own = self.clone();
-        Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).user = user.into();
+        Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).on_behalf_of = user.into();
         own.unrestricted()
     }
 

@@ -43,8 +43,10 @@ pub struct Author {
     pub member: NodeId,
     /// The reason that the client gave; empty if it gave none.
     pub reason: String,
+    /// The person that a manager says it has acted for, if any. Nothing has verified this name.
+    pub on_behalf_of: String,
 }
-wire_struct!(Author { kind, user, name, node, member, reason });
+wire_struct!(Author { kind, user, name, node, member, reason, on_behalf_of });
 
 impl Author {
     /// Whether `who` is the name of the user or of the certificate, or the ID of the node.
@@ -64,7 +66,11 @@ impl fmt::Display for Author {
             // Clients can choose their names.
             (AuthorKind::Client, Some(node)) => write!(f, "client {} ({node})", self.name),
             (AuthorKind::Client | AuthorKind::ExternalClient, _) => write!(f, "client {}", self.name),
+        }?;
+        if !self.on_behalf_of.is_empty() {
+            write!(f, ", on behalf of {:?}", self.on_behalf_of)?;
         }
+        Ok(())
     }
 }
 
@@ -90,8 +96,10 @@ pub struct Annotation {
     pub user: String,
     /// The node that has sent it in this case.
     pub node: Option<NodeId>,
+    /// See [`Author::on_behalf_of`].
+    pub on_behalf_of: String,
 }
-wire_struct!(Annotation { reason, common_name, user, node });
+wire_struct!(Annotation { reason, common_name, user, node, on_behalf_of });
 
 /// A change of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -319,13 +319,15 @@ pub(super) struct AuthorJson<'a> {
     member: NodeId,
     time: i64,
     reason: Option<&'a str>,
+    on_behalf_of: Option<&'a str>,
 }
 
 pub(super) fn author_json(Attribution { author, time }: &Attribution) -> AuthorJson<'_> {
-    let [user, name, reason] =
-        [&author.user, &author.name, &author.reason].map(|text| json::unless_empty(text));
+    let [user, name, reason, on_behalf_of] =
+        [&author.user, &author.name, &author.reason, &author.on_behalf_of]
+            .map(|text| json::unless_empty(text));
     let Author { kind, node, member, .. } = *author;
-    AuthorJson { kind, user, name, node, member, time: to_seconds(*time), reason }
+    AuthorJson { kind, user, name, node, member, time: to_seconds(*time), reason, on_behalf_of }
 }
 
 #[derive(Serialize)]

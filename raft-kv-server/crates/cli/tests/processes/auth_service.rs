@@ -196,3 +196,15 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
     create("second").await;
     assert_eq!(steps.recv().await.unwrap().unwrap_err().code(), Code::PermissionDenied);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_a_manager_claims_is_no_login() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = member(folder.path()).await;
+    node.local().on_behalf_of("root").put("k", "v").await.unwrap();
+
+    let history = crate::process::cli_on(node.data_dir(), &["history", "k"]).success().unwrap();
+    let change: serde_json::Value = serde_json::from_str(history.lines().next().unwrap()).unwrap();
+    let author = &change["author"];
+    assert_eq!((author["user"].as_str(), author["on_behalf_of"].as_str()), (None, Some("root")), "{history}");
+}

@@ -14,7 +14,9 @@ impl Origin {
     /// An estimate of what the origin adds to the [size](Command::size) of its command, in bytes.
     pub fn size(&self) -> usize {
         const FIXED: usize = 32;
-        let annotation = |it: &Annotation| FIXED + it.reason.len() + it.common_name.len() + it.user.len();
+        let annotation = |it: &Annotation| {
+            FIXED + it.reason.len() + it.common_name.len() + it.user.len() + it.on_behalf_of.len()
+        };
         self.node.map_or(0, |_| size_of::<NodeId>())
             + self.user().map_or(0, |name| FIXED + name.len())
             + self.annotation.as_deref().map_or(0, annotation)

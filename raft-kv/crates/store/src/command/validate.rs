@@ -90,11 +90,11 @@ impl Origin {
 }
 
 fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
-    let Annotation { reason, common_name, user, .. } = annotation;
+    let Annotation { reason, common_name, user, on_behalf_of, .. } = annotation;
     if !reason.is_empty() {
         text("reason", reason, MAX_REASON_BYTES)?;
     }
-    if common_name.len().max(user.len()) > MAX_AUTH_NAME_BYTES {
+    if common_name.len().max(user.len()).max(on_behalf_of.len()) > MAX_AUTH_NAME_BYTES {
         return Err(Rejection::invalid(
             "author",
             format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes"),

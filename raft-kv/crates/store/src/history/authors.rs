@@ -51,9 +51,11 @@ impl EntryAuthors {
         let mut user = origin.user().unwrap_or_default();
         let mut common_name = "";
         let mut reason = "";
+        let mut on_behalf_of = "";
         if let Some(annotation) = &origin.annotation {
             common_name = &annotation.common_name;
             reason = &annotation.reason;
+            on_behalf_of = &annotation.on_behalf_of;
             node = annotation.node.unwrap_or(node);
             if user.is_empty() {
                 user = &annotation.user;
@@ -66,6 +68,7 @@ impl EntryAuthors {
                 && (node.is_some() || known.name == common_name)
                 && (known.user == user || mutation!(ConfuseAuthors))
                 && known.reason == reason
+                && known.on_behalf_of == on_behalf_of
         };
         if let Some(position) = self.known.iter().position(is_same) {
             self.current = position;
@@ -80,7 +83,15 @@ impl EntryAuthors {
             Some(None) => (AuthorKind::Client, String::new()),
         };
         self.current = self.known.len();
-        self.known.push(Author { kind, user: user.into(), name, node, member, reason: reason.into() });
+        self.known.push(Author {
+            kind,
+            user: user.into(),
+            name,
+            node,
+            member,
+            reason: reason.into(),
+            on_behalf_of: on_behalf_of.into(),
+        });
         Ok(())
     }
 

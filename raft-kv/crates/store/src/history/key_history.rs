@@ -157,7 +157,7 @@ impl PageBuilder {
     pub fn push(&mut self, change: KeyChange) {
         let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
         let texts = change.by.as_ref().map_or(0, |Attribution { author, .. }| {
-            author.user.len() + author.name.len() + author.reason.len()
+            author.user.len() + author.name.len() + author.reason.len() + author.on_behalf_of.len()
         });
         self.bytes += CHANGE_OVERHEAD + change.key.len() + size(&change.old) + size(&change.new) + texts;
         self.changes.push(change);

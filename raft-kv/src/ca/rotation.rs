@@ -206,7 +206,7 @@ impl Ca {
                 );
                 Ok(())
             }
-            RotationAction::Reissue { id } => self.propose_trust(TrustChange::Reissue { id }).await,
+            RotationAction::Reissue { id, .. } => self.propose_trust(TrustChange::Reissue { id }).await,
             RotationAction::Settle { id, pending } => {
                 if let Some(awaited) = awaited.as_mut().filter(|_| !pending.is_empty())
                     && awaited.include_any(&self.member, &pending).await?

@@ -341,7 +341,7 @@ impl Cluster {
                 let Some(rotation) = rotation.filter(|_| crate::mutation!(SettleEarly)) else { return };
                 TrustChange::Settle { id: rotation.id, tokens: self.new_tokens(host), now }
             }
-            RotationAction::Reissue { id } => TrustChange::Reissue { id },
+            RotationAction::Reissue { id, .. } => TrustChange::Reissue { id },
             RotationAction::Settle { id, .. } => {
                 TrustChange::Settle { id, tokens: self.new_tokens(host), now }
             }

@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::pki;
-use raft_kv_store::RotationAction;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState, report};
@@ -70,12 +69,7 @@ impl Service {
         let now = now_seconds();
         self.member.read(|view| {
             let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else { return Ok(None) };
-            let pending = match raft_kv_store::read::rotation_action(view, now)? {
-                RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => {
-                    pending.len()
-                }
-                RotationAction::Stable | RotationAction::Reissue { .. } => 0,
-            };
+            let pending = raft_kv_store::read::rotation_action(view, now)?.into_pending().len();
             Ok(Some((rotation, pending)))
         })
     }
@@ -87,10 +81,7 @@ impl Service {
             let nodes = raft_kv_store::read::nodes(view)?;
             Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
         })?;
-        let pending = match verdict {
-            RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => pending,
-            RotationAction::Stable | RotationAction::Reissue { .. } => Vec::new(),
-        };
+        let pending = verdict.into_pending();
         let mut renewing = self.member.renewing.lock().clone();
         renewing.sort_unstable();
         renewing.dedup();

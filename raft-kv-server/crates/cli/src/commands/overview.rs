@@ -51,7 +51,7 @@ pub struct Overview {
 struct OverviewJson<'a, I> {
     #[serde(flatten)]
     info: I,
-    members: Vec<MemberLagJson<'a>>,
+    members: Option<Vec<MemberLagJson<'a>>>,
     stale: bool,
     rotation: Option<RotationJson>,
     history: Option<HistoryUsageJson>,
@@ -117,11 +117,11 @@ impl Overview {
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
         let has_leader = info.leader.is_some();
         let load_members = async {
-            let (members, stale) = member::list(client, info.leader).await.unwrap_or_default();
-            let infos = ask_members(args, info, &members).await.unwrap_or_default();
-            (members, stale, infos)
+            let (members, stale) = member::list(client, info.leader).await?;
+            let infos = ask_members(args, info, &members).await?;
+            Ok::<_, Failure>((members, stale, infos))
         };
-        let ((members, stale, infos), trust, history, points, counts, alerts) = tokio::join!(
+        let (members, trust, history, points, counts, alerts) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
             optional(has_leader, client.retention()),
@@ -130,12 +130,14 @@ impl Overview {
             optional(has_leader, all_alerts(client)),
         );
         let parts = [
+            members.is_err().then_some(("members", "member ls")),
             trust.is_err().then_some(("rotation", "ca status")),
             history.is_err().then_some(("history", "quota history")),
             points.is_err().then_some(("points", "rollback point ls")),
             counts.is_err().then_some(("tasks", "task ls")),
             alerts.is_err().then_some(("alerts", "alert ls")),
         ];
+        let (members, stale, infos) = members.unwrap_or_default();
         let alerts = alerts.unwrap_or_default();
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
@@ -200,7 +202,7 @@ impl Overview {
         };
         OverviewJson {
             info,
-            members: self.members.iter().map(member).collect(),
+            members: (!self.members.is_empty()).then(|| self.members.iter().map(member).collect()),
             stale: self.status.stale,
             rotation: self.trust.as_ref().and_then(|trust| {
                 Some(RotationJson {

@@ -164,7 +164,7 @@ impl RotationTest {
         let rotation_action = self.bench.view(|view| read::rotation_action(view, now)).unwrap();
         match rotation_action {
             RotationAction::Stable => {}
-            RotationAction::Reissue { id } => drop(self.propose(TrustChange::Reissue { id })),
+            RotationAction::Reissue { id, .. } => drop(self.propose(TrustChange::Reissue { id })),
             RotationAction::Settle { id, .. } => self.settle(id),
             RotationAction::Wait { pending, .. } => {
                 assert!(!pending.is_empty(), "it waits and names nobody");

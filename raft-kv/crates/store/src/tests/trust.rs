@@ -454,7 +454,11 @@ fn begin(bench: &mut Bench, number: u8, stolen: bool, deadline: i64) {
     let id = u64::from(number);
     let rotate = TrustChange::Rotate { id, authority: authority(number), deadline, stolen, now: 10 };
     bench.trust(rotate).unwrap();
-    assert_eq!(bench.rotation_action(10), RotationAction::Reissue { id });
+    let RotationAction::Reissue { id: next, pending } = bench.rotation_action(10) else {
+        panic!("it has begun")
+    };
+    assert_eq!(next, id);
+    assert!(pending.contains(&NodeId(7)), "no node is ready in the first phase");
     bench.trust(TrustChange::Reissue { id }).unwrap();
 }
 

@@ -44,6 +44,8 @@ pub enum RotationAction {
     Reissue {
         /// The number of the rotation.
         id: u64,
+        /// The nodes that must migrate.
+        pending: Vec<NodeId>,
     },
     /// Wait for nodes that must still migrate.
     Wait {
@@ -59,6 +61,18 @@ pub enum RotationAction {
         /// The nodes that have not migrated.
         pending: Vec<NodeId>,
     },
+}
+
+impl RotationAction {
+    /// The nodes that have no verified certificate of the new root.
+    pub fn into_pending(self) -> Vec<NodeId> {
+        match self {
+            Self::Stable => Vec::new(),
+            Self::Reissue { pending, .. } | Self::Wait { pending, .. } | Self::Settle { pending, .. } => {
+                pending
+            }
+        }
+    }
 }
 
 fn reject(why: impl Into<String>) -> ApplyError {
@@ -251,11 +265,12 @@ fn next_action(
     now: i64,
 ) -> Result<RotationAction, StorageFailure> {
     let Some(rotation) = &trusted.rotation else { return Ok(RotationAction::Stable) };
-    if rotation.phase == RotationPhase::Introduce {
-        return Ok(RotationAction::Reissue { id: rotation.id });
-    }
     let behind = nodes::pending_nodes(view, rotation.target, rotation.aborting, now)?;
     let pending: Vec<NodeId> = behind.iter().map(|record| record.id).collect();
+    if rotation.phase == RotationPhase::Introduce {
+        return Ok(RotationAction::Reissue { id: rotation.id, pending });
+    }
+
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
     // The witness votes only for a log as new as its own, which may be that of an excluded member alone. So the
     // members that remain must be able to elect a leader without it.

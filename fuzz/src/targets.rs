@@ -168,11 +168,9 @@ pub fn state_machine(bytes: &[u8]) {
             }
         }
         assert!(machine.revision() >= before && machine.compacted() <= machine.revision());
-        if !applied.raised {
-            assert!(machine.revision() - before <= list.iter().map(revisions).sum(), "too many revisions");
-            for (position, change) in applied.changes.iter().enumerate() {
-                assert_eq!(change.revision, before + 1 + position as i64, "revisions have no gaps");
-            }
+        assert!(machine.revision() - before <= list.iter().map(revisions).sum(), "too many revisions");
+        for (position, change) in applied.changes.iter().enumerate() {
+            assert_eq!(change.revision, before + 1 + position as i64, "revisions have no gaps");
         }
         while machine.collect().expect("the in-memory store does not fail") {}
         let hash = machine.store().view(read::hash).expect("the in-memory store does not fail");

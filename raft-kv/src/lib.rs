@@ -185,7 +185,6 @@ pub mod history {
         Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes, HistoryPage,
         HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin, PointSchedule, Retention,
         RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
-        is_imported,
     };
 }
 

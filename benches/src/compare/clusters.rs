@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
+use raft_kv_grpc::endpoints::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use raft_kv_jepsen::cluster::{Cluster, Member};

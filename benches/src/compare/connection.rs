@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raft_kv_grpc::codec::{PREFIX_BYTES, encode, message_len, single_message};
-use raft_kv_grpc::etcd_client::EtcdEndpoint;
+use raft_kv_grpc::endpoints::EtcdEndpoint;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};

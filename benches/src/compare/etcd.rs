@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_kv_grpc::etcd_client::tls_config;
+use raft_kv_grpc::endpoints::tls_config;
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raft_kv_grpc::etcd_client::EtcdEndpoint;
+use raft_kv_grpc::endpoints::EtcdEndpoint;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};

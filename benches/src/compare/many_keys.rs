@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use raft_kv_grpc::etcd_client::channel;
+use raft_kv_grpc::endpoints::channel;
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use tonic::Status;

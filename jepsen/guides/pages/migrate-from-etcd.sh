@@ -79,5 +79,5 @@ has_primary returned
 on 4 'sudo systemctl stop patroni; sudo systemctl start raft-kv'
 on 1 "$ctl auth disable"
 eventually has_voters 1 4
-follow 4 'import --mirror' 's/^sudo/sudo timeout --preserve-status --foreground --signal INT 10/'
+follow 4 'make-mirror' 's/^sudo etcdctl/sudo timeout 10 etcdctl/; s/key.pem$/& || [ $? = 124 ]/'
 prints hello on 4 'sudo raft-kv get greeting'

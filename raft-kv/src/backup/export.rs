@@ -14,7 +14,7 @@ use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_imported, report, wire_struct,
+    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, report, wire_struct,
 };
 use serde::Serialize;
 
@@ -98,7 +98,7 @@ fn write_snapshot(
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
     let file = partial.file().expect("it was created from a path");
     state.view(|view| {
-        let export = Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_imported, || true)?;
+        let export = Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, || true)?;
         export.write(Some((&mut BufWriter::new(file), export.write(None)?)))?;
         file.sync_all().map_err(write_failed)?;
         Ok(export.summary)

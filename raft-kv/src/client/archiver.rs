@@ -501,8 +501,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         let changes = match self.assembler.take(batch, self.archive.now()) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
-                let why = "the next revisions were compacted before they were archived, or a migration has \
-                           ended; if this repeats, keep more history with `raft-kv quota history`";
+                let why = "the next revisions were compacted before they were archived; if this repeats, \
+                           keep more history with `raft-kv quota history`";
                 return Ok(Some(gap(why, false)));
             }
             Assembled::TooLarge => {

@@ -464,18 +464,6 @@ impl Client {
         self.send(call::Compact { revision, physical }).await
     }
 
-    /// Raises the store's revision to at least `to`, without events, and removes all history,
-    /// including all rollback points. Feeds expire, and archives get a gap.
-    /// Watches and paginated reads that continue from an older revision get a compaction error. Use
-    /// it for a cluster that replaces another one whose clients have seen revisions up to `to`.
-    ///
-    /// # Errors
-    /// [`Rejection::Invalid`] for a revision out of bounds, and those of any [write](Self#errors). If cancelled, it
-    /// may still take effect.
-    pub async fn raise_revision(&self, to: Revision) -> Result<Header, Error> {
-        Ok(self.send(call::RaiseRevision(to)).await?.0)
-    }
-
     /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then acquire it, also that of
     /// a former leader that still runs.
     ///

@@ -306,14 +306,9 @@ impl ApplyStage {
     ) -> Result<(), StorageFailure> {
         self.audit.write(std::mem::take(&mut report.audit));
         self.uncollected_changes += self.counts.add(&changes);
-        if report.raised {
-            // Watchers read their events from the store, or learn that these are compacted.
-            self.watches.replaced(report.revision);
-        } else {
-            self.publish(changes, &report.large)?;
-            if !report.large.is_empty() {
-                raft_kv_types::crash_point!(RollbackPublished);
-            }
+        self.publish(changes, &report.large)?;
+        if !report.large.is_empty() {
+            raft_kv_types::crash_point!(RollbackPublished);
         }
         self.announce(&report);
         report.flush_due = self.state.is_flush_due();

@@ -209,11 +209,6 @@ impl Service {
                     Box::pin(origin.apply(&self.member, Command::ResetFence { key }, timeout)).await?;
                 Ok((header, Response::Done))
             }
-            Request::RaiseRevision(to) => {
-                let raise = Command::RaiseRevision { to };
-                let (header, _) = Box::pin(origin.apply(&self.member, raise, timeout)).await?;
-                Ok((header, Response::Done))
-            }
             // No barrier: the requesting member may be unable to reach a quorum
             // until it gets the response.
             Request::MemberAddresses(addresses) => {

@@ -157,7 +157,6 @@ async fn only_administrators_can_administer_the_cluster() {
     }
     refused(plain.join_token(Role::Manager).await, AuthRejection::NotAdministrator);
     refused(plain.member_remove(node.id(), true).await, AuthRejection::NotAdministrator);
-    refused(plain.raise_revision(100).await, AuthRejection::NotAdministrator);
     node.client().put("_rk/o/x/1", "v").await.unwrap();
     let tasks_and_state = DeleteRequest::prefix("_rk/");
     refused(plain.delete_with(tasks_and_state.clone()).await, AuthRejection::ReservedKeys);
@@ -368,7 +367,6 @@ async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
     manager.seal_secret("db", "text".into()).await.unwrap();
     refused(plain.seal_secret("db", "text".into()).await, AuthRejection::NotOrchestrator);
     refused(manager.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
-    refused(manager.raise_revision(100).await, AuthRejection::NotAdministrator);
 
     let session = own.session_lease_grant(std::time::Duration::from_secs(60)).await.unwrap();
     own.put_with(crate::PutRequest::new("_rk/a/5", "").with_lease(session)).await.unwrap();

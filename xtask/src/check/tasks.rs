@@ -50,7 +50,6 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/runtime/stages.rs", 2),
     ("raft-kv/src/service/access/costly_writes.rs", 1),
     ("raft-kv/src/service/start/form_cluster.rs", 3),
-    ("raft-kv-server/crates/cli/src/migration/copy.rs", 1),
     ("raft-kv-server/crates/grpc/src/worker_client.rs", 1),
 ];
 

@@ -10,7 +10,6 @@
 //! | `settings` | the settings of a member from options, the environment and a file |
 //! | `etcd_command` | `raft-kv etcd`, which takes the options of etcd |
 //! | `console` | the web console |
-//! | `migration` | `import` from an etcd cluster |
 //! | `connect`, `secret`, `bytes_arg` | input: the connection, tokens and keys, and bytes in arguments |
 //! | `output` | text, tables, JSON and progress |
 //! | [`failure`] | errors and their exit codes |
@@ -33,7 +32,6 @@ mod connect;
 mod console;
 mod etcd_command;
 pub mod failure;
-mod migration;
 mod output;
 mod run;
 mod secret;

@@ -10,8 +10,8 @@ use tracing::Level;
 
 use crate::args::{Cli, Command};
 use crate::commands::{
-    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, import, kv,
-    lease, member, mirror, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
+    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, kv, lease,
+    member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -193,8 +193,6 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Lease(args) => lease::run(&args, output).await,
         Command::Autolock(args) => autolock::run(&args, output).await,
         Command::Ready(args) => ready::run(&args, output).await,
-        Command::Import(args) if args.mirror => mirror::run(&args, output).await,
-        Command::Import(args) => import::run(&args, output).await,
         Command::Backup(args) => backup::run(args, output).await,
         Command::Cert(args) => cert::run(&args, output).await,
         Command::Ca(args) => ca::run(&args, output).await,

@@ -32,9 +32,8 @@ pub struct Secret {
 pub const JOIN_TOKEN: Secret = Secret { name: "join token", variable: "RAFT_KV_TOKEN" };
 pub const UNLOCK_KEY: Secret = Secret { name: "unlock key", variable: "RAFT_KV_UNLOCK_KEY" };
 pub const BACKUP_KEY: Secret = Secret { name: "backup key", variable: "RAFT_KV_BACKUP_KEY" };
-pub const SOURCE_PASSWORD: Secret = Secret { name: "password", variable: "RAFT_KV_FROM_PASSWORD" };
 pub const WEBHOOK_SECRET: Secret = Secret { name: "webhook secret", variable: "RAFT_KV_WEBHOOK_SECRET" };
-pub const SECRETS: [&Secret; 5] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY, &SOURCE_PASSWORD, &WEBHOOK_SECRET];
+pub const SECRETS: [&Secret; 4] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY, &WEBHOOK_SECRET];
 
 impl Secret {
     /// The environment variable with the name of a file that contains it.

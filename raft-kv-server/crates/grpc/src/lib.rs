@@ -4,7 +4,7 @@
 //! | module | contains |
 //! |---|---|
 //! | [`worker_client`] | the client of a worker: its session, its tasks and its reports |
-//! | [`etcd_client`] | connections to etcd endpoints, and the reads of a migration |
+//! | [`endpoints`] | connections to gRPC endpoints |
 //! | [`orchestration_messages`], [`worker_messages`] | conversions between messages and the types of `raft-kv` |
 //! | [`codec`], [`json`] | messages as gRPC frames, and in the JSON form of etcd's gateway |
 //! | [`write_coalescing`] | one write for several messages |
@@ -19,7 +19,7 @@
 //! The crate `raft-kv`, the store and RocksDB. Workers and fuzz targets link this crate without them.
 
 pub mod codec;
-pub mod etcd_client;
+pub mod endpoints;
 pub mod json;
 pub mod orchestration_messages;
 pub mod worker_client;

@@ -34,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-use crate::etcd_client::connect_tcp;
+use crate::endpoints::connect_tcp;
 use crate::raftkv::manager_says::Says as ManagerMessage;
 use crate::raftkv::worker_client::WorkerClient as Stub;
 use crate::raftkv::worker_says::Says;

@@ -49,8 +49,6 @@ pub struct ApplyReport {
     /// Revisions whose events have to be read from the store: see
     /// [`raft_kv_store::ApplyOutput::large`].
     pub large: Vec<Revision>,
-    /// Whether the revision was raised: see [`raft_kv_store::ApplyOutput::raised`].
-    pub raised: bool,
     /// The outcomes of requests from this member's clients.
     pub outcomes: Vec<ProposalResult>,
     /// Leases that were granted or have ended.
@@ -283,7 +281,6 @@ impl<S: StateStore> Applier<S> {
             outcomes: applied.outcomes.into_iter().filter(ours).collect(),
             leases: applied.leases,
             large: applied.large,
-            raised: applied.raised,
             members,
             placements,
             stranded,

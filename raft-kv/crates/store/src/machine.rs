@@ -258,8 +258,6 @@ impl<S: StateStore> StateMachine<S> {
             // crash.
             self.store.flush()?;
         }
-        let made = output.changes.len() + output.large.len();
-        all.raised |= state.revision != self.state.revision + made as Revision;
         all.large.extend(output.large);
         all.outcomes.extend(output.outcomes);
         all.changes.extend(output.changes);

@@ -23,8 +23,6 @@ raft_kv_types::mutations! {
     JoinSearchAhead,
     /// A progress notification is sent to a watcher that has not received all events.
     ReportProgressEarly,
-    /// After the revision is raised, older revisions remain readable.
-    KeepHistoryOnRaise,
     /// Permissions are not checked in nested transactions.
     SkipNestedAuth,
     /// Permissions are checked when a request is received, but not when it is applied.

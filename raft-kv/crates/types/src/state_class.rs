@@ -96,8 +96,6 @@ listed! {
         Restore = "restore",
         /// As for a restore, but rollback points stay if their revision was certainly committed.
         Recover = "recover",
-        /// Keys below `_rk/` stay. Feeds can expire. Automatic rollback points are removed; others prevent it.
-        Import = "import and mirror",
         /// A witness holds only what it needs to vote.
         WitnessSnapshot = "a witness's snapshot",
     }
@@ -159,7 +157,6 @@ impl StateClass {
             Operation::Archive         => [Replayed, Replayed, Replayed, Copied, Replayed, Copied, Copied,   Copied,  Replayed],
             Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
             Operation::Recover         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
-            Operation::Import          => [Copied,   Kept,     Kept,    Copied,  Kept,    Kept,    Kept,     Kept,    Deleted],
             Operation::WitnessSnapshot => [Omitted,  Omitted,  Omitted, Omitted, Omitted, Copied,  Copied,   Omitted, Omitted],
         };
         match self {
@@ -176,11 +173,9 @@ impl StateClass {
     }
 }
 
-/// Whether an import writes this key. It leaves all others of the target as they are.
-pub fn is_imported(key: &[u8]) -> bool {
-    // The sessions of workers are leased, but belong to the target's own workers.
-    StateClass::of_key(key, 0).effect(Operation::Import) == Effect::Copied
-        && KeyFamily::of(key) != Some(KeyFamily::Session)
+/// Whether a key is outside [`ORCHESTRATION_PREFIX`].
+pub fn is_user_key(key: &[u8]) -> bool {
+    !key.starts_with(ORCHESTRATION_PREFIX.as_bytes())
 }
 
 listed! {
@@ -360,13 +355,6 @@ mod tests {
             ("_rk/f/scheduler", 0, StateClass::Control),
         ] {
             assert_eq!(StateClass::of_key(key.as_bytes(), lease), class, "{key}");
-        }
-    }
-
-    #[test]
-    fn no_reserved_key_is_imported() {
-        for name in KeyFamily::ALL.iter().map(|family| family.name()).chain(["other"]) {
-            assert!(!is_imported(format!("{ORCHESTRATION_PREFIX}{name}/1").as_bytes()), "{name}");
         }
     }
 

@@ -359,7 +359,6 @@ impl AuditLog {
                 AlarmRequest::Deactivate(id, kind) => ("alarm-disarm", format!("{kind:?}, {}", node(id))),
             },
             Request::HashKv(_) => ("hash-kv", none()),
-            Request::RaiseRevision(to) => ("raise-revision", to.to_string()),
             Request::ResetFence(key) => ("reset-fence", raft_kv_types::readable(key)),
             Request::Quota(QuotaRequest::Show) => ("quota-show", none()),
             Request::Quota(QuotaRequest::Set(bytes)) => {

@@ -188,10 +188,13 @@ mod tests {
     async fn changes_without_authors_count_as_compacted_only_if_authors_are_required() {
         let dir = tempfile::tempdir().unwrap();
         let nodes = cluster(dir.path(), &["a"]).await;
-        // The revisions that are skipped are compacted, and have no authors.
-        nodes[0].client().raise_revision(1000).await.unwrap();
-        let changes = WatchBatch::Changes(vec![RevisionEvents { revision: 500, events: Vec::new() }]);
-        for (is_required, expected) in [(true, WatchBatch::Compacted(1000)), (false, changes.clone())] {
+        let client = nodes[0].client();
+        for value in ["2", "3", "4"] {
+            client.put("k", value).await.unwrap();
+        }
+        client.compact(4, true).await.unwrap();
+        let changes = WatchBatch::Changes(vec![RevisionEvents { revision: 2, events: Vec::new() }]);
+        for (is_required, expected) in [(true, WatchBatch::Compacted(4)), (false, changes.clone())] {
             let runtime = nodes[0].service().member.runtime.clone();
             let mut lookup = AuthorLookup { is_required, runtime, caller: None, waiting: VecDeque::new() };
             lookup.push(changes.clone());

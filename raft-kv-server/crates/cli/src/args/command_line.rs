@@ -33,7 +33,7 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
         &["unlock", "unlock-key"],
         "`raft-kv autolock unlock` unlocks a member; `raft-kv autolock show-key` prints the key",
     ),
-    (&["make-mirror", "mirror"], "`raft-kv import` with --mirror follows an etcd cluster"),
+    (&["make-mirror", "mirror"], "`etcdctl make-mirror` works with raft-kv"),
     (&["node inspect"], "`raft-kv node show` shows a node"),
     (&["state get", "state inspect"], "`raft-kv state show` shows an object"),
     (&["task get", "task inspect"], "`raft-kv task show` shows a task"),

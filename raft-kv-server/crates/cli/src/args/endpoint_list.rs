@@ -1,6 +1,6 @@
 //! The addresses of members, as options and environment variables give them.
 
-use raft_kv_grpc::etcd_client::without_password;
+use raft_kv_grpc::endpoints::without_password;
 
 use crate::failure::Failure;
 

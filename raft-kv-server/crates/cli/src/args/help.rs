@@ -8,7 +8,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("an orchestrator", &["state", "task", "worker", "alert"]),
     ("a cluster", &["start", "status", "console", "member", "move-leader", "quota", "backup"]),
     ("access", &["token", "enroll", "cert", "node", "passwd", "ca", "autolock"]),
-    ("a move from etcd", &["etcd", "import"]),
+    ("a move from etcd", &["etcd"]),
     ("this machine", &["config", "ready", "check", "recover", "version", "completion"]),
 ];
 

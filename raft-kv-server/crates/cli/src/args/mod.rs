@@ -26,7 +26,6 @@ mod kv;
 mod lease;
 mod limit;
 mod member;
-mod migration;
 mod moment;
 mod monitoring;
 mod node;
@@ -57,7 +56,6 @@ pub use kv::*;
 pub use lease::*;
 pub use limit::*;
 pub use member::*;
-pub use migration::*;
 pub use moment::*;
 pub use monitoring::*;
 pub use node::*;
@@ -167,8 +165,6 @@ pub enum Command {
     MoveLeader(MoveLeaderArgs),
     /// Protect the members' disks with an unlock key, and unlock a member
     Autolock(AutolockArgs),
-    /// Import the keys and leases of a running etcd cluster, once or until the cut-over
-    Import(ImportArgs),
     /// Show the version of this program and, if the cluster responds, those of the member and the
     /// cluster
     Version(VersionArgs),

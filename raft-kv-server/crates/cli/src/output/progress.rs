@@ -1,43 +1,28 @@
 //! Shows the progress of commands that can take long: on a terminal one line on standard error, which is
-//! removed at the end. Scripts get nothing, except for a line of JSON each second from migrations.
+//! removed at the end. Scripts get nothing.
 
 use std::fs;
 use std::io::IsTerminal;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use raft_kv::logging;
-use serde::Serialize;
 
 /// Commands that are faster show no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// Interval between measurements of a command.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between lines of JSON.
-const JSON_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A line of JSON about a stage.
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Line<'a> {
-    Count { progress: &'a str, done: u64, total: Option<u64> },
-    Lag { progress: &'a str, revision: i64, behind: i64 },
-    Message { progress: &'a str, message: &'a str },
-}
 
 pub struct Progress {
     json: bool,
     /// The line on the terminal. Dropping it removes the line.
     bar: Option<ProgressBar>,
-    /// When the last line of JSON was printed.
-    printed: Option<Instant>,
 }
 
 impl Progress {
-    /// For a terminal or, if the caller asked for JSON, for a script.
+    /// If the caller asked for JSON, nothing is shown.
     pub fn new(json: bool) -> Self {
-        Self { json, bar: None, printed: None }
+        Self { json, bar: None }
     }
 
     /// Shows that `done` of `total` items are finished in this stage.
@@ -46,39 +31,12 @@ impl Progress {
             Some(1..) => "{msg:8} [{bar:30}] {pos} of {len}, {percent} %",
             _ => "{msg:8} {pos}",
         };
-        self.print_if_due(&Line::Count { progress: stage, done, total });
         self.draw(template, stage, done, total);
     }
 
-    /// Shows the revision of a mirror and its lag behind the source.
-    pub fn lag(&mut self, revision: i64, behind: i64) {
-        self.print_if_due(&Line::Lag { progress: "mirror", revision, behind });
-        self.draw(
-            "mirror   {msg}",
-            &format!("at revision {revision} of the source, {behind} behind"),
-            0,
-            None,
-        );
-    }
-
-    /// Prints a single event, also where no progress is shown.
-    pub fn message(&mut self, stage: &str, text: &str) {
-        self.clear();
-        if self.json {
-            print(&Line::Message { progress: stage, message: text });
-        } else {
-            logging::eprint(format!("{stage:<8} {text}\n"));
-            // The next bar is drawn below it.
-            if std::io::stderr().is_terminal() {
-                logging::flush();
-            }
-        }
-    }
-
-    /// Removes the line from the terminal. The next update is shown at once.
+    /// Removes the line from the terminal.
     pub fn clear(&mut self) {
         self.bar = None;
-        self.printed = None;
     }
 
     /// Shows on a terminal how `work` proceeds.
@@ -107,13 +65,6 @@ impl Progress {
         }
     }
 
-    fn print_if_due(&mut self, line: &Line) {
-        if self.json && self.printed.is_none_or(|printed| printed.elapsed() >= JSON_INTERVAL) {
-            self.printed = Some(Instant::now());
-            print(line);
-        }
-    }
-
     /// indicatif limits the rate of updates, and draws nothing unless standard error is a terminal.
     fn draw(&mut self, template: &str, message: &str, done: u64, total: Option<u64>) {
         if self.json {
@@ -127,10 +78,6 @@ impl Progress {
         });
         bar.set_message(message.to_owned());
     }
-}
-
-fn print(line: &Line) {
-    logging::eprint(serde_json::to_string(line).expect("it has no maps") + "\n");
 }
 
 /// How to measure the progress of a command that does nothing else: by what this process reads or writes.

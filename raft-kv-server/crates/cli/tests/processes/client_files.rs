@@ -5,7 +5,7 @@ use std::process::Command;
 
 use raft_kv::Credentials;
 use raft_kv::certificates::read_credentials_in;
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
+use raft_kv_grpc::endpoints::{EtcdEndpoint, channel, tls_config};
 use tonic::transport::Channel;
 
 use crate::process::{CommandOutput, Member, command, path_str, raft_kv_with_input, run};

@@ -38,7 +38,6 @@ mod hostile_worker;
 mod invalid_datagrams;
 mod large_range;
 mod metrics;
-mod migration;
 mod missed_rotation;
 mod monitoring;
 mod moved_members;

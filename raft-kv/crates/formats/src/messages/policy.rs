@@ -184,7 +184,6 @@ mod tests {
         ("Alarm(List", Allowed::Users),
         ("HashKv", Allowed::Admins),
         ("MemberUpdate", Allowed::Admins),
-        ("RaiseRevision", Allowed::Admins),
         ("ResetFence", Allowed::Admins),
         ("Trust", Allowed::Admins),
         ("Trust(Renew", Allowed::All),

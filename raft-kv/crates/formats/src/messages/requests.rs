@@ -141,8 +141,6 @@ requests! {
     22 => HashKv(revision: Revision) -> StateHash = read(Admin, Current);
     /// Changes a member's name or address.
     23 => MemberUpdate(record: MemberRecord) -> Vec<Member> = write(Admin, Current).admits_members();
-    /// Raises the store's revision to at least this, and removes all history.
-    24 => RaiseRevision(to: Revision) -> () = write(Admin, UpToDate);
     /// A request to the cluster's certificate authority.
     25 => Trust(request: CaRequest) -> CaResponse = ca_policy(request);
     /// A client or worker requests its first certificate with a token instead of a certificate.

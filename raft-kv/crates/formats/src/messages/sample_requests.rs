@@ -115,7 +115,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Alarm(AlarmRequest::Deactivate(other, AlarmKind::NoSpace)),
         Request::HashKv(0),
         Request::MemberUpdate(record),
-        Request::RaiseRevision(9),
     ];
     all.extend(trust.map(Request::Trust));
     all.extend([

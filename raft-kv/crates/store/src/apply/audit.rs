@@ -40,7 +40,6 @@ pub(super) fn command(
             ("rollback", format!("{point}{prefix}"))
         }
         (Command::Compact { revision }, _) => ("compact", revision.to_string()),
-        (Command::RaiseRevision { to }, _) => ("raise-revision", to.to_string()),
         (Command::ResetFence { key }, _) => ("reset-fence", raft_kv_types::readable(key)),
         _ => return Ok(()),
     };

@@ -65,9 +65,6 @@ pub struct ApplyOutput {
     /// Revisions of large rollbacks whose events are not held in memory. They are missing in
     /// `changes` and must be read from the store.
     pub large: Vec<Revision>,
-    /// Whether the revision was raised and some revisions were skipped. `changes` then has a gap,
-    /// and watchers must read from the store.
-    pub raised: bool,
     /// The revision of users and roles, if it changed.
     pub auth_changed: Option<u64>,
     /// Whether the trusted roots, the nodes or the join tokens changed.

@@ -11,7 +11,7 @@ use super::{audit, idempotency};
 use crate::command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
-use crate::history::{compact, points, raise_revision, retention, undo};
+use crate::history::{compact, points, retention, undo};
 use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
@@ -249,11 +249,6 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
         Command::RecordRun { id, run } => runs::record(batch, *id, *run),
         Command::ResetFence { key } => crate::kv::fences::reset(batch, key).map(|()| CommandResponse::Done),
-        Command::RaiseRevision { to } => {
-            batch.command.may_change_points = true;
-            let now = batch.entry.authors.time().unwrap_or_default();
-            raise_revision::raise(batch, *to, now)
-        }
         Command::Point(change) => {
             batch.command.may_change_points = true;
             points::change(batch, change)

@@ -78,12 +78,6 @@ pub enum Command {
     },
     /// Changes or enforces the limits on the history.
     Retention(RetentionChange),
-    /// Raises the revision to at least `to`, without events, and discards the history. See
-    /// `raise_revision`.
-    RaiseRevision {
-        /// The minimum revision afterwards.
-        to: Revision,
-    },
     /// Removes a manager's fence, so that any term can acquire it.
     ResetFence {
         /// Its key.
@@ -129,7 +123,7 @@ wire_enum!(Command {
     5 => LeaseGrant { id, ttl }, 6 => LeaseRevoke { id }, 7 => LeaseExpire { ids, term },
     8 => MemberUpdate(record), 10 => Noop,
     11 => Auth(change), 12 => Alarm(request),
-    14 => Trust(change),  16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
+    14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change), 25 => Feed(change),
     26 => MemberLabels { id, labels }, 27 => Tenant(change), 28 => SessionLeaseGrant { id, ttl },

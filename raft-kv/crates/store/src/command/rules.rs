@@ -48,10 +48,9 @@ impl Command {
             | Self::Point(PointChange::Rollback { .. }) => KEYS,
             // Rollback points protect the keys from faulty and malicious clients, which must not be
             // able to remove them.
-            Self::Point(_)
-            | Self::LeaseExpire { .. }
-            | Self::RaiseRevision { .. }
-            | Self::ResetFence { .. } => CommandRules { is_administrative: true, ..KEYS },
+            Self::Point(_) | Self::LeaseExpire { .. } | Self::ResetFence { .. } => {
+                CommandRules { is_administrative: true, ..KEYS }
+            }
             Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_)) => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }

@@ -57,8 +57,7 @@ impl Command {
                 | Self::Quota { .. }
                 | Self::Retention(_)
                 | Self::Noop
-                | Self::RecordRun { .. }
-                | Self::RaiseRevision { .. } => 0,
+                | Self::RecordRun { .. } => 0,
                 Self::ResetFence { key } => key.len(),
             }
     }

@@ -12,8 +12,8 @@ use super::proposal::Origin;
 use crate::command::{Command, RetentionChange};
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,
-    MAX_REQUEST_BYTES, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MAX_TXN_RANGES, MIN_LEASE_TTL,
+    MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_REASON_BYTES, MAX_REQUEST_BYTES,
+    MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MAX_TXN_RANGES, MIN_LEASE_TTL,
 };
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
@@ -45,9 +45,6 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::Tenant(change) => crate::quota::tenants::validate(change),
         Command::Trust(change) => crate::trust::validate(change),
         Command::ResetFence { key } => super::field_limits::key_len(key),
-        Command::RaiseRevision { to } if !(0..=MAX_RAISED_REVISION).contains(to) => {
-            Err(Rejection::invalid("revision", format!("{to} is not from 0 to {MAX_RAISED_REVISION}")))
-        }
         Command::Auth(change) => crate::auth::validate(change),
         Command::Point(change) => crate::history::points::validate(change),
         Command::Feed(change) => crate::history::feeds::validate(change),
@@ -61,7 +58,6 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         #[cfg(any(test, feature = "test-hooks"))]
         Command::FutureCommand { .. } => Ok(()),
         // Unknown leases and revisions are detected when the command is executed.
-        Command::RaiseRevision { .. } => Ok(()),
         Command::Compact { .. }
         | Command::LeaseRevoke { .. }
         | Command::LeaseExpire { .. }

@@ -10,22 +10,16 @@ use raft_kv_types::Revision;
 use super::points;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::command::CommandResponse;
-use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::meta;
 
-/// Raises the revision to at least `to` and discards the history. The command has been
-/// [validated](crate::command::validate()).
-pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<CommandResponse, ApplyError> {
+/// Raises the revision to at least `to` and discards the history.
+pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<(), ApplyError> {
     batch.state.revision = batch.state.revision.max(to);
-    if mutation!(KeepHistoryOnRaise) {
-        return Ok(CommandResponse::Done);
-    }
     points::remove_all(batch)?;
     batch.state.used.forget_peak();
     discard_history(batch, now);
-    Ok(CommandResponse::Done)
+    Ok(())
 }
 
 /// Makes the current revision the oldest one. It may have no changes and so no time of its own, so `now` is

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AuthChange, EventKind, KeyValue, LeaseId, Revision, SealedSecret, Term, is_imported};
+use raft_kv_types::{AuthChange, EventKind, KeyValue, LeaseId, Revision, SealedSecret, Term, is_user_key};
 
 use super::epoch;
 use crate::apply::batch::ApplyBatch;
@@ -114,7 +114,7 @@ impl<S: StateStore> Import<S> {
 
     /// Begins the batch of a change. It removes the key's old value, if that is stored separately.
     fn supersede(&mut self, key: &Bytes, revision: Revision) -> Result<StateBatch, StorageFailure> {
-        if revision == self.options.revision && (self.options.has_reserved_keys || is_imported(key)) {
+        if revision == self.options.revision && (self.options.has_reserved_keys || is_user_key(key)) {
             self.last_changes.push(key.clone());
         }
         let old = self.machine.store.view(|view| load::<VersionRecord>(view, Table::Live, key))?;
@@ -185,7 +185,7 @@ fn admit_keys(
 }
 
 fn check_key(key: &[u8], value_bytes: usize, has_reserved_keys: bool) -> Result<(), Rejection> {
-    let why = if !has_reserved_keys && !is_imported(key) {
+    let why = if !has_reserved_keys && !is_user_key(key) {
         format!("the prefix {ORCHESTRATION_PREFIX} is reserved for tasks and state")
     } else if key.len() > MAX_KEY_BYTES {
         format!("it has {} bytes, the limit is {MAX_KEY_BYTES}", key.len())

@@ -7,9 +7,7 @@ use bytes::Bytes;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::*;
 
-use crate::limits::{
-    MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_RAISED_REVISION, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MIN_LEASE_TTL,
-};
+use crate::limits::{MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MIN_LEASE_TTL};
 use crate::{Command, CommandResponse};
 
 type State = BTreeMap<Bytes, KeyValue>;
@@ -140,17 +138,6 @@ impl Model {
             Command::RaiseClusterVersion { .. } => unreachable!("cluster versions have tests of their own"),
             Command::RecordRun { .. } => {
                 Err(Rejection::Malformed { what: "the model has no members".into() })
-            }
-            Command::RaiseRevision { to } => {
-                if *to < 0 || *to > MAX_RAISED_REVISION {
-                    let why = format!("{to} is not from 0 to {MAX_RAISED_REVISION}");
-                    return Err(Rejection::invalid("revision", why));
-                }
-                while self.revision() < *to {
-                    self.states.push(self.newest().clone());
-                }
-                self.compacted = self.revision();
-                Ok(CommandResponse::Done)
             }
             Command::MemberUpdate(_)
             | Command::Trust(_)

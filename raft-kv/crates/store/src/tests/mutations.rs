@@ -18,7 +18,6 @@ fn each_mutation_is_detected() {
         mutation::CompactNewestVersion,
         mutation::AcceptStaleExpiry,
         mutation::KeepLeaseOnPut,
-        mutation::KeepHistoryOnRaise,
         mutation::CollectLiveValue,
     ];
     for bug in bugs {

@@ -36,7 +36,6 @@ enum Action {
     Unpoint(u8),
     Rollback(u8, Option<usize>),
     Undo(u8),
-    Raise,
     /// Removes old versions at the first or the second member.
     Collect(bool),
     CollectAll,
@@ -63,7 +62,6 @@ fn happens() -> impl Strategy<Value = Action> {
         4 => (0..5u8, prop_oneof![1 => Just(None), 1 => (0..PREFIXES.len()).prop_map(Some)])
             .prop_map(|(name, prefix)| Action::Rollback(name, prefix)),
         2 => (0..3u8).prop_map(Action::Undo),
-        1 => Just(Action::Raise),
         4 => any::<bool>().prop_map(Action::Collect),
         1 => Just(Action::CollectAll),
         1 => Just(Action::Reopen),
@@ -317,7 +315,7 @@ impl PointsTest {
         let published = applied.changes;
         let large: Vec<Revision> =
             if published.is_empty() { undo_revision(events, &self.naive) } else { Vec::new() };
-        same("large revisions", (applied.large, applied.raised), (large.clone(), false))?;
+        same("large revisions", &applied.large, &large)?;
         if let Some(change) = published.first() {
             same("published events", &change.events, &self.naive.events[&change.revision])?;
         }
@@ -391,16 +389,6 @@ impl PointsTest {
             Action::Undo(back) => {
                 let known = self.naive.undo.iter().rev().nth(usize::from(back)).cloned();
                 self.rollback(&known.unwrap_or_else(|| "none".into()), None)
-            }
-            Action::Raise => {
-                let to = self.naive.revision + 1;
-                self.run(Command::RaiseRevision { to })?.0.unwrap();
-                let state = self.naive.now().clone();
-                self.naive.states.insert(to, state);
-                (self.naive.revision, self.naive.compacted) = (to, to);
-                self.naive.points.clear();
-                self.naive.undo.clear();
-                Ok(())
             }
             Action::Collect(first) => {
                 if first { &mut self.one } else { &mut self.two }.machine.collect().unwrap();

@@ -311,7 +311,7 @@ fn a_rollback_is_applied_alone_and_once() {
     let entries = [vec![put("a", "3")], vec![rollback("p", None, 1)], vec![put("a", "4")]];
     let applied = bench.entries(&entries);
     let revisions: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.revision).collect();
-    assert_eq!((revisions, applied.raised, applied.changes.len()), (vec![6, 7, 8], false, 3));
+    assert_eq!((revisions, applied.changes.len()), (vec![6, 7, 8], 3));
     assert_eq!(bench.machine.applied().index, 9);
     assert_eq!([5, 6, 7, 8].map(|at| bench.get("a", at).unwrap().value), ["2", "3", "1", "4"].map(bytes));
     // A retry with the same ID is not executed again.

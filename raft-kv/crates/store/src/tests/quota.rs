@@ -88,7 +88,6 @@ fn command() -> impl Strategy<Value = Command> {
         1 => Just(Command::LeaseExpire { ids: vec![1], term: 1 }),
         3 => prop_oneof![1 => Just(None), 3 => (0..60u64).prop_map(Some), 3 => (0..3 * format::MAX_INLINE_BYTES as u64).prop_map(Some)]
             .prop_map(|bytes| Command::Quota { bytes }),
-        1 => Just(Command::RaiseRevision { to: 0 }),
     ]
 }
 
@@ -369,10 +368,6 @@ fn a_rollback_is_rejected_only_if_it_exceeds_the_quota() {
     set(&mut bench, 75);
     bench.ask(points::rollback("large", None, 1)).unwrap();
     assert_eq!(noted(&bench), (75, 10));
-    // Raising the revision discards the history, so the peak becomes the current usage.
-    bench.ask(delete(KeyRange::prefix("a/"))).unwrap();
-    bench.ask(Command::RaiseRevision { to: 1000 }).unwrap();
-    assert_eq!(noted(&bench), (20, 5));
     bench.reopen();
-    assert_eq!(noted(&bench), (20, 5));
+    assert_eq!(noted(&bench), (75, 10));
 }

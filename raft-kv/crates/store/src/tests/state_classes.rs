@@ -162,30 +162,7 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
                 (_, false) => Effect::Omitted,
             }
         }
-        Operation::Import => {
-            let mut source = Bench::new();
-            change(&mut source, class, 3);
-            match effect_of(class, |bench| import(&source, bench)) {
-                Effect::Replaced => Effect::Copied,
-                other => other,
-            }
-        }
     }
-}
-
-/// Sends the commands of an import that overwrites `target`.
-fn import(source: &Bench, target: &mut Bench) -> Result<(), Rejection> {
-    let keys = |bench: &Bench| {
-        let all = bench.range(&RangeRequest::new(KeyRange::all())).unwrap().kvs;
-        all.into_iter().filter(|kv| is_imported(&kv.key))
-    };
-    let leases = source.view(read::leases).unwrap();
-    let mut commands: Vec<_> = leases.into_iter().map(|(id, ttl)| Command::LeaseGrant { id, ttl }).collect();
-    commands.extend(keys(target).map(|kv| delete(KeyRange::key(kv.key))));
-    commands
-        .extend(keys(source).map(|kv| Command::Put(PutRequest::new(kv.key, kv.value).with_lease(kv.lease))));
-    commands.push(Command::RaiseRevision { to: 1000 });
-    commands.into_iter().try_for_each(|command| target.ask(command).map(drop))
 }
 
 #[test]

@@ -222,7 +222,6 @@ pub fn clients_are_no_administrators() {
         Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::Corrupt)),
         Command::MemberUpdate(genesis().member),
         Command::Quota { bytes: Some(1) },
-        Command::RaiseRevision { to: 9 },
         Command::Point(PointChange::Remove { name: "p".into() }),
     ] {
         // The role root counts only while authentication is enabled.

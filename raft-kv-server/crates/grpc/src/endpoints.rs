@@ -1,15 +1,13 @@
-//! A client for an etcd cluster, the source of a migration. It sends only read requests. A failed
-//! request is repeated, at the next endpoint, until it succeeds or [`RETRY_TIMEOUT`] is over.
+//! Connections to the gRPC endpoints of a cluster, with or without TLS.
 
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
 use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
 use raft_kv_net::{connect_first, manager_tls_config};
@@ -18,45 +16,24 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
-use tokio::sync::mpsc;
 use tokio_rustls::TlsConnector;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::{Ascii, MetadataValue};
-use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Request, Status, Streaming};
 
-use crate::etcdserverpb::auth_client::AuthClient;
-use crate::etcdserverpb::kv_client::KvClient;
-use crate::etcdserverpb::lease_client::LeaseClient;
-use crate::etcdserverpb::watch_client::WatchClient;
-use crate::etcdserverpb::{
-    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
-    RangeResponse, WatchRequest, WatchResponse,
-};
 use crate::write_coalescing::{CoalescingStream, InFlight};
 
-/// How long a request is retried before its error is returned.
-pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum unread data of one response, in bytes.
-pub const STREAM_WINDOW: u32 = 4 << 20;
+const STREAM_WINDOW: u32 = 4 << 20;
 /// Maximum unread data of all responses on a connection, in bytes.
-pub const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Timeout of one attempt.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// Maximum size of a response, in bytes: a page of the largest values.
-const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
 /// An invalid endpoint for an error message. What stands before an `@` can be a password.
 pub fn without_password(endpoint: &str) -> String {
     endpoint.rsplit_once('@').map_or_else(|| endpoint.to_owned(), |(_, host)| format!("***@{host}"))
 }
 
-/// The endpoint of a member of the etcd cluster.
+/// The endpoint of a member's etcd API.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EtcdEndpoint {
     host: String,
@@ -95,11 +72,6 @@ impl EtcdEndpoint {
         Ok(Self { host: host.to_owned(), port, server_name: tls.then(|| host.to_owned()) })
     }
 
-    /// Whether connections to it use TLS.
-    pub fn is_tls(&self) -> bool {
-        self.server_name.is_some()
-    }
-
     /// Opens a connection for HTTP/2.
     ///
     /// # Errors
@@ -116,7 +88,7 @@ impl EtcdEndpoint {
 
 impl std::fmt::Display for EtcdEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let scheme = if self.is_tls() { "https" } else { "http" };
+        let scheme = if self.server_name.is_some() { "https" } else { "http" };
         let bracketed = self.host.contains(':');
         let (open, close) = if bracketed { ("[", "]") } else { ("", "") };
         write!(f, "{scheme}://{open}{}{close}:{}", self.host, self.port)
@@ -227,215 +199,6 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
     }
     let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
     Ok(channel(&endpoints, 0, Some(tls)))
-}
-
-/// Adds the token to each request.
-#[derive(Clone)]
-struct Token(Option<MetadataValue<Ascii>>);
-
-impl tonic::service::Interceptor for Token {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(token) = &self.0 {
-            request.metadata_mut().insert("token", token.clone());
-        }
-        Ok(request)
-    }
-}
-
-type AuthenticatedChannel = InterceptedService<Channel, Token>;
-
-struct Inner {
-    endpoints: Vec<EtcdEndpoint>,
-    tls: Option<Arc<ClientConfig>>,
-    user: Option<(String, String)>,
-    now: Mutex<ConnectionState>,
-}
-
-struct ConnectionState {
-    channel: Channel,
-    index: usize,
-    token: Option<MetadataValue<Ascii>>,
-}
-
-/// A client for an etcd cluster. Clones share its connection.
-#[derive(Clone)]
-pub struct EtcdClient(Arc<Inner>);
-
-/// A watch: the requests and the responses of its stream.
-pub struct WatchSession {
-    /// Further requests on the same stream.
-    pub requests: mpsc::Sender<WatchRequest>,
-    /// The responses of the etcd cluster.
-    pub stream: Streaming<WatchResponse>,
-}
-
-impl EtcdClient {
-    /// Creates a client for the members at `endpoints`. `user` contains a name and a password. The
-    /// connection is established with the first request.
-    ///
-    /// # Panics
-    /// If `endpoints` is empty.
-    pub fn new(
-        endpoints: Vec<EtcdEndpoint>,
-        tls: Option<Arc<ClientConfig>>,
-        user: Option<(String, String)>,
-    ) -> Self {
-        assert!(!endpoints.is_empty(), "the caller has at least one endpoint");
-        let now = Mutex::new(ConnectionState {
-            channel: channel(&endpoints, 0, tls.clone()),
-            index: 0,
-            token: None,
-        });
-        Self(Arc::new(Inner { endpoints, tls, user, now }))
-    }
-
-    fn authenticated_channel(&self) -> AuthenticatedChannel {
-        let now = self.0.now.lock();
-        InterceptedService::new(now.channel.clone(), Token(now.token.clone()))
-    }
-
-    /// Switches to the next endpoint.
-    fn switch_endpoint(&self) {
-        let mut now = self.0.now.lock();
-        now.index += 1;
-        now.channel = channel(&self.0.endpoints, now.index, self.0.tls.clone());
-    }
-
-    async fn login(&self) -> Result<(), Status> {
-        let Some((name, password)) = self.0.user.clone() else { return Ok(()) };
-        let channel = self.0.now.lock().channel.clone();
-        let request = AuthenticateRequest { name, password };
-        let token = match AuthClient::new(channel).authenticate(request).await {
-            Ok(response) => response.into_inner().token,
-            // The source does not use authentication, so the user is not needed.
-            Err(status) if status.message().contains("authentication is not enabled") => return Ok(()),
-            Err(status) => return Err(status),
-        };
-        let token = token.parse().map_err(|_| Status::internal("the token is not a valid header value"))?;
-        self.0.now.lock().token = Some(token);
-        Ok(())
-    }
-
-    /// Repeats a request until it succeeds or fails with a permanent error.
-    async fn retry<T, Fut>(&self, request: impl Fn(AuthenticatedChannel) -> Fut) -> Result<T, Status>
-    where
-        Fut: Future<Output = Result<tonic::Response<T>, Status>>,
-    {
-        let until = Instant::now() + RETRY_TIMEOUT;
-        if self.0.user.is_some() && self.0.now.lock().token.is_none() {
-            // If the member is unreachable, the request below fails as well.
-            if let Err(status) = self.login().await
-                && !is_temporary(&status)
-            {
-                return Err(status);
-            }
-        }
-        loop {
-            let status =
-                match tokio::time::timeout(ATTEMPT_TIMEOUT, request(self.authenticated_channel())).await {
-                    Ok(Ok(response)) => return Ok(response.into_inner()),
-                    Ok(Err(status)) => status,
-                    Err(_) => Status::deadline_exceeded(format!("no response within {ATTEMPT_TIMEOUT:?}")),
-                };
-            let again = if self.0.user.is_some() && needs_login(&status) {
-                self.login().await.err().is_none_or(|status| is_temporary(&status))
-            } else {
-                is_temporary(&status)
-            };
-            if !again || Instant::now() >= until {
-                return Err(status);
-            }
-            tracing::debug!("retrying a request to the source: {status}");
-            self.switch_endpoint();
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-    }
-
-    /// Reads keys.
-    ///
-    /// # Errors
-    /// The error of the etcd cluster, or the reason why it cannot be reached.
-    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.retry(|channel| {
-            let request = request.clone();
-            async move {
-                KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES).range(request).await
-            }
-        })
-        .await
-    }
-
-    /// The IDs of the leases that the member knows.
-    ///
-    /// # Errors
-    /// As [`EtcdClient::range`].
-    pub async fn leases(&self) -> Result<Vec<i64>, Status> {
-        let response = self
-            .retry(|channel| async move {
-                let mut client = LeaseClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-                client.lease_leases(LeaseLeasesRequest {}).await
-            })
-            .await?;
-        Ok(response.leases.into_iter().map(|lease| lease.id).collect())
-    }
-
-    /// The remaining time of a lease. The `ttl` of an expired lease is -1.
-    ///
-    /// # Errors
-    /// As [`EtcdClient::range`].
-    pub async fn time_to_live(&self, id: i64) -> Result<LeaseTimeToLiveResponse, Status> {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        let result = self
-            .retry(|channel| async move { LeaseClient::new(channel).lease_time_to_live(request).await })
-            .await;
-        match result {
-            Err(status) if status.code() == Code::NotFound => {
-                Ok(LeaseTimeToLiveResponse { id, ttl: -1, ..LeaseTimeToLiveResponse::default() })
-            }
-            result => result,
-        }
-    }
-
-    /// Opens a watch with the create request `request`.
-    ///
-    /// # Errors
-    /// As [`EtcdClient::range`].
-    pub async fn watch(&self, request: WatchRequest) -> Result<WatchSession, Status> {
-        let slot = Mutex::new(None);
-        let stream = self
-            .retry(|channel| {
-                let (sender, receiver) = mpsc::channel(16);
-                sender.try_send(request.clone()).expect("the first of sixteen");
-                *slot.lock() = Some(sender);
-                async move {
-                    let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-                    client.watch(ReceiverStream::new(receiver)).await
-                }
-            })
-            .await?;
-        let requests = slot.into_inner().expect("a request was sent for every response");
-        Ok(WatchSession { requests, stream })
-    }
-}
-
-/// Whether another attempt, possibly at another endpoint, can succeed.
-pub fn is_temporary(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unavailable
-            | Code::DeadlineExceeded
-            | Code::Unknown
-            | Code::Internal
-            | Code::Aborted
-            | Code::Cancelled
-            | Code::ResourceExhausted
-    )
-}
-
-fn needs_login(status: &Status) -> bool {
-    ["invalid auth token", "user name is empty", "revision of auth store is old"]
-        .iter()
-        .any(|text| status.message().contains(text))
 }
 
 #[cfg(test)]

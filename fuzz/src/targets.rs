@@ -11,8 +11,8 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
     Annotation, Caller, CommittedEntry, CommittedPayload, Compare, ConfState, DeleteRequest, Entry,
-    EntryKind, Feed, FeedChange, HardState, Header, IdempotencyKey, KeyRange, MemberRecord, NodeId,
-    PutRequest, RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
+    EntryKind, HardState, Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest,
+    RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
 
 use crate::choices::noise;
@@ -290,12 +290,7 @@ fn lists() -> Vec<Vec<u8>> {
             Command::Compact { revision: 2 },
             Command::LeaseRevoke { id: 5 },
         ],
-        vec![
-            Command::Put(put("a", "1")),
-            Command::Undo(UndoRequest::new(2)),
-            Command::Feed(FeedChange::Create(Feed::new("f").prefix("a").max_lag(2))),
-            Command::Feed(FeedChange::Acknowledge { name: "f".into(), id: 0, position: 3 }),
-        ],
+        vec![Command::Put(put("a", "1")), Command::Undo(UndoRequest::new(2))],
     ];
     let proposal = |(seq, command)| Proposal {
         request: RequestId { member: NodeId(1), boot: 2, seq },

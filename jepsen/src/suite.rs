@@ -76,11 +76,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "features",
-        about: "locks, tasks, workers, fences, a feed and an archive meet rollbacks of all keys, and restores",
+        about: "locks, tasks, workers, fences and an archive meet rollbacks of all keys, and restores",
         nodes: "3",
         witness: false,
         nemesis: "kill,kill-leader,kill-all,pause-leader,isolate-leader,rotate-ca,rotate-tokens,evict,compact",
-        workload: "lease,lock,tasks,workers,managers,rollback,rollback-all,feed,archive",
+        workload: "lease,lock,tasks,workers,managers,rollback,rollback-all,archive",
     },
     Suite {
         name: "fleet",

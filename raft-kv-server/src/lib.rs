@@ -9,7 +9,7 @@
 //! | [`monitoring`] | the pages `/health`, `/livez`, `/readyz`, `/metrics` and `/version` |
 //! | [`gateway`] | the JSON form of all services, under `/v3` |
 //! | [`orchestrator`] | the services for state, tasks, alerts and worker sessions |
-//! | [`etcd`] | the services of etcd, and those for history, feeds and rollbacks |
+//! | [`etcd`] | the services of etcd, and those for history and rollbacks |
 //! | [`api`] | what all services share: the caller, deadlines, memory budgets, errors as gRPC status |
 //! | [`telemetry`] | metrics and traces of requests |
 //!

@@ -172,12 +172,6 @@ pub mod config {
     pub use raft_kv_replica::flush_schedule::LogRetention;
 }
 
-/// Change feeds: durable subscriptions that deliver each change at least once.
-pub mod feeds {
-    pub use crate::client::{FeedBatch, FeedReader};
-    pub use raft_kv_types::{Feed, FeedList, FeedState};
-}
-
 /// The history of keys with its authors, differences, undo, and rollback points.
 pub mod history {
     pub use crate::client::NewPoint;

@@ -30,11 +30,6 @@ pub const WATCHER_KEY_BYTES: usize = 1024;
 pub const MAX_STREAM_LAG: Duration = Duration::from_secs(5);
 /// A member that lags still serves a new stream for this long.
 pub const MIN_STREAM_DURATION: Duration = Duration::from_secs(2);
-/// Maximum number of changes in one batch of a feed.
-pub const MAX_FEED_BATCH_EVENTS: usize = 500;
-/// Maximum size of the keys and values in one batch of a feed, in bytes, unless it has a single change. gRPC
-/// clients and web servers usually limit a message to one or a few megabytes.
-pub const MAX_FEED_BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent reads of history for watchers on one node. Each holds about
 /// [`WATCH_BATCH_BYTES`].
 pub const MAX_WATCH_READS: usize = 8;

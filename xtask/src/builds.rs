@@ -17,7 +17,7 @@ pub const CLI: &str = "raft-kv-cli";
 /// The package of the program `bench`.
 pub const BENCHES: &str = "raft-kv-benches";
 
-/// Whether `raft-kv` is built with cloud storage, OTLP and webhooks.
+/// Whether `raft-kv` is built with cloud storage and OTLP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Integrations {
     /// For the first two commands, which would compile 40 more crates.

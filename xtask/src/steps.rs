@@ -132,7 +132,7 @@ const ALL: &[Step] = &[
         let shipped = run.shipped()?;
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(earlier).arg("--other-bin").arg(shipped);
-        command.arg("--workload=register,append,set,lease,tasks,workers,feed");
+        command.arg("--workload=register,append,set,lease,tasks,workers");
         counted(command.args(["--seconds=30", "--nemesis=upgrade-all"]))
     }),
     Step("the programs in the documentation, with the newest crates", &[], |run| {

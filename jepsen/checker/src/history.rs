@@ -99,8 +99,6 @@ pub enum Function {
     Campaign,
     /// A manager changes an object under its fence.
     Fenced,
-    /// A consumer of a feed runs until it is killed: `workload/feed`.
-    Consume,
     /// Writes a small key through one specific member: `workload/probe`.
     Probe,
     /// Requests the checksum of one member's keys: `workload/replicas`.
@@ -318,7 +316,7 @@ impl Event {
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
-        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Consume | F::Fleet);
+        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Fleet);
         let operator =
             matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
         self.kind == Kind::Ok && !look && !operator

@@ -9,7 +9,6 @@ pub mod bank;
 pub mod classes;
 pub mod cycles;
 pub mod durability;
-pub mod feeds;
 pub mod fences;
 pub mod fleet;
 pub mod history;
@@ -42,7 +41,7 @@ use crate::history::{Event, Function, History, Kind};
 type Check = (&'static [Function], fn(&History) -> Verdict);
 
 /// Every checker except coverage, which needs the plan of the run.
-static ALL: [Check; 21] = [
+static ALL: [Check; 20] = [
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], revision_order::check),
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], linear::check),
     (&[Function::Txn], cycles::check),
@@ -56,7 +55,6 @@ static ALL: [Check; 21] = [
     (&[Function::Silence], workers::check),
     (&[Function::Fleet], fleet::check),
     (&[Function::Campaign], fences::check),
-    (&[Function::Consume], feeds::check),
     (&[Function::Hash], replicas::check),
     (&[Function::Probe], recovery::check),
     (&[Function::Members], membership::check),

@@ -93,20 +93,6 @@ pub struct RollbackDetail {
     pub events: i64,
 }
 
-/// A change in a feed: revision, key and value, which is `None` for a deletion.
-pub type DeliveredChange = (i64, String, Option<String>);
-
-/// What one consumer of a feed has received.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ConsumerDetail {
-    /// The revision after which the feed was created.
-    pub after: i64,
-    /// The revision that it had to reach. Only the last consumer has one.
-    pub goal: Option<i64>,
-    /// The changes, in the order of their delivery.
-    pub changes: Vec<DeliveredChange>,
-}
-
 /// One step of a change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -7,7 +7,6 @@ pub mod bank;
 mod client;
 mod clients;
 mod definition;
-pub mod feed;
 pub mod fleet;
 pub mod lease;
 pub mod lock;
@@ -30,7 +29,7 @@ pub use clients::RunningClients;
 pub use definition::{BoxFuture, Fallible, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 20] = [
+pub static ALL: [&Workload; 19] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -44,7 +43,6 @@ pub static ALL: [&Workload; 20] = [
     &workers::WORKLOAD,
     &managers::WORKLOAD,
     &fleet::WORKLOAD,
-    &feed::WORKLOAD,
     &archive::WORKLOAD,
     &probe::WORKLOAD,
     &replicas::WORKLOAD,

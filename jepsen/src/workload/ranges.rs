@@ -117,7 +117,7 @@ async fn compact(client: &mut RecordingClient, revision: i64) -> Option<Event> {
         return None;
     }
     let invoke = Event::new(Function::Compact).with_detail(&revision);
-    let operation = async |connection: Client| Ok((connection.compact(revision, false).await?.0, ()));
+    let operation = async |connection: Client| Ok((connection.compact(revision, false).await?, ()));
     client.operate(invoke, operation, |end, ()| end.revision = None).await
 }
 

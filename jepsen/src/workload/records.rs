@@ -48,9 +48,6 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     for tenant in client.tenants().await?.1 {
         records.insert(format!("limits {}", tenant.tenant), format!("{:?}", tenant.limits));
     }
-    for feed in client.feeds().await?.1.feeds {
-        records.insert(format!("feed {}", feed.name), format!("{:?}", (feed.id, feed.prefix, feed.max_lag)));
-    }
     Ok((header, records))
 }
 

@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = FILES
         .iter()
-        .chain(&["lock", "election", "orchestration", "rollback", "history", "feeds", "worker"])
+        .chain(&["lock", "election", "orchestration", "rollback", "history", "worker"])
         .map(|name| format!("{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     let encoded = descriptors.encode_to_vec();

@@ -219,18 +219,6 @@ groups:
             The rollback points of the cluster {{ $labels.job }} keep nearly as much as their limit allows.
           runbook: docs/src/operate/rollback.md#what-it-costs
 
-      - alert: RaftKvFeedStalled
-        expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"feed-expired|feed-holds-history"}) > 0
-        for: 5m
-        labels:
-          severity: warning
-        annotations:
-          summary: The consumer of a change feed does not keep up.
-          description: >-
-            The cluster {{ $labels.job }} has an alert with the cause `{{ $labels.cause }}`.
-            `raft-kv feed ls` shows the feeds.
-          runbook: docs/src/operate/feeds.md#how-long-changes-are-kept
-
       - alert: RaftKvWorkers
         # There are alerts of their own for the other causes.
         expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"node-down|no-capacity"}) > 0

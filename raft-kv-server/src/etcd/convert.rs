@@ -49,7 +49,7 @@ pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     }
 }
 
-/// Converts an event of a watch or a feed.
+/// Converts an event of a watch.
 pub fn event(event: Event) -> mvccpb::Event {
     let kind = match event.kind {
         EventKind::Put => mvccpb::event::EventType::Put,

@@ -233,7 +233,7 @@ impl Kv for KvService {
         let client = self.etcd.client_of(&request)?;
         self.etcd.check_learner(false)?;
         let CompactionRequest { revision, physical } = request.into_inner();
-        let (header, _) = client.compact(revision, physical).await.map_err(status)?;
+        let header = client.compact(revision, physical).await.map_err(status)?;
         Ok(Response::new(CompactionResponse { header: convert::header(header) }))
     }
 }

@@ -7,7 +7,6 @@ mod concurrency;
 pub mod convert;
 pub mod election;
 mod encoded_keys;
-pub mod feeds;
 pub(crate) mod health;
 pub mod history;
 pub mod key_calls;

@@ -18,7 +18,6 @@ use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use raft_kv_grpc::raftkv::alerts_server::Alerts;
-use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use raft_kv_grpc::raftkv::history_server::History;
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::state_server::State;
@@ -184,17 +183,6 @@ pub fn history<H: History>(history: &Arc<H>) -> Vec<Route> {
         ("raftkv/history/diff", one_response!(history.diff)),
         ("raftkv/history/undo/preview", one_response!(history.preview_undo)),
         ("raftkv/history/undo", one_response!(history.undo)),
-    ]
-}
-
-/// The calls of the Feeds service.
-pub fn feeds<F: Feeds>(feeds: &Arc<F>) -> Vec<Route> {
-    vec![
-        ("raftkv/feed/create", one_response!(feeds.create)),
-        ("raftkv/feed/remove", one_response!(feeds.remove)),
-        ("raftkv/feed/list", one_response!(feeds.list)),
-        ("raftkv/feed/read", response_stream!(feeds.read)),
-        ("raftkv/feed/acknowledge", one_response!(feeds.acknowledge)),
     ]
 }
 

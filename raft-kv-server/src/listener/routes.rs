@@ -9,7 +9,6 @@ use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
 use raft_kv_grpc::etcdserverpb::lease_server::LeaseServer;
 use raft_kv_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
 use raft_kv_grpc::raftkv::alerts_server::AlertsServer;
-use raft_kv_grpc::raftkv::feeds_server::FeedsServer;
 use raft_kv_grpc::raftkv::history_server::HistoryServer;
 use raft_kv_grpc::raftkv::rollback_server::RollbackServer;
 use raft_kv_grpc::raftkv::state_server::StateServer;
@@ -64,7 +63,6 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
         .add_service(bounded!(AlertsServer, etcd.clone()))
         .add_service(bounded!(RollbackServer, etcd.clone()))
         .add_service(bounded!(HistoryServer, etcd.clone()))
-        .add_service(bounded!(FeedsServer, etcd.clone()))
         .add_service(bounded!(ElectionServer, etcd))
         .add_service(Deadlines::new(reflection().build_v1().expect(readable)))
         .add_service(Deadlines::new(reflection().build_v1alpha().expect(readable)))
@@ -83,7 +81,6 @@ pub(super) fn json(etcd: &EtcdApi) -> axum::Router {
         gateway::lock(api),
         gateway::election(api),
         gateway::rollback(api),
-        gateway::feeds(api),
         gateway::history(api),
         gateway::state(api),
         gateway::tasks(api),

@@ -149,8 +149,6 @@ pub struct RestoredCluster {
     pub undone_revocations: Vec<String>,
     /// The nodes that [`RestorePlan::without`] has named, with their roles, names and IDs.
     pub removed_nodes: Vec<String>,
-    /// The names of the change feeds. They have expired, because the history is not restored.
-    pub expired_feeds: Vec<String>,
     /// The number of managers' fences. They are closed until they are acquired with a higher term.
     pub closed_fences: u64,
     /// Its current revision. Older ones can't be read.
@@ -238,7 +236,6 @@ async fn make(
     // These nodes have no access, whatever happened to them later.
     let revocations =
         revocations.into_iter().filter(|it| it.node().is_none_or(|id| !removed.contains_key(&id)));
-    let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
     let OldCluster { revision, term, .. } = &old_cluster;
@@ -304,7 +301,6 @@ async fn make(
         kept_revocations,
         undone_revocations,
         removed_nodes: removed.into_values().collect(),
-        expired_feeds: feeds.into_iter().map(|feed| feed.name).collect(),
         closed_fences,
         revision,
         kept_root,

@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{AuthoredBatch, BackupInfo, WatchAuthors};
+use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::Rejection;
@@ -305,7 +305,7 @@ impl Client {
         archive.prune(plan, on_event).await;
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
-        let mut watch = self.open_watch(request, WatchAuthors::IfKnown).await?;
+        let mut watch = self.open_watch(request, true).await?;
         let every = plan.every.max(SHORTEST);
         let mut tick = interval_at(Instant::now() + every / 2, every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);

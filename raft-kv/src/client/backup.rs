@@ -2,7 +2,7 @@
 //! another.
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{BackupInfo, WatchAuthors};
+use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::{KeyRange, Revision, WatchRequest};
 use tokio::sync::mpsc;
@@ -113,7 +113,7 @@ impl Client {
         }
         let last = target.position.revision;
         let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(KeyRange::all()) };
-        let mut watch = self.open_watch(request, WatchAuthors::IfKnown).await?;
+        let mut watch = self.open_watch(request, true).await?;
         let mut assembler = RevisionAssembler::default();
         while at < last && !blocks.is_closed() {
             let whole = match assembler.take(watch.next_with_authors().await?, target.time) {

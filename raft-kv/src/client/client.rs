@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::policy::Effect;
-use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, WatchAuthors, call};
+use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
 use raft_kv_store::Command;
@@ -454,14 +454,13 @@ impl Client {
     }
 
     /// Removes versions of keys that were replaced before `revision`. With `physical` it waits
-    /// until this member has removed them from its store. Returns the oldest readable revision, which is
-    /// lower than `revision` if a feed still needs the later changes.
+    /// until this member has removed them from its store.
     ///
     /// # Errors
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [write](Self#errors). If cancelled,
     /// it may still take effect.
-    pub async fn compact(&self, revision: Revision, physical: bool) -> Result<(Header, Revision), Error> {
-        self.send(call::Compact { revision, physical }).await
+    pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
+        Ok(self.send(call::Compact { revision, physical }).await?.0)
     }
 
     /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then acquire it, also that of
@@ -480,20 +479,18 @@ impl Client {
     /// # Errors
     /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and those of any [read](Self#errors). Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
-        self.open_watch(request, WatchAuthors::Omitted).await
+        self.open_watch(request, false).await
     }
 
-    pub(super) async fn open_watch(
-        &self,
-        request: WatchRequest,
-        authors: WatchAuthors,
-    ) -> Result<Watch, Error> {
+    pub(super) async fn open_watch(&self, request: WatchRequest, with_authors: bool) -> Result<Watch, Error> {
         match self.backend() {
-            ClientBackend::Local(here) => {
-                here.service()?.watch_as(&self.origin, request, authors, self.timeout).await.map(Watch::local)
-            }
+            ClientBackend::Local(here) => here
+                .service()?
+                .watch_as(&self.origin, request, with_authors, self.timeout)
+                .await
+                .map(Watch::local),
             ClientBackend::Remote(remote) => {
-                Watch::remote(remote.clone(), request, authors, self.timeout).await
+                Watch::remote(remote.clone(), request, with_authors, self.timeout).await
             }
         }
     }

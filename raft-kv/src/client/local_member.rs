@@ -14,9 +14,8 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Feed, Header, KeyCollector, KeyRange,
-    KeyValue, Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus,
-    TransferCounts,
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
+    Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -391,14 +390,6 @@ impl LocalMember {
     /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
         self.here.service()?.member.read(read::tenants)
-    }
-
-    /// The feeds in this member's state, without contacting other members.
-    ///
-    /// # Errors
-    /// [`NotDone::NoState`], [`Error::Stopped`].
-    pub fn local_feeds(&self) -> Result<Vec<Feed>, Error> {
-        self.here.service()?.member.read(read::feeds)
     }
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes. Reads

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{AuthoredBatch, Request, Response, WatchAuthors};
+use raft_kv_formats::messages::{AuthoredBatch, Request, Response};
 use raft_kv_net::MemberConnection;
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use raft_kv_types::log_limit::LogLimit;
@@ -47,14 +47,14 @@ impl Watch {
     pub(crate) async fn remote(
         remote: Arc<RemoteConnection>,
         request: WatchRequest,
-        authors: WatchAuthors,
+        with_authors: bool,
         timeout: Duration,
     ) -> Result<Self, Error> {
         let certificates = remote.certificates();
         let mut remote_watch = RemoteWatch {
             remote,
             request,
-            authors,
+            with_authors,
             stream: None,
             certificates,
             outage: Outage::default(),
@@ -96,7 +96,7 @@ struct RemoteWatch {
     remote: Arc<RemoteConnection>,
     /// Its start revision is the first one that has not been delivered completely.
     request: WatchRequest,
-    authors: WatchAuthors,
+    with_authors: bool,
     /// `None` while there is no connection.
     stream: Option<OpenStream>,
     certificates: watch::Receiver<u64>,
@@ -134,7 +134,7 @@ impl RemoteWatch {
     async fn begin(&mut self, deadline: Instant) -> Result<(), Error> {
         self.certificates.mark_unchanged();
         let request = WatchRequest { progress_notify: true, ..self.request.clone() };
-        let request = Request::Watch { request, authors: self.authors };
+        let request = Request::Watch { request, with_authors: self.with_authors };
         let opened = self.remote.open(&request, deadline).await?;
         if !matches!(opened.first, Response::Done) {
             return Err(unexpected(&opened.first));

@@ -17,7 +17,6 @@ use super::SystemClock;
 use super::crash_loops::CrashLoops;
 use crate::certificates::CaStatus;
 use crate::cluster::Member;
-use crate::feeds::FeedState;
 use crate::limits::{
     MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
@@ -27,7 +26,7 @@ use crate::quota::Usage;
 use crate::{Client, Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 14] = [
+const KINDS: [AlertKind; 12] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -36,8 +35,6 @@ const KINDS: [AlertKind; 14] = [
     AlertKind::DiskLow,
     AlertKind::QuotaNearlyReached,
     AlertKind::BackgroundTaskFailing,
-    AlertKind::FeedExpired,
-    AlertKind::FeedHoldsHistory,
     AlertKind::PointsNearLimit,
     AlertKind::DataDiffers,
     AlertKind::ControllerFailing,
@@ -118,7 +115,6 @@ impl AlertReconciler {
         let mut active = member_alerts(&info, &members, &down, &up);
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
-        active.extend(self.feed_alerts().await?);
         let failing =
             self.leader.controllers()?.into_iter().flat_map(|controller| controller.failing).collect();
         active.extend(first_few(AlertKind::ControllerFailing, failing));
@@ -141,23 +137,6 @@ impl AlertReconciler {
             let pending = status.pending.len();
             let text = format!("a CA rotation waits for {pending} nodes; `raft-kv ca status` lists them");
             active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
-        }
-        Ok(active)
-    }
-
-    /// The alerts for feeds that have expired, or that keep the history from being compacted.
-    async fn feed_alerts(&self) -> Result<ActiveAlerts, Error> {
-        let (header, list) = self.leader.feeds().await?;
-        let feeds = list.feeds.iter();
-        let expired = feeds.filter(|feed| feed.state(header.revision, list.compacted) == FeedState::Expired);
-        let advice = "has expired and delivers nothing; remove it, create it again, and copy its keys";
-        let each = expired.map(|feed| (feed.name.clone(), format!("feed {} {advice}", feed.name)));
-        let see = "feeds have expired; `raft-kv feed ls` lists them";
-        let mut active = combine(AlertKind::FeedExpired, each.collect(), "feeds", see);
-        if !list.feeds.is_empty() && self.leader.retention().await?.1.holding_feeds > 0 {
-            let text = "the history exceeds its limits, because a feed is behind; `raft-kv feed ls` shows \
-                        its lag. Repair its consumer before the feed expires, or remove the feed";
-            active.insert((AlertKind::FeedHoldsHistory, "cluster".to_owned()), text.to_owned());
         }
         Ok(active)
     }
@@ -323,8 +302,6 @@ mod tests {
     use super::*;
     use crate::Rejection;
     use crate::certificates::{CertifiedNode, RootDigest};
-    use crate::feeds::Feed;
-    use crate::history::Retention;
     use crate::tests::support::{cluster, shut_down};
 
     #[tokio::test]
@@ -338,36 +315,6 @@ mod tests {
         assert_eq!(reconciler.store(std::future::ready(Err(rejected.clone()))).await, Err(rejected));
         let kinds: Vec<_> = local.unstored_alerts().await.unwrap().iter().map(|alert| alert.kind).collect();
         assert_eq!(kinds, [AlertKind::QuotaNearlyReached]);
-        shut_down(nodes).await;
-    }
-
-    #[tokio::test]
-    async fn a_feed_has_an_alert_while_it_holds_the_history_or_has_expired() {
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = cluster(dir.path(), &["a"]).await;
-        let local = nodes[0].local();
-        let kinds = async || {
-            let active = AlertReconciler::new(nodes[0].local()).cluster_alerts().await.unwrap();
-            active.into_keys().map(|(kind, _)| kind).collect::<Vec<_>>()
-        };
-        let write = async |count: usize| {
-            let mut revision = 0;
-            for _ in 0..count {
-                revision = local.put("k", "v").await.unwrap();
-            }
-            revision
-        };
-        let (_, feed) = local.create_feed(Feed::new("f").max_lag(4)).await.unwrap();
-        let revision = write(3).await;
-        assert!(kinds().await.is_empty());
-        local.retention_set(Retention::UNLIMITED.revisions(1)).await.unwrap();
-        assert_eq!(kinds().await, [AlertKind::FeedHoldsHistory]);
-        local.acknowledge(&feed, revision).await.unwrap();
-        assert!(kinds().await.is_empty());
-        local.compact(write(5).await, false).await.unwrap();
-        assert_eq!(kinds().await, [AlertKind::FeedExpired]);
-        local.remove_feed("f").await.unwrap();
-        assert!(kinds().await.is_empty());
         shut_down(nodes).await;
     }
 

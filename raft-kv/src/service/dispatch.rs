@@ -226,7 +226,6 @@ impl Service {
                 Box::pin(history::rollback_check(&self.member, origin, point, prefix, secrets, timeout)).await
             }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
-            Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
             Request::Tenants => {
                 self.member.barrier(timeout).await?;
                 tenants::tenants(&self.member)
@@ -317,12 +316,6 @@ impl Service {
         page.await.map(|(header, page)| (header, Response::Tree(page)))
     }
 
-    /// Feeds can be listed during an alarm, because they may be what keeps the disk full.
-    async fn feeds(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
-        let (header, list) = origin.read_latest(&self.member, timeout, raft_kv_store::read::feeds_of).await?;
-        Ok((header, Response::Feeds(list)))
-    }
-
     async fn command(
         &self,
         origin: &RequestOrigin,
@@ -344,7 +337,6 @@ impl Service {
             | Command::SessionLeaseGrant { .. }
             | Command::LeaseRevoke { .. }
             | Command::Undo(_)
-            | Command::Feed(_)
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
@@ -381,8 +373,6 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         let (header, _) = origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
-        // A feed may have stopped the compaction early.
-        let revision = revision.min(self.member.read(raft_kv_store::read::compacted)?);
         if physical {
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);
@@ -393,7 +383,7 @@ impl Service {
                 Err(_) => return Err(Error::Unknown(Unknown::Deadline)),
             }
         }
-        Ok((header, Response::Compacted(revision)))
+        Ok((header, Response::Done))
     }
 
     fn members(&self) -> ServiceResult {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use raft_kv_formats::messages::policy::ServedBy;
-use raft_kv_formats::messages::{Request, Response, ServiceResult, WatchAuthors};
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver, RequestStream, Turn,
@@ -120,9 +120,9 @@ async fn serve_request(
         Ok(Request::Trust(CaRequest::Status)) if worker_access::is_worker(stream.identity) => {
             worker_access::own_status(&service.ca, &stream).await
         }
-        Ok(Request::Watch { request, authors }) => {
+        Ok(Request::Watch { request, with_authors }) => {
             drop(served);
-            return serve_watch(&service, stream, request, authors).await;
+            return serve_watch(&service, stream, request, with_authors).await;
         }
         Ok(Request::Trust(CaRequest::Watch { endpoints })) => {
             drop(served);
@@ -198,7 +198,7 @@ async fn serve_watch(
     service: &Arc<Service>,
     mut stream: RequestStream,
     request: WatchRequest,
-    authors: WatchAuthors,
+    with_authors: bool,
 ) {
     let mut changes = service.member.runtime.auth_changes();
     let range = request.range.clone();
@@ -209,7 +209,7 @@ async fn serve_watch(
         // event.
         let header = service.member.now()?;
         let timeout = service.member.runtime.request_timeout();
-        Ok((header, service.watch_as(&origin, request, authors, timeout).await?))
+        Ok((header, service.watch_as(&origin, request, with_authors, timeout).await?))
     };
     let (header, mut watch) = match begun.await {
         Ok(begun) => begun,

@@ -18,7 +18,6 @@ use crate::backups::{
     restore_backup, verify_archive,
 };
 use crate::certificates::{IssuedFor, NewRotation};
-use crate::feeds::Feed;
 use crate::{Client, Credentials, Node, Revision, StartError};
 
 /// Timeout for each step.
@@ -223,7 +222,6 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     archiver.full(FullReason::First).await;
     let begins = verify_archive(&folder, Some(&key)).unwrap().begins;
     client.auth_change(AuthChange::UserAdd { name: "early".into(), password: None }).await.unwrap();
-    client.create_feed(Feed::new("early")).await.unwrap();
     client.quota_set(Some(1 << 20)).await.unwrap();
     let node = issued(&nodes[0], "stolen", IssuedFor::Anyone).await.identity().unwrap().node;
     // Only the record that the archiver is alive makes the archive grow in time.
@@ -235,7 +233,6 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     let moment = last_millisecond().await;
     client.auth_change(AuthChange::UserDelete { name: "early".into() }).await.unwrap();
     client.node_remove(node).await.unwrap();
-    client.create_feed(Feed::new("late")).await.unwrap();
     client.quota_set(None).await.unwrap();
     archiver.stop().await;
     // These revocations are then known only from a later full backup.
@@ -245,16 +242,13 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     let (made, data_dir) =
         restored(dir.path(), "then", &folder, RestoreTo::Time(moment), Some(&key)).await.unwrap();
     let revoked = [format!("client \"stolen\" ({node}) was removed"), "user \"early\" was deleted".into()];
-    assert_eq!(
-        (&made.kept_revocations[..], &made.expired_feeds[..]),
-        (&revoked[..], &["early".to_owned()][..])
-    );
+    assert_eq!(made.kept_revocations, revoked);
     let then = open(&data_dir).await;
     assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
     assert!(then.client().node_remove(node).await.is_err(), "it is removed already");
     then.shutdown().await.unwrap();
     let (made, _) = restored(dir.path(), "end", &folder, RestoreTo::End, Some(&key)).await.unwrap();
-    assert_eq!((made.kept_revocations.len(), made.expired_feeds.len()), (0, 2));
+    assert!(made.kept_revocations.is_empty());
 }
 
 /// Renews a client's certificate, and uses the new one.

@@ -6,7 +6,6 @@ mod background_tasks;
 mod backup;
 mod certificate_renewal;
 mod costly_requests;
-mod feeds;
 mod formation;
 mod load;
 mod locks;

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use raft_kv_store::{StateView, Table};
 
-use super::support::{cluster, make_leader, new_client, shut_down, until, value};
+use super::support::{cluster, make_leader, new_client, shut_down, until};
 use crate::backups::ArchivePlan;
 use crate::certificates::IssuedFor;
-use crate::feeds::Feed;
 use crate::history::{NewPoint, Retention};
-use crate::limits::{FEED_HISTORY_FACTOR, MIN_HISTORY_BYTES, MIN_POINT_BYTES};
+use crate::limits::{MIN_HISTORY_BYTES, MIN_POINT_BYTES};
 use crate::{DeleteRequest, KeyRange, PutRequest, Txn, TxnOp, WatchRequest};
 
 /// The values are so short that the Raft thread usually applies them itself.
@@ -67,33 +66,6 @@ async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn feeds_and_rollback_points_keep_what_they_need() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = cluster(dir.path(), &["a"]).await;
-    let client = nodes[0].client();
-    let write = async |value: &str| client.put("k", value).await.unwrap();
-    write("at the point").await;
-    client.point_create("point", NewPoint::default()).await.unwrap();
-    write("replaced").await;
-    let before_feed = write("before the feed").await;
-    client.create_feed(Feed::new("f")).await.unwrap();
-    let written = [write("1").await, write("2").await, write("3").await];
-    client.retention_set(Retention::UNLIMITED.revisions(1)).await.unwrap();
-    assert_eq!(client.info().await.unwrap().1.compacted, before_feed);
-    let is_removed = async || *nodes[0].service().member.runtime.collected().borrow() >= before_feed;
-    until("the old values are removed", is_removed).await;
-
-    let (mut reader, mut delivered) = (client.read_feed("f").await.unwrap(), Vec::new());
-    while delivered.last() != written.last() {
-        delivered.extend(reader.next().await.unwrap().events().map(|(event, _)| event.kv.mod_revision));
-    }
-    assert_eq!(delivered, written);
-    client.rollback("point", None).await.unwrap();
-    assert_eq!(value(&client, "k").await.unwrap(), "at the point");
-    shut_down(nodes).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_oldest_points_are_removed_when_all_keep_too_much() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -123,15 +95,15 @@ fn bytes_below(path: &std::path::Path) -> u64 {
 
 /// The bounds are those in docs/src/operate/quota.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_that_come_and_go_fill_nothing_under_a_point_a_feed_and_an_archive() {
+async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     const QUOTA: u64 = 1 << 20;
     let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
     client.quota_set(Some(QUOTA)).await.unwrap();
     client.point_create("point", NewPoint::default()).await.unwrap();
-    client.create_feed(Feed::new("unread")).await.unwrap();
-    let most_state = QUOTA + FEED_HISTORY_FACTOR * MIN_HISTORY_BYTES;
+    // The history is compacted in whole revisions, so it can exceed its limit by one of them.
+    let most_state = 2 * QUOTA + MIN_HISTORY_BYTES;
     let churn = async {
         for round in 0..50 {
             let put = |job| TxnOp::Put(PutRequest::new(format!("job/{round}/{job:4000}"), ""));

@@ -76,7 +76,7 @@ impl Failure {
     }
 
     /// The command needs a cargo feature that this build lacks.
-    #[cfg(not(all(feature = "cloud-storage", feature = "otlp", feature = "webhooks")))]
+    #[cfg(not(all(feature = "cloud-storage", feature = "otlp")))]
     pub fn missing_feature(feature: &str) -> Self {
         Self::usage(format!(
             "this raft-kv was built without the feature {feature}; install a package, or build it with \

@@ -10,8 +10,8 @@ use tracing::Level;
 
 use crate::args::{Cli, Command};
 use crate::commands::{
-    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, kv, lease,
-    member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
+    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, history, kv, lease, member,
+    node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -186,7 +186,6 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Del(args) => kv::delete(&args, output).await,
         Command::Watch(args) => watch::run(&args, output).await,
         Command::Txn(args) => txn::run(&args, output).await,
-        Command::Feed(args) => feed::run(&args, output).await,
         Command::History(args) => history::history(&args, output).await,
         Command::Diff(args) => history::diff(&args, output).await,
         Command::Undo(args) => history::undo(&args, output).await,

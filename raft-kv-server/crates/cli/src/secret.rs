@@ -32,8 +32,7 @@ pub struct Secret {
 pub const JOIN_TOKEN: Secret = Secret { name: "join token", variable: "RAFT_KV_TOKEN" };
 pub const UNLOCK_KEY: Secret = Secret { name: "unlock key", variable: "RAFT_KV_UNLOCK_KEY" };
 pub const BACKUP_KEY: Secret = Secret { name: "backup key", variable: "RAFT_KV_BACKUP_KEY" };
-pub const WEBHOOK_SECRET: Secret = Secret { name: "webhook secret", variable: "RAFT_KV_WEBHOOK_SECRET" };
-pub const SECRETS: [&Secret; 4] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY, &WEBHOOK_SECRET];
+pub const SECRETS: [&Secret; 3] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY];
 
 impl Secret {
     /// The environment variable with the name of a file that contains it.

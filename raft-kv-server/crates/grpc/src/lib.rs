@@ -79,7 +79,7 @@ pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.serde.rs"));
 }
 
-/// raft-kv's own services: rollback points, history, feeds, state, tasks, alerts and worker sessions.
+/// raft-kv's own services: rollback points, history, state, tasks, alerts and worker sessions.
 #[allow(missing_docs, clippy::all)]
 pub mod raftkv {
     tonic::include_proto!("raftkv");

@@ -99,18 +99,6 @@ tests:
           - labels: ALERTS{alertname="RaftKvLogLinesLost", alertstate="firing", instance="a", severity="warning"}
             value: 1
 
-  - name: a feed has expired
-    interval: 1m
-    input_series:
-      - {series: 'raft_kv_alerts{job="x", instance="a", cause="feed-expired"}', values: 1x5}
-      - {series: 'raft_kv_alerts{job="x", instance="a", cause="feed-holds-history"}', values: 1 1 0x3}
-    promql_expr_test:
-      - expr: ALERTS
-        eval_time: 5m
-        exp_samples:
-          - labels: ALERTS{alertname="RaftKvFeedStalled", alertstate="firing", job="x", cause="feed-expired", severity="warning"}
-            value: 1
-
   - name: a service keeps failing
     interval: 5m
     input_series:

@@ -10,7 +10,7 @@ pub mod sample_requests;
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
 pub use responses::{
     ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, KeyedContent, Response,
-    ServiceResult, WatchAuthors,
+    ServiceResult,
 };
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const AFTERMATH: Duration = Duration::from_millis(1500);
 const DELAYED: Duration = Duration::from_millis(300);
 
 /// The counters that show that features have met in runs with [all of them together](crate::RunOptions::together).
-pub const MEETINGS: [&str; 14] = [
+pub const MEETINGS: [&str; 13] = [
     "rollbacks across the release of a lock",
     "rollbacks across the end of a task",
     "rollbacks across the rise of a fence",
@@ -33,7 +33,6 @@ pub const MEETINGS: [&str; 14] = [
     "undos of the end of a task",
     "undos of the rise of a fence",
     "undos of the change of an object",
-    "feeds resumed behind a requested compaction",
     "archive steps with all records",
     "nodes revoked",
     "later revocations kept in a restore",

@@ -67,8 +67,6 @@ pub(crate) enum RunTimer {
     Operator,
     /// Lets operators change zones and tenants.
     Standbys,
-    /// Lets the consumer of a feed take its next step.
-    Feed,
     /// Lets the archiver take its next step.
     Archive,
     /// Lets operators undo revisions, and admit and revoke clients.
@@ -254,7 +252,6 @@ impl Nemesis {
             RunTimer::LyingDisk(host) => self.lose_lies(cluster, host),
             RunTimer::Operator
             | RunTimer::Standbys
-            | RunTimer::Feed
             | RunTimer::Archive
             | RunTimer::Interfere
             | RunTimer::Builds

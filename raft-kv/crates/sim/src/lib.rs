@@ -47,7 +47,7 @@
 //! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production replica, log and store |
 //! | `join`, `trust`, `certificates`, `standbys`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
-//! | `managers`, `feed_reader`, `archiver` | an orchestrator, a feed and an archive beside them |
+//! | `managers`, `archiver` | an orchestrator and an archive beside them |
 //! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
 //! | `restore_recovery`, `disk_image` | a new cluster from a backup or from one disk |
 //! | [`checks`], `*invariants` | one property in each file, and what passes events to them |
@@ -68,7 +68,6 @@ mod disk_faults;
 mod disk_image;
 mod fault_kinds;
 mod faults;
-mod feed_reader;
 mod invariants;
 mod join;
 mod key_invariants;

@@ -90,7 +90,6 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::RestoreKeepsFences,
     mutation::LimitEssentialKeys,
     mutation::MonitorSkipsEndedSessions,
-    mutation::CompactIgnoresFeeds,
     mutation::ForgetRevocation,
     mutation::ArchiveOmitsSecurity,
     mutation::JournalHidesLoss,
@@ -122,7 +121,6 @@ pub fn needs_all_features(mutation: Mutation) -> bool {
             | mutation::RestoreKeepsFences
             | mutation::LimitEssentialKeys
             | mutation::MonitorSkipsEndedSessions
-            | mutation::CompactIgnoresFeeds
             | mutation::ForgetRevocation
             | mutation::ArchiveOmitsSecurity
             | mutation::JournalHidesLoss

@@ -14,7 +14,7 @@ use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, newer_build, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::to_seconds;
-use raft_kv_types::{MemberKind, PutRequest, Revision};
+use raft_kv_types::{MemberKind, PutRequest};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -25,7 +25,6 @@ use crate::checks::{CheckResult, Violation, promises, revision_order};
 use crate::cluster::{Cluster, ClusterEvent, ClusterOptions};
 use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, RunTimer};
-use crate::feed_reader::FeedReader;
 use crate::invariants::InvariantChecks;
 use crate::managers::Managers;
 use crate::member::{Speed, StopReason};
@@ -36,7 +35,7 @@ use crate::point_clients::PointParams;
 use crate::restore_recovery::{RestoreRecovery, StateBackup};
 use crate::scheduler::{Counts, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
-use crate::{HostId, archiver, builds, feed_reader, limits, mutation, operator, standbys};
+use crate::{HostId, archiver, builds, limits, mutation, operator, standbys};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -51,7 +50,7 @@ pub struct RunOptions {
     pub text: bool,
     /// Whether the run concentrates on CA rotations.
     pub rotate: bool,
-    /// Whether all features run together: also an orchestrator, a feed, an archive and revocations.
+    /// Whether all features run together: also an orchestrator, an archive and revocations.
     pub together: bool,
 }
 
@@ -175,7 +174,6 @@ pub(crate) struct SeedRun {
     pub(crate) invariants: InvariantChecks,
     pub(crate) restore_recovery: RestoreRecovery,
     managers: Option<Managers>,
-    feed: FeedReader,
     archiver: Archiver,
     standby_random: ChaCha8Rng,
     workload_timers: Vec<WorkloadTimer>,
@@ -258,7 +256,6 @@ impl SeedRun {
             seed,
             options: *options,
             managers: options.together.then(|| Managers::new(&cluster)),
-            feed: FeedReader::new(seed),
             archiver: Archiver::new(seed),
             cluster,
             workload,
@@ -293,7 +290,7 @@ impl SeedRun {
             self.start_timer(Duration::ZERO, RunTimer::Standbys);
         }
         if self.options.together {
-            for timer in [RunTimer::Feed, RunTimer::Archive, RunTimer::Interfere] {
+            for timer in [RunTimer::Archive, RunTimer::Interfere] {
                 self.start_timer(Duration::ZERO, timer);
             }
         }
@@ -435,7 +432,7 @@ impl SeedRun {
         }
         self.invariants.at_end(&self.cluster)?;
         let head = self.invariants.changes.head();
-        let slowest = self.slowest_watcher();
+        let slowest = self.workload.slowest_watcher();
         if slowest < head {
             return blocked(&format!("a watcher is at revision {slowest}, the store at {head}"));
         }
@@ -450,16 +447,12 @@ impl SeedRun {
         revision_order::check(&self.workload.history, changes, points, undos)
     }
 
-    /// The revision up to which all watchers and the consumer of the feed have received everything.
-    fn slowest_watcher(&self) -> Revision {
-        self.workload.slowest_watcher().min(self.feed.received.unwrap_or(Revision::MAX))
-    }
-
     fn has_converged(&self) -> bool {
         let indexes: Vec<_> =
             self.cluster.hosts().iter().map(|host| host.applied().map(|at| at.index)).collect();
         let same = indexes.iter().all(|index| index.is_some() && *index == indexes[0]);
-        same && self.slowest_watcher() >= self.invariants.changes.head() && self.workload.waiting() == 0
+        same && self.workload.slowest_watcher() >= self.invariants.changes.head()
+            && self.workload.waiting() == 0
     }
 
     fn start_timer(&mut self, delay: Duration, timer: RunTimer) {
@@ -526,10 +519,7 @@ impl SeedRun {
                 }
                 self.workload.answered(&mut self.cluster, host, ticket, result)
             }
-            ClusterEvent::Watched(key, batch) => {
-                self.feed.watched(key, &batch, &self.invariants.changes)?;
-                self.workload.watched(key, &batch, &self.invariants.changes)
-            }
+            ClusterEvent::Watched(key, batch) => self.workload.watched(key, &batch, &self.invariants.changes),
             ClusterEvent::Timer(token) => self.timer_expired(token),
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::PartiallyApplied(host) => {
@@ -585,10 +575,6 @@ impl SeedRun {
             RunTimer::Standbys if !self.healthy => {
                 self.start_timer(standbys::INTERVAL, timer);
                 standbys::operate(&mut self.cluster, &mut self.standby_random);
-            }
-            RunTimer::Feed => {
-                self.start_timer(feed_reader::INTERVAL, timer);
-                self.feed.step(&mut self.cluster, self.workload.compacted, !self.healthy)?;
             }
             RunTimer::Archive => {
                 self.start_timer(archiver::INTERVAL, timer);
@@ -673,7 +659,6 @@ impl SeedRun {
             &self.upgrader.counts,
             &self.operator.counts,
             &clients.counts,
-            &self.feed.counts,
             &self.archiver.counts,
             &meetings,
         ];

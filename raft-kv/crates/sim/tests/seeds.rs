@@ -100,7 +100,6 @@ fn each_invariant_over_all_features_detects_a_mutation() {
         (mutation::ForgetRevocation, "nothing revoked returns"),
         (mutation::RestoreUndoesRevocations, "nothing revoked returns"),
         (mutation::ArchiveOmitsSecurity, "a restored cluster equals the original"),
-        (mutation::CompactIgnoresFeeds, "a feed misses nothing"),
     ] {
         let faults = Duration::from_secs(15);
         let options =

@@ -5,7 +5,7 @@
 //! | `command` | the commands with their origins, their limits, and the table of their rules |
 //! | `machine`, `apply` | how entries become batches of writes |
 //! | `kv`, `lease` | keys with their versions, transactions, fences, and leases |
-//! | `history` | authors, differences, undo, feeds, rollback points, retention and compaction |
+//! | `history` | authors, differences, undo, rollback points, retention and compaction |
 //! | [`watch`] | which events each watcher receives |
 //! | [`auth`] | users, roles and permissions |
 //! | `trust` | roots, nodes, join tokens and data keys |

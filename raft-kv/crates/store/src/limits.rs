@@ -156,8 +156,6 @@ pub const MAX_ALL_UNDO_POINTS: usize = 64;
 pub const POINT_BYTES_FACTOR: u64 = 2;
 /// They may always keep this many bytes.
 pub const MIN_POINT_BYTES: u64 = 64 * 1024 * 1024;
-/// Feeds may keep this many times as much history as its limit in bytes allows. Beyond that, they expire.
-pub const FEED_HISTORY_FACTOR: u64 = 4;
 /// How long a rollback point that a rollback has created is kept.
 pub const UNDO_POINT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of schedules for rollback points.
@@ -187,19 +185,12 @@ pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
-/// Maximum number of change feeds.
-pub const MAX_FEEDS: usize = 64;
-/// Maximum number of revisions of other keys that a compaction skips for a change feed, so that it does not
-/// expire.
-pub const FEED_SKIP_REVISIONS: i64 = 10_000;
 /// Maximum number of prefixes, users and certificates with limits of their own.
 pub const MAX_TENANTS: usize = 1024;
 /// Maximum length of such a prefix, in bytes.
 pub const MAX_TENANT_PREFIX_BYTES: usize = 1024;
 /// One log entry counts as many keys of a new prefix as this number of steps of a rollback process.
 pub const TENANT_COUNT_STEPS: usize = 4;
-/// Maximum length of the prefix of a change feed, in bytes.
-pub const MAX_FEED_PREFIX_BYTES: usize = 1024;
 /// Maximum length of the reason for a change, in bytes.
 pub const MAX_REASON_BYTES: usize = 256;
 /// Maximum number of changes that one page of the history or of a difference examines.

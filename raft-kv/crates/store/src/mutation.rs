@@ -155,20 +155,10 @@ raft_kv_types::mutations! {
     ReplayDropsLease,
     /// A restore to an earlier time undoes the revocations that it reports as kept.
     RestoreUndoesRevocations,
-    /// Compaction removes changes that a feed has not acknowledged.
-    CompactIgnoresFeeds,
     /// The history grows beyond the limit on its size.
     IgnoreHistorySize,
-    /// A feed keeps any amount of history while it is within its number of revisions.
-    FeedsHoldAnySize,
     /// The history ages by the time that a former leader reports.
     CountTimeTwice,
-    /// An acknowledgement moves a feed that has expired.
-    AcknowledgeExpiredFeed,
-    /// The reader of a removed feed moves the position of a new feed with the same name.
-    AcknowledgeReplacedFeed,
-    /// A user can move the position of the feeds of others.
-    AcknowledgeAnyFeed,
     /// A witness receives puts.
     WitnessGetsValues,
     /// A key that is written while its prefix is being counted is counted again.

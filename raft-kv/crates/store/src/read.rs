@@ -5,10 +5,10 @@
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
-    HistoryRequest, Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
-    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest,
-    Txn, TxnResponse, UndoPreview, UndoRequest, report,
+    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
+    KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest, RangeResponse, Revision,
+    RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, report,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys, has_hidden_work, hidden_work};
@@ -20,7 +20,6 @@ use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
 pub use crate::history::compact::is_collected;
 pub use crate::history::diff::DiffPosition;
-pub use crate::history::feed_list::{feeds, unknown_feed};
 pub use crate::history::keys_changed;
 pub use crate::history::points::{
     PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space, schedules,
@@ -329,16 +328,6 @@ pub fn current_revision(view: &dyn StateView) -> Result<Revision, StorageFailure
 /// Returns the oldest revision that can be read and watched, or -1 before the first compaction.
 pub fn compacted(view: &dyn StateView) -> Result<Revision, StorageFailure> {
     load_meta(view, meta::COMPACTED)
-}
-
-/// Returns the feeds that `caller` may see.
-pub fn feeds_of(view: &dyn StateView, caller: &Caller) -> StateResult<FeedList> {
-    split_rejection((|| {
-        let authorizer = crate::auth::Authorizer::of(view, caller)?;
-        authorizer.check(view, &crate::auth::AccessRequest::Named)?;
-        let feeds = feeds(view)?.into_iter().filter(|feed| authorizer.owns(feed)).collect();
-        Ok(report!(FeedList { feeds, compacted: compacted(view)? }))
-    })())
 }
 
 /// Returns the ID of the cluster.

@@ -25,10 +25,6 @@ pub enum AlertKind {
     QuotaNearlyReached,
     /// A background task of a member fails again and again, or makes no progress.
     BackgroundTaskFailing,
-    /// A change feed has lost changes, and can't be read any more.
-    FeedExpired,
-    /// Change feeds keep more history than its limits allow.
-    FeedHoldsHistory,
     /// Rollback points keep nearly as much as their limit allows.
     PointsNearLimit,
     /// A member has other keys than the others at the same revision.
@@ -41,13 +37,13 @@ pub enum AlertKind {
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
-    9 => FeedExpired, 10 => FeedHoldsHistory, 11 => PointsNearLimit, 12 => DataDiffers,
-    13 => ControllerFailing, 14 => CrashLoop,
+    9 => PointsNearLimit, 10 => DataDiffers,
+    11 => ControllerFailing, 12 => CrashLoop,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 13] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -57,8 +53,6 @@ impl AlertKind {
         Self::CaRotationBlocked,
         Self::QuotaNearlyReached,
         Self::BackgroundTaskFailing,
-        Self::FeedExpired,
-        Self::FeedHoldsHistory,
         Self::PointsNearLimit,
         Self::DataDiffers,
         Self::ControllerFailing,
@@ -77,8 +71,6 @@ impl AlertKind {
             Self::CaRotationBlocked => "ca-rotation-blocked",
             Self::QuotaNearlyReached => "quota-nearly-reached",
             Self::BackgroundTaskFailing => "background-task-failing",
-            Self::FeedExpired => "feed-expired",
-            Self::FeedHoldsHistory => "feed-holds-history",
             Self::PointsNearLimit => "points-near-limit",
             Self::DataDiffers => "data-differs",
             Self::ControllerFailing => "controller-failing",
@@ -93,7 +85,7 @@ impl AlertKind {
 pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,
-    /// The affected service, node, member or feed.
+    /// The affected service, node or member.
     pub subject: String,
     /// The latest message, for people.
     pub text: String,

@@ -3,7 +3,7 @@
 //! | Module | Holds |
 //! |---|---|
 //! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
-//! | `history`, `points`, `feed` | authors, differences, undo, rollback points and feeds |
+//! | `history`, `points` | authors, differences, undo and rollback points |
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
@@ -32,7 +32,6 @@ mod auth;
 pub mod codec;
 pub mod crash;
 pub mod error;
-mod feed;
 pub mod histogram;
 mod history;
 mod kv;
@@ -62,7 +61,6 @@ pub mod validate;
 
 pub use alert::*;
 pub use auth::*;
-pub use feed::*;
 pub use history::*;
 pub use kv::*;
 pub use leadership::*;

@@ -55,9 +55,6 @@ pub const MAX_AUTH_NAME_BYTES: usize = 256;
 
 // Rollback points and compaction
 
-/// Number of revisions by which a change feed may lag before compaction ignores it, unless the feed has
-/// another limit.
-pub const DEFAULT_FEED_MAX_LAG: i64 = 1_000_000;
 /// How long a new cluster keeps its history.
 pub const DEFAULT_HISTORY_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Smallest limit on the size of the history, in bytes.

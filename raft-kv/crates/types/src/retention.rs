@@ -7,7 +7,7 @@ use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYT
 use crate::{setters, wire_enum, wire_report, wire_struct};
 
 /// The limits on the history, a setting of the cluster. A revision is compacted when it exceeds any of
-/// them, unless a feed still needs it.
+/// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
     /// How long a revision is kept, in whole seconds. Only the time in which the cluster has a leader counts.
@@ -85,10 +85,8 @@ pub struct HistoryUsage {
     pub retention: Retention,
     /// The limit on `bytes` with the current quota and disks.
     pub max_bytes: Option<u64>,
-    /// The number of feeds that need revisions beyond the limits.
-    pub holding_feeds: u64,
     /// The number of rollback points before the oldest readable revision. The versions that they keep are
     /// not part of `bytes`.
     pub holding_points: u64,
 }
-wire_report!(HistoryUsage + Default { bytes, retention, max_bytes, holding_feeds, holding_points });
+wire_report!(HistoryUsage + Default { bytes, retention, max_bytes, holding_points });

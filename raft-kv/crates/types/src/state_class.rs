@@ -58,7 +58,7 @@ listed! {
         Security = "security",
         /// The cluster's ID and version, and its members with their alarms.
         Membership = "membership",
-        /// The quota, the retention, the limits of tenants, feeds, and schedules of rollback points.
+        /// The quota, the retention, the limits of tenants, and schedules of rollback points.
         Settings = "settings",
         /// Older versions of keys, their authors, and rollback points.
         History = "history",
@@ -78,7 +78,7 @@ listed! {
         Undo = "undo",
         /// Over the network, a range must contain all keys below `_rk/` or none. Leases themselves stay.
         DeleteRange = "delete of a range",
-        /// What rollback points and feeds still need is kept.
+        /// What rollback points still need is kept.
         Compaction = "compaction",
         /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of existing tasks.
         Limits = "quota and limits",
@@ -86,8 +86,6 @@ listed! {
         History = "history and diff",
         /// As for the history.
         Watch = "watch",
-        /// As for the history.
-        Feed = "feed",
         /// Secrets can only be restored with the backup's key.
         Backup = "backup",
         /// Only full backups contain rollback points and the responses kept for retries.
@@ -152,7 +150,6 @@ impl StateClass {
             Operation::Limits          => [Counted,  Counted,  Counted, Counted, Counted, Omitted, Omitted,  Omitted, Omitted],
             Operation::History         => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Watch           => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
-            Operation::Feed            => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Backup          => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],
             Operation::Archive         => [Replayed, Replayed, Replayed, Copied, Replayed, Copied, Copied,   Copied,  Replayed],
             Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],

@@ -65,7 +65,7 @@ pub fn key_len(key: &[u8]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether a name consists of letters, digits, `-`, `_` and `.`, as those of nodes and feeds must.
+/// Whether a name consists of letters, digits, `-`, `_` and `.`, as those of nodes must.
 pub fn is_plain_name(name: &str) -> bool {
     name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }

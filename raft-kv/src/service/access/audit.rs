@@ -14,8 +14,8 @@ use raft_kv_store::audit::auth_action;
 use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
-    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange, HistoryBytes,
-    IssuedFor, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role, TenantChange, TenantLimits,
+    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, HistoryBytes, IssuedFor,
+    MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role, TenantChange, TenantLimits,
 };
 use tracing::Level;
 
@@ -310,8 +310,6 @@ impl AuditLog {
                 Command::Point(PointChange::RemoveSchedule { name }) => {
                     ("rollback-point-unschedule", name.clone())
                 }
-                Command::Feed(FeedChange::Create(feed)) => ("feed-create", feed.name.clone()),
-                Command::Feed(FeedChange::Remove { name }) => ("feed-rm", name.clone()),
                 // Clients can't send the other administrative commands.
                 _ => ("command", none()),
             },

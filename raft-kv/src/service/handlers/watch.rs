@@ -5,14 +5,13 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{AuthoredBatch, WatchAuthors};
+use raft_kv_formats::messages::AuthoredBatch;
 use raft_kv_store::{StateView, read};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::time::Instant;
 
 use super::watch_set::WatchSet;
-use crate::limits::MAX_FEED_BATCH_EVENTS;
 use crate::member::read_limiter::read_state;
 use crate::runtime::NodeRuntime;
 use crate::service::access::origin::RequestOrigin;
@@ -24,8 +23,10 @@ const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 /// the history. So its client has a position that is not compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
 /// The time between two checks of this. It grows while a watch has no events, because there can be very many
-/// such watches. Not so for the few with authors: the position of a feed must keep up.
+/// such watches.
 const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
+/// Maximum number of revisions in a batch with authors.
+const MAX_AUTHORED_REVISIONS: usize = 500;
 
 /// A watch on this member.
 pub(crate) struct LocalWatch {
@@ -45,10 +46,8 @@ pub(crate) struct LocalWatch {
 }
 
 /// Adds the authors to the batches of a watch. They are read from the state, because the recent changes in
-/// memory have none.
+/// memory have none. If a compaction has removed them in the meantime, the changes have no authors.
 struct AuthorLookup {
-    /// See [`WatchAuthors::Required`].
-    is_required: bool,
     runtime: Arc<NodeRuntime>,
     caller: Option<NodeId>,
     /// The batches that wait for their authors.
@@ -59,8 +58,8 @@ impl AuthorLookup {
     /// Adds a batch. A long one is divided, because its authors can be much larger than its changes.
     fn push(&mut self, batch: WatchBatch) {
         match batch {
-            WatchBatch::Changes(changes) if changes.len() > MAX_FEED_BATCH_EVENTS => {
-                let parts = changes.chunks(MAX_FEED_BATCH_EVENTS);
+            WatchBatch::Changes(changes) if changes.len() > MAX_AUTHORED_REVISIONS => {
+                let parts = changes.chunks(MAX_AUTHORED_REVISIONS);
                 self.waiting.extend(parts.map(|part| WatchBatch::Changes(part.to_vec())));
             }
             batch => self.waiting.push_back(batch),
@@ -74,16 +73,8 @@ impl AuthorLookup {
             Some(WatchBatch::Part(part)) => vec![part.revision],
             _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
         };
-        let first = revisions.first().copied();
-        let read = move |view: &dyn StateView| {
-            Ok(Ok((read::compacted(view)?, read::attributions(view, &revisions)?)))
-        };
-        let (compacted, authors) =
-            read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
-        // The changes were read before a compaction, which may have removed their authors.
-        if self.is_required && first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
-            return Ok(Some(WatchBatch::Compacted(compacted).into()));
-        }
+        let read = move |view: &dyn StateView| Ok(Ok(read::attributions(view, &revisions)?));
+        let authors = read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
         Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
     }
 }
@@ -114,9 +105,7 @@ impl LocalWatch {
                 self.pause = PROGRESS_CHECK.start;
                 break next?.1;
             }
-            if self.authors.is_none() {
-                self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
-            }
+            self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
             self.next_check = Instant::now() + self.pause;
             if let Some(revision) = self.set.progress()
                 && self.is_progress_due(revision)?
@@ -146,7 +135,7 @@ impl Service {
         self: &Arc<Self>,
         origin: &RequestOrigin,
         request: WatchRequest,
-        wanted: WatchAuthors,
+        with_authors: bool,
         timeout: Duration,
     ) -> Result<LocalWatch, Error> {
         // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
@@ -157,8 +146,7 @@ impl Service {
         let mut set = self.watch_set(&self.access.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
-        let authors = (wanted != WatchAuthors::Omitted).then(|| AuthorLookup {
-            is_required: wanted == WatchAuthors::Required,
+        let authors = with_authors.then(|| AuthorLookup {
             runtime: self.member.runtime.clone(),
             caller: origin.node,
             waiting: VecDeque::new(),
@@ -174,31 +162,5 @@ impl Service {
             pause,
             authors,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_kv_types::RevisionEvents;
-
-    use super::*;
-    use crate::tests::support::cluster;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn changes_without_authors_count_as_compacted_only_if_authors_are_required() {
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = cluster(dir.path(), &["a"]).await;
-        let client = nodes[0].client();
-        for value in ["2", "3", "4"] {
-            client.put("k", value).await.unwrap();
-        }
-        client.compact(4, true).await.unwrap();
-        let changes = WatchBatch::Changes(vec![RevisionEvents { revision: 2, events: Vec::new() }]);
-        for (is_required, expected) in [(true, WatchBatch::Compacted(4)), (false, changes.clone())] {
-            let runtime = nodes[0].service().member.runtime.clone();
-            let mut lookup = AuthorLookup { is_required, runtime, caller: None, waiting: VecDeque::new() };
-            lookup.push(changes.clone());
-            assert_eq!(lookup.pop().await.unwrap(), Some(AuthoredBatch::from(expected)));
-        }
     }
 }

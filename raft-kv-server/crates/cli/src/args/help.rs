@@ -3,7 +3,7 @@
 use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("keys", &["put", "get", "del", "watch", "txn", "lease", "feed"]),
+    ("keys", &["put", "get", "del", "watch", "txn", "lease"]),
     ("the history", &["history", "diff", "undo", "rollback", "compact"]),
     ("an orchestrator", &["state", "task", "worker", "alert"]),
     ("a cluster", &["start", "status", "console", "member", "move-leader", "quota", "backup"]),

@@ -19,7 +19,6 @@ mod connection;
 mod console;
 mod endpoint_list;
 pub mod etcd_options;
-mod feed;
 mod help;
 mod history;
 mod kv;
@@ -50,7 +49,6 @@ pub use completion::*;
 pub use connection::*;
 pub use console::*;
 pub use endpoint_list::*;
-pub use feed::*;
 pub use history::*;
 pub use kv::*;
 pub use lease::*;
@@ -136,8 +134,6 @@ pub enum Command {
     Diff(DiffArgs),
     /// Revert the changes of one revision, as a new revision
     Undo(UndoArgs),
-    /// Deliver every change of some keys at least once, to standard output or a webhook
-    Feed(FeedArgs),
     /// Grant, revoke, renew and list leases
     Lease(LeaseArgs),
     /// Compact the history of keys up to a revision or a time

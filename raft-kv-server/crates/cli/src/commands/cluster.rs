@@ -172,15 +172,11 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
     let client = connect(&args.connect).await?;
     let revision = super::moment::revision_of(&client, &args.moment, KeyRange::all()).await?;
     let compact = client.compact(revision, args.physical);
-    let (header, compacted) = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
+    let header = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
     output.print(
-        || Summary::Compacted { revision: header.revision, compacted },
-        || format!("compacted; the oldest readable revision is {compacted}"),
-    )?;
-    if compacted < revision {
-        output.advise("A feed still needs the later revisions; see `raft-kv feed ls`.");
-    }
-    Ok(())
+        || Summary::Compacted { revision: header.revision, compacted: revision },
+        || format!("compacted; the oldest readable revision is {revision}"),
+    )
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ pub mod cluster;
 pub mod completion;
 pub mod config;
 pub mod endpoint;
-pub mod feed;
 pub mod history;
 pub mod kv;
 pub mod lease;

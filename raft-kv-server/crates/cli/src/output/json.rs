@@ -16,14 +16,11 @@ use crate::bytes_arg::to_base64;
 /// The results that consist of a few plain fields.
 #[derive(Serialize)]
 #[serde(untagged)]
-#[cfg_attr(not(feature = "webhooks"), allow(dead_code))]
 pub enum Summary<'a> {
     Added { id: &'a str, added: bool },
     AlertEnded { cause: &'a str, subject: &'a str, ended: bool },
     Compacted { revision: Revision, compacted: Revision },
     Diff { created: u64, changed: u64, deleted: u64, from: Revision, to: Revision },
-    FeedAcknowledged { name: &'a str, position: Revision },
-    FeedSent { from_revision: Revision, revision: Revision, events: usize },
     Files { cacert: PathBuf, cert: PathBuf, key: PathBuf },
     History { changes: u64, compacted: Revision, next_page: Option<&'a str> },
     LeaderMoved { to: Option<NodeId>, term: Term, revision: Revision },

@@ -12,25 +12,23 @@ pub struct HistoryUsageJson {
     follows_quota: bool,
     max_age: Option<u64>,
     max_revisions: Option<u64>,
-    holding_feeds: u64,
     holding_points: u64,
 }
 
 pub fn history_json(usage: &HistoryUsage) -> HistoryUsageJson {
-    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points, .. } = *usage;
+    let HistoryUsage { bytes, retention, max_bytes, holding_points, .. } = *usage;
     HistoryUsageJson {
         bytes,
         max_bytes,
         follows_quota: retention.bytes == HistoryBytes::Auto,
         max_age: retention.age.map(|age| age.as_secs()),
         max_revisions: retention.revisions,
-        holding_feeds,
         holding_points,
     }
 }
 
 pub fn history_text(usage: &HistoryUsage) -> String {
-    let HistoryUsage { bytes, retention, max_bytes, holding_feeds, holding_points, .. } = *usage;
+    let HistoryUsage { bytes, retention, max_bytes, holding_points, .. } = *usage;
     let auto = if retention.bytes == HistoryBytes::Auto { " (auto)" } else { "" };
     let limits = [
         retention.age.map(exact),
@@ -42,9 +40,6 @@ pub fn history_text(usage: &HistoryUsage) -> String {
         true => format!("{}, no limit", size(bytes)),
         false => format!("{}, limited to {}", size(bytes), limits.join(" and ")),
     };
-    if holding_feeds > 0 {
-        text += &format!("; MORE IS KEPT for {}, see `raft-kv feed ls`", count(holding_feeds, "feed"));
-    }
     if holding_points > 0 {
         text += &format!("; older versions are kept for {}", count(holding_points, "rollback point"));
     }
@@ -61,25 +56,12 @@ mod tests {
     #[test]
     fn limits_are_shown_with_what_exceeds_them() {
         let retention = Retention::UNLIMITED;
-        let usage = report!(HistoryUsage {
-            bytes: 30,
-            retention,
-            max_bytes: None,
-            holding_feeds: 0,
-            holding_points: 0
-        });
+        let usage = report!(HistoryUsage { bytes: 30, retention, max_bytes: None, holding_points: 0 });
         assert_eq!(history_text(&usage), "30 B, no limit");
         let (retention, max_bytes) = (Retention::default(), Some(100));
         assert_eq!(
-            history_text(&report!(HistoryUsage {
-                retention,
-                max_bytes,
-                holding_feeds: 1,
-                holding_points: 2,
-                ..usage
-            })),
-            "30 B, limited to 7d and 100 B (auto); MORE IS KEPT for 1 feed, see `raft-kv feed ls`; older \
-             versions are kept for 2 rollback points"
+            history_text(&report!(HistoryUsage { retention, max_bytes, holding_points: 2, ..usage })),
+            "30 B, limited to 7d and 100 B (auto); older versions are kept for 2 rollback points"
         );
     }
 }

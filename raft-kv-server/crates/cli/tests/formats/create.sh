@@ -45,8 +45,6 @@ call raftkv/task/create '{"task": {"id": "web-1", "service": "web", "slot": 1, "
 expect "task ls --service web" web-1
 call auth/user/add '{"name": "alice", "password": "secret"}'
 expect "token create client --user alice" ""
-rk feed create audit --prefix app/
-expect "feed ls" audit
 rk quota tenant set --prefix app/ --keys 777
 expect "quota tenant ls" 777
 rk token create worker --label rack --expires never >/dev/null

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use raft_kv::Client;
 use raft_kv::backups::{ArchiveEvent, ArchivePlan};
-use raft_kv::feeds::Feed;
 use raft_kv_grpc::etcdserverpb::LeaseKeepAliveRequest;
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
 use raft_kv_grpc::raftkv::WatchTasksRequest;
@@ -168,11 +167,9 @@ fn clients_of_the_crate_continue_elsewhere() {
     let cluster = Cluster::start();
     block_on(async {
         let client = cluster.healthy_client().await;
-        client.create_feed(Feed::new("f")).await.unwrap();
         let lease = client.lease_grant(LONG_TTL).await.unwrap();
         let renewer = cluster.client_of_last().await;
         let mut watch = cluster.client_of_last().await.watch_key("k").await.unwrap();
-        let mut feed = cluster.client_of_last().await.read_feed("f").await.unwrap();
         let (archiver, (status, mut statuses)) = (cluster.client_of_last().await, watch::channel(None));
         let plan = ArchivePlan::default().every(Duration::from_millis(200));
         let archive = cluster.folder.path().join("archive");
@@ -190,7 +187,6 @@ fn clients_of_the_crate_continue_elsewhere() {
             renewer.lease_keep_alive(lease).await.unwrap();
             let event = watch.next().await.unwrap().unwrap();
             assert_eq!(event.kv.mod_revision, revision);
-            while feed.next().await.unwrap().position < revision {}
             statuses.wait_for(|archived| *archived >= Some(revision)).await.unwrap();
         };
         tokio::select! {

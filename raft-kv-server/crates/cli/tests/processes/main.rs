@@ -28,7 +28,6 @@ mod etcd_snapshots;
 mod etcdctl;
 mod external_roots;
 mod failing_disk;
-mod feeds;
 mod fences;
 mod formats;
 mod gateway;
@@ -69,6 +68,4 @@ mod tokens;
 mod traces;
 mod unwritable_log;
 mod usage;
-#[cfg(feature = "webhooks")]
-mod webhooks;
 mod workers;

@@ -140,7 +140,6 @@ fn every_command_takes_a_moment_in_any_form() {
     let since = member.cli_text(&["history", "k", "--since", "p"]).stdout;
     assert_eq!(since.matches("revision ").count(), 1, "{since}");
     assert_eq!(member.cli(&["rollback", "point", "create", "q", "--rev", "p"]).json()["revision"], first);
-    assert_eq!(member.cli(&["feed", "create", "f", "--since", "p"]).json()["position"], first);
     assert_eq!(member.cli(&["compact", "p"]).json()["compacted"], first);
     member.cli(&["compact", "nothing"]).assert_fails(6, &["nothing"]);
 }

@@ -65,7 +65,6 @@ fn a_build_without_a_feature_says_so() {
     for (feature, is_built, line) in [
         ("cloud-storage", cfg!(feature = "cloud-storage"), "backup verify s3:///a"),
         ("otlp", cfg!(feature = "otlp"), "start --trace-endpoint ftp://host"),
-        ("webhooks", cfg!(feature = "webhooks"), "feed send f ftp://host"),
     ] {
         let ended = raft_kv(&line.split(' ').collect::<Vec<_>>());
         let is_missing = ended.stderr.contains(&format!("built without the feature {feature}"));

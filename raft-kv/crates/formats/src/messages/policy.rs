@@ -196,7 +196,6 @@ mod tests {
         ("UndoPreview", Allowed::All),
         ("RollbackCheck", Allowed::All),
         ("Tree", Allowed::All),
-        ("Feeds", Allowed::Users),
         ("Tenants", Allowed::Admins),
         ("ChangeTenant", Allowed::Admins),
         ("Backup", Allowed::Admins),

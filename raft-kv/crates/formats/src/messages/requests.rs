@@ -9,20 +9,18 @@ use raft_kv_store::CommandResponse;
 use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open};
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, HistoryUsage,
-    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList,
-    QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes,
-    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
+    DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest, HistoryUsage, IdempotencyKey,
+    IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList, QuotaRequest,
+    RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes, SecretString,
+    StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
+    Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{
-    ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response, WatchAuthors,
-};
+use super::responses::{ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response};
 use crate::info::Info;
 
 /// A request whose type names its response. The types are in [`call`].
@@ -95,7 +93,7 @@ requests! {
     3 => ReadTxn(txn: Txn) -> TxnResponse = read(AccessRequest::ReadTxn(txn), Served).on_witness();
     /// Removes the versions of keys that were replaced before `revision`. With `physical`, the member
     /// responds only after it has removed them from its store.
-    4 => Compact { revision: Revision, physical: bool } -> Revision = write(Everything, Current);
+    4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
     /// Renews a lease for its full time to live.
     5 => LeaseKeepAlive(id: LeaseId) -> LeaseStatus = repeatable_write(LeaseRenewal(*id), Current);
     /// The remaining time of a lease, and with `keys` also its keys.
@@ -117,7 +115,7 @@ requests! {
     /// Moves leadership to a member, or to the most up-to-date one.
     14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).admits_members();
     /// Watches keys. The response is a stream, with the authors of the changes if they are wanted.
-    15 => Watch { request: WatchRequest, authors: WatchAuthors } -> AuthoredBatch =
+    15 => Watch { request: WatchRequest, with_authors: bool } -> AuthoredBatch =
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
     16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection);
@@ -190,8 +188,6 @@ requests! {
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
     /// Lists keys as a tree. The handler checks their prefix.
     40 => Tree(request: TreeRequest) -> TreePage = read(Open, Served);
-    /// Lists the change feeds that the caller may read.
-    41 => Feeds -> FeedList = read(Named, Served);
     /// A page of the differences between two moments. The handler checks their range.
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
     /// Lists the tenants.

@@ -10,10 +10,10 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId,
-    DeleteResponse, DiffPage, Feed, FeedList, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus,
-    Member, NodeId, PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint,
-    RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage,
-    TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_report, wire_struct,
+    DeleteResponse, DiffPage, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus, Member, NodeId,
+    PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint, RollbackResult,
+    SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage, TxnResponse,
+    UndoPreview, Usage, WatchBatch, wire_enum, wire_report, wire_struct,
 };
 use serde::Serialize;
 
@@ -79,8 +79,6 @@ responses! {
     18 => Backup(part: BackupPart),
     19 => Usage(usage: Usage),
     40 => HistoryUsage(usage: HistoryUsage),
-    /// The revision up to which a compaction has removed the history.
-    20 => Compacted(revision: Revision),
     /// The address of the responding member, which comes first, and those of connected members.
     23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
     /// The responding member's cluster knows the token: the proof of
@@ -91,7 +89,6 @@ responses! {
     26 => Alerts(alerts: Vec<Alert>),
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),
-    29 => Feeds(list: FeedList),
     31 => Tenants(tenants: Vec<TenantStatus>),
     32 => UndoPreview(preview: Box<UndoPreview>),
     33 => ArchivedRecords(records: ArchivedRecords),
@@ -109,7 +106,6 @@ contents! {
     TxnResponse: Response::Command(CommandResponse::Txn(response)) => response;
     (LeaseId, i64): Response::Command(CommandResponse::Lease { id, ttl }) => (id, ttl);
     u64: Response::Command(CommandResponse::Undone { keys }) => keys;
-    Feed: Response::Command(CommandResponse::Feed(feed)) => *feed;
     RollbackResult: Response::Command(CommandResponse::Point(PointChangeResponse::RolledBack(done))) => done;
     RollbackPoint: Response::Command(CommandResponse::Point(
         PointChangeResponse::Created(point) | PointChangeResponse::Removed(point),
@@ -129,18 +125,6 @@ impl FromResponse for Response {
 
 /// A response as it is sent: its header and content, or the error.
 pub type ServiceResult = Result<(Header, Response), Error>;
-
-/// Whether a watch gets the authors of its changes. A compaction can remove them after the changes were read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WatchAuthors {
-    /// It gets none.
-    Omitted,
-    /// Changes whose authors were removed count as compacted.
-    Required,
-    /// Such changes are delivered without authors.
-    IfKnown,
-}
-wire_enum!(WatchAuthors { 0 => Omitted, 1 => Required, 2 => IfKnown });
 
 /// One message of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]

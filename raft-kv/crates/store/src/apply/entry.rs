@@ -258,6 +258,5 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
         Command::Retention(change) => retention::change(batch, change),
         Command::Undo(request) => undo::undo(batch, request),
-        Command::Feed(change) => crate::history::feeds::change(batch, change),
     }
 }

@@ -118,7 +118,7 @@ impl<S: StateStore> Replay<S> {
         })?;
         self.index = index;
         // The machine keeps settings in memory.
-        if changes.writes.keys().any(|(table, key)| *table == Table::Meta && key != meta::FEEDS) {
+        if changes.writes.keys().any(|(table, _)| *table == Table::Meta) {
             self.machine = open(self.machine.store.clone())?;
         }
         Ok(())

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use raft_kv_types::error::{AuthRejection, Rejection, StorageFailure};
 use raft_kv_types::{
-    Caller, DeleteRequest, Feed, FeedChange, KeyRange, LeaseId, Permission, PermissionKind, PointChange,
-    PutRequest, Txn, TxnOp, UndoRequest, point_range,
+    Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest, Txn,
+    TxnOp, UndoRequest, point_range,
 };
 
 use super::key_range_set::KeyRangeSet;
@@ -17,7 +17,7 @@ use super::records::{ROOT, role, status, user};
 use super::reserved_keys::{holds_reserved, removes_reserved};
 use crate::apply::error::ApplyError;
 use crate::command::Command;
-use crate::history::{feed_list, points};
+use crate::history::points;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;
 use crate::{lease, mutation};
@@ -145,15 +145,6 @@ impl Authorizer {
             && !mutation!(SkipClientKeyLimit)
     }
 
-    /// Whether the caller may see a feed. To read it or move its position, it must also be able to read its keys.
-    pub fn owns(&self, feed: &Feed) -> bool {
-        match &self.access {
-            Access::Unchecked | Access::Root | Access::Disabled | Access::Orchestrator => true,
-            Access::NoUser | Access::UnknownUser => false,
-            Access::User { name, .. } => *name == feed.user,
-        }
-    }
-
     /// Whether permissions are checked, and belong to another revision than `revision`.
     pub fn has_other_revision(&self, revision: u64) -> bool {
         !matches!(self.access, Access::Unchecked | Access::Disabled | Access::Orchestrator)
@@ -192,15 +183,9 @@ impl Authorizer {
             Access::Unchecked | Access::Root => return Ok(()),
             Access::NoUser => return Err(Rejection::Auth(AuthRejection::NoUser).into()),
             Access::UnknownUser => return denied(),
-            Access::User { name, roles, read, write } => UserAccess {
-                view,
-                authorizer: self,
-                name,
-                roles,
-                read,
-                write,
-                writable_leases: RefCell::default(),
-            },
+            Access::User { name, roles, read, write } => {
+                UserAccess { view, name, roles, read, write, writable_leases: RefCell::default() }
+            }
         };
         if may.all(operation)? { check_new_point(view, operation) } else { denied() }
     }
@@ -239,7 +224,6 @@ fn access(view: &dyn StateView, name: &str) -> Result<Access, StorageFailure> {
 /// The permissions of a user, with the state that they are checked against.
 struct UserAccess<'a> {
     view: &'a dyn StateView,
-    authorizer: &'a Authorizer,
     name: &'a str,
     roles: &'a [String],
     read: &'a KeyRangeSet,
@@ -283,13 +267,6 @@ impl UserAccess<'_> {
             // This must not depend on the keys of the revision, or a rejection would reveal them.
             Command::Undo(UndoRequest { range, .. }) => {
                 self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
-            }
-            Command::Feed(FeedChange::Acknowledge { name, .. }) => {
-                let may_read = |feed: Feed| {
-                    self.authorizer.owns(&feed) && self.read.cover(&KeyRange::prefix(feed.prefix))
-                };
-                let feed = feed_list::feeds(self.view)?.into_iter().find(|feed| feed.name == *name);
-                feed.is_some_and(may_read) || mutation!(AcknowledgeAnyFeed)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,

@@ -13,7 +13,6 @@ use super::records::{
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::history::feeds;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
     MAX_USERS,
@@ -221,7 +220,6 @@ fn user_delete(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> C
     existing_user(batch, name)?;
     status.users = status.users.saturating_sub(1);
     batch.overlay.remove(Table::Trust, user_key(name));
-    feeds::forget_user(batch, name)?;
     Ok(true)
 }
 

@@ -10,10 +10,10 @@ pub mod validate;
 use std::time::Duration;
 
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Feed, FeedChange, KeyAccess,
-    KeyRange, LeaseId, Member, MemberLabels, MemberRecord, MemberRun, NodeId, PointChange,
-    PointChangeResponse, PutRequest, PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn,
-    TxnResponse, UndoRequest, point_range, wire_enum,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, KeyAccess, KeyRange, LeaseId,
+    Member, MemberLabels, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest,
+    PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest,
+    point_range, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -28,7 +28,7 @@ pub enum Command {
     Txn(Txn),
     /// Makes versions unreadable that were replaced at or before `revision`.
     Compact {
-        /// The oldest revision that stays readable, unless a feed needs older ones.
+        /// The oldest revision that stays readable.
         revision: Revision,
     },
     /// Grants a lease. The proposer chooses the `id` if the client sent 0.
@@ -100,8 +100,6 @@ pub enum Command {
     },
     /// Reverts the changes of a revision.
     Undo(UndoRequest),
-    /// Changes feeds.
-    Feed(FeedChange),
     /// Replaces the labels of a member.
     MemberLabels {
         /// The member.
@@ -125,7 +123,7 @@ wire_enum!(Command {
     11 => Auth(change), 12 => Alarm(request),
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
-    23 => Undo(request), 24 => Retention(change), 25 => Feed(change),
+    23 => Undo(request), 24 => Retention(change),
     26 => MemberLabels { id, labels }, 27 => Tenant(change), 28 => SessionLeaseGrant { id, ttl },
     29 => ResetFence { key },
     #[cfg(any(test, feature = "test-hooks"))]
@@ -191,15 +189,13 @@ pub enum CommandResponse {
         /// The number of keys that it changed. If there are none, it made no revision.
         keys: u64,
     },
-    /// The feed that was created.
-    Feed(Box<Feed>),
     /// What a purge has done.
     Purged(Box<raft_kv_types::PurgeReport>),
 }
 wire_enum!(CommandResponse {
     1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
     5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
-    10 => Feed(feed), 11 => Purged(report),
+    11 => Purged(report),
 });
 
 impl Command {

@@ -1,7 +1,7 @@
 //! The rules for each kind of command, in one table. A new command does not compile until it has a
 //! row there.
 
-use raft_kv_types::{ClusterVersion, FeedChange, PointChange};
+use raft_kv_types::{ClusterVersion, PointChange};
 
 use super::{Command, RetentionChange};
 
@@ -55,9 +55,7 @@ impl Command {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }
             Self::Retention(_) => SETTINGS,
-            Self::Feed(FeedChange::Acknowledge { .. }) => PLAIN,
-            // A feed makes the cluster keep history.
-            Self::Feed(_) | Self::Quota { .. } | Self::Tenant(_) => SETTINGS,
+            Self::Quota { .. } | Self::Tenant(_) => SETTINGS,
             Self::MemberUpdate(_)
             | Self::MemberLabels { .. }
             | Self::Trust(_)

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use raft_kv_types::{
-    Annotation, AuthChange, Compare, CompareTarget, FeedChange, KeyRange, LeaseId, MemberRun, NodeId,
-    PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
+    Annotation, AuthChange, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId, PasswordHash,
+    PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
 use super::proposal::Origin;
@@ -38,8 +38,6 @@ impl Command {
                 Self::Trust(change) => trust_change_size(change),
                 Self::Auth(change) => auth_change_size(change),
                 Self::Point(change) => point_change_size(change),
-                Self::Feed(FeedChange::Create(feed)) => feed.name.len() + feed.prefix.len() + feed.user.len(),
-                Self::Feed(FeedChange::Remove { name } | FeedChange::Acknowledge { name, .. }) => name.len(),
                 Self::MemberLabels { labels, .. } => {
                     labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
                 }

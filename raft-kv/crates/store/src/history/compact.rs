@@ -8,9 +8,8 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{EventKind, FeedState, Revision, wire_struct};
+use raft_kv_types::{EventKind, Revision, wire_struct};
 
-use super::feeds::{compaction_limit, skip_other_keys};
 use super::points::{
     KeptChange, Pins, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep,
 };
@@ -40,8 +39,7 @@ pub struct CompactionProgress {
 }
 wire_struct!(CompactionProgress { revision, part, done });
 
-/// Moves the compacted revision, but not past a feed. Such a compaction still succeeds, because etcd's clients
-/// know no error for it.
+/// Moves the compacted revision for a client.
 pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
     if revision <= batch.state.compacted {
         return Err(Rejection::Compacted { requested: revision, compacted: batch.state.compacted }.into());
@@ -49,28 +47,13 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
     if revision > batch.state.revision {
         return Err(Rejection::FutureRevision { requested: revision, current: batch.state.revision }.into());
     }
-    compact_to(batch, revision)?;
+    compact_to(batch, revision);
     Ok(CommandResponse::Done)
 }
 
-/// Moves the compacted revision forward to an existing revision, as far as feeds allow.
-pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
-    let revision = skip_other_keys(batch, revision, |state| state == FeedState::AtRisk)?;
-    let limit =
-        compaction_limit(batch.view(), batch.state.revision, batch.state.compacted)?.unwrap_or(revision);
-    advance(batch, revision.min(limit));
-    Ok(())
-}
-
-/// Like [`compact_to`], but feeds that need the changes expire.
-pub fn compact_past_feeds(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
-    let revision = skip_other_keys(batch, revision, |state| state != FeedState::Expired)?;
-    advance(batch, revision);
-    Ok(())
-}
-
-fn advance(batch: &mut ApplyBatch, revision: Revision) {
-    batch.state.compacted = revision.max(batch.state.compacted);
+/// Moves the compacted revision forward to an existing revision.
+pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) {
+    batch.state.compacted = revision;
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.state.compacted);
 }
 

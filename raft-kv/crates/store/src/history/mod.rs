@@ -1,12 +1,10 @@
-//! The past of the keys: events for watchers, authors, differences, undo, feeds and rollback points,
+//! The past of the keys: events for watchers, authors, differences, undo and rollback points,
 //! and the compaction that removes what none of them needs.
 
 pub(crate) mod authors;
 pub(crate) mod compact;
 pub(crate) mod diff;
 mod events;
-pub(crate) mod feed_list;
-pub(crate) mod feeds;
 pub(crate) mod key_history;
 pub(crate) mod points;
 pub(crate) mod raise_revision;

@@ -12,17 +12,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, report, wire_struct};
+use raft_kv_types::{HistoryUsage, Retention, Revision, report, wire_struct};
 
-use super::compact::{compact_past_feeds, compact_to};
-use super::feed_list::feeds;
-use super::feeds::compaction_limit;
+use super::compact::compact_to;
 use super::points::pins;
 use super::retention_record::RetentionRecord;
 use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, RetentionChange};
-use crate::limits::FEED_HISTORY_FACTOR;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{LogRecord, load, load_meta, log_key, meta};
 use crate::tables::{StateView, Table};
@@ -75,7 +72,7 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }
     let target = History::of(batch).oldest_to_keep()?;
-    compact_beyond(batch, target)?;
+    compact_beyond(batch, target);
     Ok(CommandResponse::Done)
 }
 
@@ -84,9 +81,6 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
     let mut ages = ages(batch.view())?;
     ages.retain(|known| known.revision > batch.state.compacted);
     ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
-    // The newest of those that are too old stays, because a feed may delay its compaction.
-    let too_old = ages.partition_point(|known| known.age >= max_age);
-    ages.drain(..too_old.saturating_sub(1));
     if ages.last().is_none_or(|last| last.revision < batch.state.revision && last.age >= max_age / AGE_STEPS)
     {
         ages.push(RevisionAge { revision: batch.state.revision, age: Duration::ZERO });
@@ -103,36 +97,25 @@ pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFail
         return Ok(());
     }
     let target = History::of(batch).oldest_within(max_bytes)?;
-    compact_beyond(batch, target)?;
-    if batch.state.compacted < target && !mutation!(FeedsHoldAnySize) {
-        let limit = batch.state.retention.max_bytes(batch.state.quota).unwrap_or(max_bytes);
-        let target = History::of(batch).oldest_within(limit.saturating_mul(FEED_HISTORY_FACTOR))?;
-        if target > batch.state.compacted.max(1) {
-            compact_past_feeds(batch, target)?;
-        }
-    }
+    compact_beyond(batch, target);
     Ok(())
 }
 
 /// Compacts up to `target` if that removes anything. The first revision has no changes.
-fn compact_beyond(batch: &mut ApplyBatch, target: Revision) -> Result<(), StorageFailure> {
-    if target > batch.state.compacted.max(1) { compact_to(batch, target) } else { Ok(()) }
+fn compact_beyond(batch: &mut ApplyBatch, target: Revision) {
+    if target > batch.state.compacted.max(1) {
+        compact_to(batch, target);
+    }
 }
 
 /// Returns the size of the history and its limits.
 pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailure> {
     let history = History::load(view)?;
-    let History { retention, max_bytes, revision, compacted, .. } = history;
-    let target = history.oldest_to_keep()?;
-    let mut holding = feeds(view)?;
-    holding.retain(|feed| {
-        feed.position.max(compacted).max(1) < target && feed.state(revision, compacted) == FeedState::Healthy
-    });
+    let History { retention, max_bytes, compacted, .. } = history;
     Ok(report!(HistoryUsage {
         bytes: history.bytes_after(compacted)?,
         retention,
         max_bytes,
-        holding_feeds: holding.len() as u64,
         holding_points: pins(view)?.revisions().partition_point(|pin| *pin < compacted) as u64,
     }))
 }
@@ -145,7 +128,7 @@ pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<boo
     Ok(revision > compacted.max(1) && interval.is_some_and(|interval| elapsed >= interval))
 }
 
-/// Whether the history is well beyond a limit, and no feed prevents its compaction.
+/// Whether the history is well beyond a limit.
 pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
     let History { retention, max_bytes, revision, compacted, .. } = history;
@@ -155,8 +138,7 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     if !is_long && max_bytes.is_none_or(|most| bytes <= most) {
         return Ok(false);
     }
-    let limit = compaction_limit(view, revision, compacted)?;
-    Ok(history.oldest_to_keep()?.min(limit.unwrap_or(revision)) > compacted.max(1))
+    Ok(history.oldest_to_keep()? > compacted.max(1))
 }
 
 /// The history in one state.

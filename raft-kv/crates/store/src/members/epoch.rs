@@ -141,5 +141,5 @@ fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFail
         batch.state.revision = new.revision;
     }
     crate::history::raise_revision::discard_history(batch, to_millis(new.node.issued));
-    crate::history::feeds::expire_all(batch)
+    Ok(())
 }

@@ -108,7 +108,6 @@ impl<S: StateStore> StateMachine<S> {
                 if !mutation!(RestoreKeepsRevision) {
                     fences::close_all(&mut batch, before + plan.raise)?;
                     raise_revision::raise(&mut batch, before + plan.raise, to_millis(plan.node.issued))?;
-                    crate::history::feeds::expire_all(&mut batch)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let term = term + plan.raise_term;

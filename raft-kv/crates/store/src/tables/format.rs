@@ -64,8 +64,6 @@ meta_keys! {
     RETENTION: Settings = b"retention";
     /// The ages of some revisions; absent until a leader first reports the time.
     REVISION_AGES: History = b"ages";
-    /// All change feeds; absent until the first one is created.
-    FEEDS: Settings = b"feeds";
     /// All tenants; absent until the first one is added.
     TENANTS: Settings = b"tenants";
     /// Followed by the ID of a tenant: its usage.

@@ -52,7 +52,7 @@ fn random_command(random: &mut StdRng) -> Command {
     let (name, lease) = (format!("n{number}"), number as LeaseId);
     let key = format!("{name}/{}", random.random_range(0..3));
     let prefix = Tenant::Prefix(bytes(&format!("{name}/")));
-    match random.random_range(0..24) {
+    match random.random_range(0..22) {
         0..3 => put(&key, &"v".repeat(random.random_range(0..9))),
         3..7 => put_leased(&key, random.random_range(1..4)),
         7 => delete(KeyRange::prefix(name)),
@@ -70,8 +70,6 @@ fn random_command(random: &mut StdRng) -> Command {
             Tenant::Certificate("one".into()),
             TenantLimits::default().leases(9),
         )),
-        21 => Command::Feed(FeedChange::Create(Feed::new(name))),
-        22 => Command::Feed(FeedChange::Remove { name }),
         _ => Command::Point(PointChange::SetSchedule(PointSchedule {
             name,
             every: Duration::from_secs(3600),

@@ -107,16 +107,6 @@ pub fn a_new_epoch_reuses_no_revision() {
 }
 
 #[test]
-fn feeds_expire_however_little_the_revision_is_raised() {
-    let mut bench = before();
-    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
-    let revision = bench.machine.revision() + 1;
-    let new = NewEpoch { revision, ..new_epoch(&bench, revision - 1) };
-    bench.machine.begin_epoch(&new).unwrap();
-    assert_eq!(bench.view(read::feeds).unwrap()[0].state(revision, revision), FeedState::Expired);
-}
-
-#[test]
 fn each_recovery_increases_the_epoch() {
     let mut bench = before();
     for (epoch, id) in [(1, 70), (2, 71), (3, 72)] {

@@ -6,7 +6,6 @@ mod cluster_versions;
 mod costs;
 mod epoch;
 mod etcd_semantics;
-mod feeds;
 mod import;
 mod key_history;
 mod limits;

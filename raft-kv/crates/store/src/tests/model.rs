@@ -123,8 +123,8 @@ impl Model {
                 }
                 Ok(CommandResponse::Done)
             }
-            Command::Point(_) | Command::Undo(_) | Command::Feed(_) => {
-                unreachable!("points, feeds and the history have models of their own")
+            Command::Point(_) | Command::Undo(_) => {
+                unreachable!("points and the history have models of their own")
             }
             Command::MemberLabels { .. } | Command::Tenant(_) => {
                 unreachable!("labels and tenants have tests of their own")

@@ -130,15 +130,6 @@ fn newer_certificates_are_rejected_once_the_recorded_key_was_used() {
     }
 }
 
-#[test]
-fn feeds_expire_however_little_the_revision_is_raised() {
-    let mut bench = before();
-    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
-    let (bench, restored) = restored(bench, &RestoreOptions { raise: 1, ..plan(false) });
-    let feeds = bench.view(read::feeds).unwrap();
-    assert_eq!(feeds[0].state(restored.revision, bench.machine.compacted()), FeedState::Expired);
-}
-
 /// The revision and the term are raised, and no earlier revision is readable.
 #[test]
 pub fn the_revision_goes_up_and_history_is_gone() {

@@ -90,7 +90,7 @@ fn a_revision_larger_than_the_limit_stays_until_others_fill_it() {
 }
 
 #[test]
-fn feeds_and_points_keep_more_and_are_reported() {
+fn points_keep_more_and_are_reported() {
     let mut bench = with_small_quota();
     bench.ask(put_bytes("k", 600)).unwrap();
     let point = PointChange::Create {
@@ -103,37 +103,14 @@ fn feeds_and_points_keep_more_and_are_reported() {
     };
     bench.ask(Command::Point(point)).unwrap();
     bench.ask(put_bytes("k", 1)).unwrap();
-    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
     for _ in 0..24 {
         bench.ask(put_bytes("k", MIB / 2)).unwrap();
     }
-    let held = usage(&bench);
-    assert_eq!((bench.machine.compacted(), held.holding_feeds, held.holding_points), (3, 1, 1));
-    assert!(held.bytes > MIN_HISTORY_BYTES && !is_due(&bench));
-
-    bench.ask(Command::Feed(FeedChange::Remove { name: "f".into() })).unwrap();
-    assert!(is_due(&bench), "the leader continues without a write");
+    assert_eq!(usage(&bench).holding_points, 1);
     bench.ask(passed(1, 0)).unwrap();
     assert!(usage(&bench).bytes <= MIN_HISTORY_BYTES && !is_due(&bench));
     bench.collect_all();
     assert_eq!(bench.get("k", 2).unwrap().value.len(), 600);
-}
-
-#[test]
-fn a_feed_expires_before_it_holds_too_many_bytes() {
-    let mut bench = with_small_quota();
-    for feed in [Feed::new("all"), Feed::new("idle").prefix("other/")] {
-        bench.ask(Command::Feed(FeedChange::Create(feed))).unwrap();
-    }
-    for _ in 0..80 {
-        bench.ask(put_bytes("k", MIB / 2)).unwrap();
-        assert!(
-            usage(&bench).bytes <= crate::limits::FEED_HISTORY_FACTOR * MIN_HISTORY_BYTES + 2 * MIB as u64
-        );
-    }
-    let state = |feed: &Feed| feed.state(bench.machine.revision(), bench.machine.compacted());
-    let states: Vec<_> = bench.view(read::feeds).unwrap().iter().map(state).collect();
-    assert_eq!(states, [FeedState::Expired, FeedState::Healthy]);
 }
 
 #[test]
@@ -243,6 +220,5 @@ fn small_limits_are_rejected_and_others_work_during_an_alarm() {
 #[test]
 fn each_mutation_of_retention_is_detected() {
     check(crate::mutation::IgnoreHistorySize, one_key_under_a_small_quota_has_a_small_history);
-    check(crate::mutation::FeedsHoldAnySize, a_feed_expires_before_it_holds_too_many_bytes);
     check(crate::mutation::CountTimeTwice, the_age_adds_up_over_leaders_and_restarts);
 }

@@ -121,8 +121,7 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
             let page = bench.view(|view| read::changes(view, &HistoryRequest::new(KeyRange::all())));
             shown(!page.unwrap().unwrap().changes.is_empty())
         }
-        // A feed is a watch whose position is stored.
-        Operation::Watch | Operation::Feed => {
+        Operation::Watch => {
             let mut bench = Bench::new();
             change(&mut bench, class, 1);
             shown(!bench.history(1).unwrap().is_empty())

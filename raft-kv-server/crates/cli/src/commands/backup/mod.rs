@@ -179,10 +179,6 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     lines.extend(
         made.undone_revocations.iter().map(|what| format!("warning: later revocation undone: {what}")),
     );
-    if !made.expired_feeds.is_empty() {
-        let names = made.expired_feeds.join(", ");
-        lines.push(format!("these feeds have expired, because the history is not restored: {names}"));
-    }
     lines.extend(closed_fences(made.closed_fences));
     lines.extend(made.locked.then(|| "the member needs the cluster's unlock key".into()));
     lines.push(how_to_start(plan, data_dir));

@@ -211,12 +211,10 @@ pub mod monitoring {
     pub use raft_kv_types::{StateHash, TransferCounts, TransferStatus};
 }
 
-/// The quota of a cluster, its alarms, and the limits of tenants.
+/// The quota of a cluster, and its alarms.
 pub mod quota {
     pub use raft_kv_store::check_room;
-    pub use raft_kv_types::{
-        AlarmKind, AlarmRequest, Tenant, TenantLimits, TenantStatus, TenantUsage, Usage,
-    };
+    pub use raft_kv_types::{AlarmKind, AlarmRequest, Usage};
 }
 
 /// Checks of a data directory, and the recovery from the loss of a quorum.

@@ -73,8 +73,6 @@ pub const MAX_SIGNER_OUTPUT_BYTES: usize = 64 * 1024;
 pub const MAX_CONCURRENT_SIGNERS: usize = 4;
 /// Size of a witness's log segments, and of the entries after which it flushes its state, in bytes.
 pub const WITNESS_LOG_BYTES: u64 = 512 * 1024;
-/// The work for which a write counts once more towards the rates of tenants, in bytes.
-pub const REQUEST_WORK_BYTES: u64 = 64 * 1024;
 /// Minimum lag after which a member can be told to reject reads.
 pub const MIN_MAX_LAG: Duration = Duration::from_millis(100);
 

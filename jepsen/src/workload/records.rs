@@ -4,7 +4,6 @@ use raft_kv::auth::{
     AuthChange, AuthQuery, AuthQueryResponse, PasswordHash, Permission, PermissionKind, hash_password,
 };
 use raft_kv::certificates::{IssuedFor, NodeKey};
-use raft_kv::quota::{Tenant, TenantLimits};
 use raft_kv::{Client, Error, Header, KeyRange, Role};
 use tokio::task::block_in_place;
 
@@ -12,8 +11,6 @@ use crate::checker::workloads::Records;
 
 /// The name of the clients and the label of the tokens that [`replace`] creates.
 const GUEST: &str = "guest";
-/// The keys of the workload `rollback`, of which there can be 40.
-const LIMITED: &str = "z/few/";
 /// A quota that no run reaches.
 const QUOTA: u64 = 1 << 30;
 /// The record that says whether the root is being replaced: `true` or `false`.
@@ -45,9 +42,6 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
         let (_, permissions) = client.auth_query(AuthQuery::Role(role.clone())).await?;
         records.insert(format!("role {role}"), format!("{permissions:?}"));
     }
-    for tenant in client.tenants().await?.1 {
-        records.insert(format!("limits {}", tenant.tenant), format!("{:?}", tenant.limits));
-    }
     Ok((header, records))
 }
 
@@ -74,7 +68,7 @@ pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
     Ok(rejected)
 }
 
-/// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the limits.
+/// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the quota.
 /// The first user and the first role stay, so that a restore which keeps the revocations has some.
 /// `round` is never the same.
 pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
@@ -94,8 +88,6 @@ pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     client.issue_certificate(GUEST, Role::Client, IssuedFor::Anyone, request).await?;
     client.token_create(Role::Client, IssuedFor::Anyone, GUEST, None, None).await?;
     add_user(client, format!("u{round:05}")).await?;
-    let limits = TenantLimits { keys: Some(25 + round % 15), ..TenantLimits::default() };
-    client.limit_set(Tenant::Prefix(LIMITED.into()), limits).await?;
     client.quota_set(Some(QUOTA + round)).await.map(drop)
 }
 

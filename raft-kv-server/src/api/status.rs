@@ -110,7 +110,6 @@ pub fn rejected(rejection: Rejection) -> Status {
         }
         Rejection::ResponseTooLarge { .. }
         | Rejection::InsufficientDiskSpace { .. }
-        | Rejection::LimitExceeded { .. }
         | Rejection::TooManyFences { .. }
         | Rejection::TooManySessions => return with_own_text(ResourceExhausted),
         Rejection::ReservedPrefix => return with_own_text(PermissionDenied),
@@ -170,12 +169,6 @@ fn not_done(why: &NotDone) -> Status {
         // etcd has no such limits.
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
-        }
-        NotDone::RateLimited { retry_after, .. } => {
-            let mut status = Status::resource_exhausted(why.to_string());
-            // gRPC's own header for this: clients with a retry policy wait that long.
-            status.metadata_mut().insert("grpc-retry-pushback-ms", (retry_after.as_millis() as u64).into());
-            status
         }
         NotDone::Lagging { .. } | NotDone::Witness => Status::unavailable(why.to_string()),
         NotDone::ShuttingDown => Status::unavailable("etcdserver: server stopped"),

@@ -14,7 +14,6 @@ use prometheus_client::registry::Registry;
 use raft_kv::certificates::RotationPhase;
 use raft_kv::monitoring::{Info, TransferCounts};
 use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
-use raft_kv::quota::{TenantLimits, TenantStatus};
 use raft_kv::unix_time::to_seconds;
 use rustix::process::{Resource, getrlimit};
 
@@ -46,7 +45,6 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     }
     let rotation = etcd.own_client().local_rotation().unwrap_or_default();
     rotation_metrics(&mut registry, rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)));
-    tenants(&mut registry, &etcd.own_client().local_tenants().unwrap_or_default());
     join_failures(&mut registry, &etcd.own_client().join_failures());
     if let Ok(mut open) = Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await {
         let unstored = etcd.own_client().alerts_in_memory();
@@ -76,32 +74,6 @@ fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
     let counts = open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
     let help = "Active alerts by cause; `raft-kv alert ls` lists them";
     registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
-}
-
-/// The usage and the limits of prefixes, users and certificates. They are labeled with their IDs, because
-/// names are not public.
-fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
-    let mut used = Vec::new();
-    let mut limits = Vec::new();
-    for status in tenants {
-        let sample = |resource: &str, value: u64| {
-            ([("tenant", status.id.to_string()), ("resource", resource.to_owned())], ConstGauge::new(value))
-        };
-        let usage = &status.usage;
-        used.extend([
-            sample("bytes", usage.bytes),
-            sample("keys", usage.keys),
-            sample("leases", usage.leases),
-        ]);
-        let TenantLimits { bytes, keys, leases, reads, writes } = status.limits;
-        let all =
-            [("bytes", bytes), ("keys", keys), ("leases", leases), ("reads", reads), ("writes", writes)];
-        limits.extend(all.into_iter().filter_map(|(resource, limit)| Some(sample(resource, limit?))));
-    }
-    let help = "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv quota tenant ls` shows";
-    registry.register("raft_kv_tenant_usage", help, Labeled(used));
-    let help = "Limits of each prefix, user and certificate, with reads and writes per second";
-    registry.register("raft_kv_tenant_limit", help, Labeled(limits));
 }
 
 /// Failed attempts to join with a token.

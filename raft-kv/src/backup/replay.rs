@@ -183,7 +183,6 @@ impl Replayed {
         };
         lost.extend(later.unreadable.as_deref().map(LaterRevocation::unreadable));
         if undo || lost.is_empty() {
-            self.replay.finish()?;
             return Ok(if undo { lost } else { kept });
         }
         let kept: Vec<_> = kept.iter().map(LaterRevocation::when_kept).collect();

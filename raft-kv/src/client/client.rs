@@ -86,7 +86,7 @@ pub(crate) enum ClientBackend {
 /// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
 /// | [`Rejection::ResponseTooLarge`] | reads | too much data | read in pages |
 /// | [`Error::Unknown`] | writes | the response was lost or late, or the leader has changed | read the state, or use [`txn_once`](Self::txn_once) |
-/// | [`Rejection::QuotaExceeded`], [`Rejection::LimitExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
+/// | [`Rejection::QuotaExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
 /// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
 ///
 /// A write that may have been applied is never sent twice.

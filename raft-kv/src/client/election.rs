@@ -16,7 +16,6 @@ use raft_kv_types::{
 use super::client::Client;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
-use crate::service::access::origin::Counted;
 
 /// TTL of a lease that is granted to a candidate without one. It is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);
@@ -75,8 +74,6 @@ impl Election {
 
     /// Enters the queue with the key of `lease`, unless it exists. With lease 0, a lease of a
     /// minute is granted.
-    ///
-    /// Only this counts for the rates of tenants. What the candidate does afterwards is not limited.
     pub async fn join(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
         let election = self.clone();
         let join = async move {
@@ -92,20 +89,13 @@ impl Election {
 
     async fn create_lease_and_key(&self, value: Bytes) -> Result<Candidate, Error> {
         let lease = self.client.lease_grant(LEASE_TTL).await?;
-        let joined = self.already_counted(Counted::Caller).create_key(lease, value).await;
+        let joined = self.create_key(lease, value).await;
         if joined.is_err() {
-            // The lease counts for the caller's limit, and has the key if the outcome is unknown. If this
-            // fails, it expires.
+            // The lease has the key if the outcome is unknown. If this fails, it expires.
             let send = |client: Client, lease| async move { client.lease_revoke(lease).await };
             let _ = self.with_current_auth(lease, send).await;
         }
         joined
-    }
-
-    fn already_counted(&self, counted: Counted) -> Self {
-        let mut election = self.clone();
-        election.client.origin.counted = counted;
-        election
     }
 
     async fn create_key(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
@@ -123,7 +113,7 @@ impl Election {
             _ => None,
         };
         key.created = earlier.as_ref().map_or(header.revision, |kv| kv.create_revision);
-        let election = self.already_counted(Counted::All);
+        let election = self.clone();
         Ok(Candidate { election, key, header, earlier_value: earlier.map(|kv| kv.value), kept: false })
     }
 
@@ -138,7 +128,6 @@ impl Election {
     where
         F: Future<Output = ()>,
     {
-        let counted = self.already_counted(Counted::All);
         let (mut header, mut leader) = self.leader().await?;
         loop {
             let has_leader = leader.is_some();
@@ -163,7 +152,7 @@ impl Election {
                     }
                 }
             }
-            (header, leader) = counted.leader().await?;
+            (header, leader) = self.leader().await?;
         }
     }
 

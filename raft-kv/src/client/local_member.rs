@@ -15,7 +15,7 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
-    Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TenantStatus, TransferCounts,
+    Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -382,14 +382,6 @@ impl LocalMember {
     /// get their vote by themselves.
     pub fn awaits_promotion(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
-    }
-
-    /// The tenants in this member's state, without contacting other members.
-    ///
-    /// # Errors
-    /// [`NotDone::NoState`], [`Error::Stopped`].
-    pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
-        self.here.service()?.member.read(read::tenants)
     }
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes. Reads

@@ -19,7 +19,6 @@ mod quota;
 mod range_stream;
 mod rollback_points;
 mod session;
-mod tenants;
 mod watch;
 mod weak_service;
 

@@ -11,12 +11,11 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use raft_kv_replica::apply::{Applier, ApplyReport, ApplyWork};
 use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Command, EntryData, Proposal, StateStore, Table, Tenants};
+use raft_kv_store::{Command, EntryData, Proposal, StateStore, Table};
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::histogram::Histogram;
@@ -171,7 +170,6 @@ pub(super) struct ApplyStage {
     pub(super) auth_enabled: Arc<AtomicBool>,
     pub(super) trust: watch::Sender<u64>,
     pub(super) space: Arc<Mutex<SpaceStatus>>,
-    pub(super) tenants: Arc<ArcSwap<Tenants>>,
     pub(super) own_kind: Arc<OwnKind>,
     /// Why the loop ended, once it has.
     pub(super) ended: watch::Sender<Option<Error>>,
@@ -347,9 +345,6 @@ impl ApplyStage {
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
         self.own_kind.update(report);
-        if !Arc::ptr_eq(&self.tenants.load(), &report.tenants) {
-            self.tenants.store(report.tenants.clone());
-        }
         if let Some(auth) = report.auth {
             self.auth_enabled.store(auth.enabled, Ordering::Release);
             self.auth.send_replace(auth.revision);

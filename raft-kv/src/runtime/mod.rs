@@ -27,7 +27,6 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use arc_swap::{ArcSwap, Guard};
 pub(crate) use audit_lines::AUDITED_FILE;
 pub use durations::{EventCounts, StageDurations};
 pub(crate) use history_searcher::OnFound;
@@ -45,7 +44,7 @@ use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::Journal;
-use raft_kv_store::{StateStore, StateView, Tenants};
+use raft_kv_store::{StateStore, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory};
 pub use raft_thread::PeerTransport;
@@ -96,7 +95,6 @@ pub struct NodeRuntime {
     auth_enabled: Arc<AtomicBool>,
     trust: watch::Receiver<u64>,
     space: Arc<Mutex<SpaceStatus>>,
-    tenants: Arc<ArcSwap<Tenants>>,
     own_kind: Arc<OwnKind>,
     stale: Arc<OnceLock<StaleDirectory>>,
     has_found_damage: Arc<AtomicBool>,
@@ -154,7 +152,6 @@ impl NodeRuntime {
         let space = Arc::new(Mutex::new(start.space));
         let own_kind = Arc::new(OwnKind::new(identity.me));
         own_kind.update(&start);
-        let tenants = Arc::new(ArcSwap::new(start.tenants.clone()));
         let replica = Replica::new(&identity, log, start)?.with_log_retention(log_retention);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
@@ -185,7 +182,6 @@ impl NodeRuntime {
             auth_enabled: auth_enabled.clone(),
             trust: trust_sender,
             space: space.clone(),
-            tenants: tenants.clone(),
             own_kind: own_kind.clone(),
             ended: ended_sender.clone(),
             flush: None,
@@ -246,7 +242,6 @@ impl NodeRuntime {
             auth_enabled,
             trust,
             space,
-            tenants,
             own_kind,
             stale,
             has_found_damage,
@@ -404,11 +399,6 @@ impl NodeRuntime {
     /// Whether this member stays a learner until a client promotes it.
     pub fn awaits_promotion(&self) -> bool {
         self.own_kind.awaits_promotion()
-    }
-
-    /// The tenants with their limits, as far as this member has applied.
-    pub fn tenants(&self) -> Guard<Arc<Tenants>> {
-        self.tenants.load()
     }
 
     /// The evidence that this member's data directory is an old copy, once the other members have

@@ -15,7 +15,6 @@ use crate::service::access::audit::AuditLog;
 use crate::service::access::auth::AccessControl;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::rate_limits::TenantRates;
 use crate::service::access::request_queue::RequestQueue;
 
 /// Handles the requests to this member, from this process and over QUIC.
@@ -29,7 +28,6 @@ pub(crate) struct Service {
     pub(crate) requests: RequestQueue,
     /// The same for lease renewals, which must find room while other requests wait.
     pub(crate) renewals: RequestQueue,
-    pub(crate) rates: TenantRates,
     pub(crate) access: AccessControl,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) costly_writes: CostlyWrites,

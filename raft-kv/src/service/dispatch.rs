@@ -32,7 +32,6 @@ use crate::service::handlers::quota;
 use crate::service::handlers::retention;
 use crate::service::handlers::rollback_points;
 use crate::service::handlers::secret_objects;
-use crate::service::handlers::tenants;
 use crate::service::start::gate::wait_for_voters;
 
 impl Service {
@@ -226,13 +225,6 @@ impl Service {
                 Box::pin(history::rollback_check(&self.member, origin, point, prefix, secrets, timeout)).await
             }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
-            Request::Tenants => {
-                self.member.barrier(timeout).await?;
-                tenants::tenants(&self.member)
-            }
-            Request::ChangeTenant(change) => {
-                Box::pin(tenants::change_tenants(&self.member, origin, change, timeout)).await
-            }
             Request::SealSecret { id, plain } => {
                 Box::pin(secret_objects::seal_secret(
                     &self.ca,
@@ -287,7 +279,6 @@ impl Service {
         }
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
         let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
-        self.rates.limit(origin, &AccessRequest::ReadTxn(&request), Duration::ZERO)?;
         self.member.ready_to_read(linearizable, timeout).await?;
         let _stage = StageInProgress::begin("read");
         let caller = origin.caller.clone();
@@ -308,7 +299,6 @@ impl Service {
 
     async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
         let range = KeyRange::prefix(request.prefix.clone());
-        self.rates.limit(origin, &AccessRequest::Range(&range), Duration::ZERO)?;
         let page = origin.read_latest(&self.member, timeout, move |view, caller| {
             let page = || raft_kv_store::read::tree(view, &request);
             read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
@@ -340,22 +330,12 @@ impl Service {
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
-        let admission = self.rates.limit(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
-        if !admission.is_empty() {
-            match Box::pin(self.rates.charge_work(&admission, origin, &command, timeout)).await {
-                // A rejection that is not stored would be wrong for a retry.
-                Err(Error::Rejected(_)) if idempotency_key.is_some() => {
-                    return Err(Error::NotDone(raft_kv_types::error::NotDone::Busy));
-                }
-                charged => charged?,
-            }
-        }
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
         logged.validate()?;
         // A repeated command gets the stored response, so the quota and disk space are not checked.
         if idempotency_key.is_none() {
-            timeout = quota::check_space(&self.member, origin.node, &logged, &command, timeout).await?;
+            timeout = quota::check_space(&self.member, origin.node, &command, timeout).await?;
         }
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
             Box::pin(self.costly_writes.apply(origin, logged, command, timeout)).await?

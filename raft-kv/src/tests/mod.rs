@@ -30,5 +30,4 @@ mod serving;
 mod snapshots;
 mod standbys;
 pub(crate) mod support;
-mod tenants;
 mod theft;

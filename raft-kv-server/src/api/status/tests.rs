@@ -71,11 +71,6 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Aborted,
             "[the undo would overwrite",
         ),
-        (
-            Rejection::LimitExceeded { tenant: tenant(), what: "keys".into(), limit: 5 },
-            ResourceExhausted,
-            "[the prefix a/ would have too many keys (the limit is 5)",
-        ),
         (Rejection::FenceClosed { held: 2 }, Aborted, "[this term has not acquired the fence"),
         (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
@@ -213,11 +208,6 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "[this member may be more than 2s",
         ),
         (NotDone::Witness, Unavailable, "[this member is a witness"),
-        (
-            NotDone::RateLimited { tenant: tenant(), retry_after: Duration::from_millis(7) },
-            ResourceExhausted,
-            "[too many requests for the prefix a/; try again in 7 ms",
-        ),
         (NotDone::limit_reached("watches"), ResourceExhausted, "[this client has used up its share of the"),
         (
             NotDone::TooManyJoinFailures { retry_after: Duration::ZERO },
@@ -253,19 +243,6 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         .collect()
 }
 
-fn tenant() -> Box<raft_kv::quota::Tenant> {
-    Box::new(raft_kv::quota::Tenant::Prefix("a/".into()))
-}
-
-#[test]
-fn a_client_above_its_rate_is_told_when_to_retry() {
-    let limited = status(Error::NotDone(NotDone::RateLimited {
-        tenant: tenant(),
-        retry_after: Duration::from_millis(7),
-    }));
-    assert_eq!(limited.metadata().get("grpc-retry-pushback-ms").unwrap(), "7");
-}
-
 #[test]
 fn errors_have_the_code_and_text_of_etcd() {
     for (error, code, expect) in table() {
@@ -297,10 +274,10 @@ fn table_contains_every_error() {
     // not compile.
     let auth = 31;
     let rejections =
-        (1..=33).chain([40, 41]).chain(45..=63).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+        (1..=33).chain([40, 41]).chain(45..=62).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=22).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=23).map(|tag| vec![2, tag]))
         .chain((1..=7).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

@@ -111,7 +111,8 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(35..=42).chain(44..=51)));
+        let unused = [12, 24, 33, 34, 41, 43, 44, 45];
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=51).filter(|tag| !unused.contains(tag))));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }

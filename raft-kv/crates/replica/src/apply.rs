@@ -3,12 +3,8 @@
 //!
 //! No request is answered and no watcher is notified before the batch is in the store.
 
-use std::sync::Arc;
-
 use raft_kv_store::archive::Journal;
-use raft_kv_store::{
-    ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore, Tenants,
-};
+use raft_kv_store::{ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
     ClusterVersion, CommittedEntry, Index, Member, MemberRun, NodeId, Placements, Revision, RevisionEvents,
@@ -75,8 +71,6 @@ pub struct ApplyReport {
     pub erase_to: Index,
     /// The space in use, and whether requests that need space are rejected.
     pub space: SpaceStatus,
-    /// The tenants with their limits.
-    pub tenants: Arc<Tenants>,
     /// The lines for the audit log.
     pub audit: Vec<AuditEvent>,
     /// Bytes of entries applied.
@@ -177,7 +171,6 @@ impl<S: StateStore> Applier<S> {
             runs: Some(self.store.view(raft_kv_store::read::runs)?),
             auth: Some(self.auth()?),
             space: self.space(machine),
-            tenants: machine.tenants().clone(),
             trust: true,
             revoked: true,
             erase_to: self.store.view(raft_kv_store::read::erase_to)?,
@@ -290,7 +283,6 @@ impl<S: StateStore> Applier<S> {
             revoked: applied.revoked,
             erase_to,
             space: self.space(machine),
-            tenants: machine.tenants().clone(),
             audit: applied.audit,
             bytes,
             ..ApplyReport::default()

@@ -95,9 +95,7 @@ impl Archiver {
                     self.counts.add("archive steps with all records", u64::from(records.is_complete));
                 }
                 events.try_for_each(|change| replay.revision(change))?;
-                let restored = store.snapshot();
-                Replay::open(restored.clone())?.finish()?;
-                return Ok(Some(restored));
+                return Ok(Some(store.snapshot()));
             }
         }
         // There is no archive yet, or its next changes were compacted.
@@ -121,7 +119,6 @@ impl Archiver {
             let is_kept = replay.keep(&revocation).map_err(unusable)?;
             self.counts.add("later revocations kept in a restore", u64::from(is_kept));
         }
-        replay.finish().map_err(unusable)?;
         for id in revoked.keys() {
             if let NodeStanding::Known(role) =
                 store.view(|view| read::standing(view, *id)).map_err(unusable)?

@@ -181,7 +181,6 @@ impl SeedRun {
             ("quotas set", space.quotas),
             ("quotas set below the usage", space.below),
             ("requests rejected because of the quota", space.over),
-            ("requests rejected because of the limits of a prefix", space.limited),
             ("requests rejected because of low disk space", space.short),
             ("changes made above the quota", space.shrunk),
             ("members that found their state damaged", cluster.damage_found),

@@ -65,7 +65,7 @@ pub(crate) enum RunTimer {
     Lose,
     /// Lets operators change the CA.
     Operator,
-    /// Lets operators change zones and tenants.
+    /// Lets operators change zones.
     Standbys,
     /// Lets the archiver take its next step.
     Archive,

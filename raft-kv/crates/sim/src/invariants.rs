@@ -348,10 +348,6 @@ impl InvariantChecks {
             );
             return Err(Violation::new("live bytes are counted correctly", detail));
         }
-        if let Some(tenant) = read_state(cluster, host, read::miscounted_tenant)? {
-            let detail = format!("m{host} has a wrong usage of the {tenant} after entry {index}");
-            return Err(Violation::new("live bytes are counted correctly", detail));
-        }
         Ok(())
     }
 

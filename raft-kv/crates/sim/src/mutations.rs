@@ -82,8 +82,6 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::LeaveWitnessAlone,
     mutation::WitnessAheadOfLeader,
     mutation::WitnessAheadOfVoters,
-    mutation::CountKeysTwice,
-    mutation::SkipTenantLimitsOnApply,
     mutation::RollBackObservedState,
     mutation::RollBackControlState,
     mutation::DeleteControlState,

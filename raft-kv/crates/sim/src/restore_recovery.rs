@@ -26,7 +26,7 @@ use raft_kv_store::{
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
     ClusterId, Event, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest,
-    RangeRequest, Revision, RevisionEvents, Role, SealedSecret, TenantChange, WatchBatch, WatchRequest,
+    RangeRequest, Revision, RevisionEvents, Role, SealedSecret, WatchBatch, WatchRequest,
 };
 use rand::seq::SliceRandom;
 use rand::{Rng, RngCore};
@@ -577,11 +577,6 @@ impl Successor {
                 // writes succeed.
                 let command = Command::Quota { bytes: None };
                 self.cluster.ask(0, NodeRequest::from(command), Duration::from_secs(3));
-                Ok(())
-            }
-            Err(Error::Rejected(Rejection::LimitExceeded { tenant, .. })) => {
-                let command = Command::Tenant(TenantChange::Remove(*tenant));
-                self.cluster.ask(0, command.into(), Duration::from_secs(3));
                 Ok(())
             }
             _ => Ok(()),

@@ -1,15 +1,10 @@
 //! Clusters with read replicas, spares and witnesses: which hosts have them, and what operators do there.
-//!
-//! In these runs, and in those with all features together, operators also limit the bytes and keys of a prefix.
 
 use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::Command;
-use raft_kv_types::{
-    CommittedEntry, CommittedPayload, ConfChange, MemberKind, MemberRole, Tenant, TenantChange, TenantLimits,
-    ZONE_LABEL,
-};
+use raft_kv_types::{CommittedEntry, CommittedPayload, ConfChange, MemberKind, MemberRole, ZONE_LABEL};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -88,11 +83,10 @@ impl Cluster {
     }
 }
 
-/// Moves a member to another zone, or changes the limits of a prefix. The response is ignored.
+/// Moves a member to another zone. The response is ignored.
 pub(crate) fn operate(cluster: &mut Cluster, random: &mut ChaCha8Rng) {
     remove_last_member_with_data(cluster);
     let host = random.random_range(0..cluster.hosts().len());
-    let prefix = Tenant::Prefix(["k", "k1"][random.random_range(0..2)].into());
     let command = match random.random_range(0..8) {
         0..=1 => {
             let zone = ["a", "b", "c"][random.random_range(0..3)];
@@ -101,12 +95,6 @@ pub(crate) fn operate(cluster: &mut Cluster, random: &mut ChaCha8Rng) {
                 labels: [(ZONE_LABEL.into(), zone.into())].into(),
             }
         }
-        2..=3 => {
-            let bytes = random.random_bool(0.3).then(|| 1 << random.random_range(4..14));
-            let keys = random.random_bool(0.3).then(|| random.random_range(0..8));
-            Command::Tenant(TenantChange::Set(prefix, TenantLimits::default().bytes(bytes).keys(keys)))
-        }
-        4 => Command::Tenant(TenantChange::Remove(prefix)),
         _ => return,
     };
     cluster.ask(host, command.into(), DEFAULT_REQUEST_TIMEOUT);

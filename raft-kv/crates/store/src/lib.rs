@@ -10,7 +10,7 @@
 //! | [`auth`] | users, roles and permissions |
 //! | `trust` | roots, nodes, join tokens and data keys |
 //! | `members` | the members' records, the cluster version, and how a cluster begins |
-//! | `quota` | the quota, tenants and alarms |
+//! | `quota` | the quota and alarms |
 //! | [`archive`] | what an archive holds besides keys, and how a state is rebuilt from it |
 //! | [`tables`] | the ordered store below all this, and the format of its records |
 //! | `bench` | a state machine in memory, for tests |
@@ -71,7 +71,6 @@ pub use members::import::{Import, ImportOptions};
 pub use members::restore::{RestoreResult, add_token, await_members, check_raise};
 pub use members::upgrade::check_command;
 pub use members::{check_one_witness, check_room, cluster_version, newer_build, witness};
-pub use quota::tenant_usage::{TenantId, TenantRecord, Tenants};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use tables::cow_map::CowMap;
 pub use tables::format::{class_of, class_of_table};

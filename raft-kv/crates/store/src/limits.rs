@@ -185,12 +185,6 @@ pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
-/// Maximum number of prefixes, users and certificates with limits of their own.
-pub const MAX_TENANTS: usize = 1024;
-/// Maximum length of such a prefix, in bytes.
-pub const MAX_TENANT_PREFIX_BYTES: usize = 1024;
-/// One log entry counts as many keys of a new prefix as this number of steps of a rollback process.
-pub const TENANT_COUNT_STEPS: usize = 4;
 /// Maximum length of the reason for a change, in bytes.
 pub const MAX_REASON_BYTES: usize = 256;
 /// Maximum number of changes that one page of the history or of a difference examines.

@@ -23,7 +23,7 @@ use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, VALUE_READ_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{lease_key, member_key, meta};
-use crate::{ApplyOutput, Genesis, StateBatch, StateStore, StateView, Table, Tenants, read, trust};
+use crate::{ApplyOutput, Genesis, StateBatch, StateStore, StateView, Table, read, trust};
 
 /// The state machine on top of its store.
 ///
@@ -154,11 +154,6 @@ impl<S: StateStore> StateMachine<S> {
     /// The size of the live keys, and the quota.
     pub fn usage(&self) -> Usage {
         self.state.used.usage(self.state.quota)
-    }
-
-    /// The tenants with their limits.
-    pub fn tenants(&self) -> &Arc<Tenants> {
-        &self.state.tenants
     }
 
     /// The cluster version.

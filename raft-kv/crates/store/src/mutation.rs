@@ -161,10 +161,6 @@ raft_kv_types::mutations! {
     CountTimeTwice,
     /// A witness receives puts.
     WitnessGetsValues,
-    /// A key that is written while its prefix is being counted is counted again.
-    CountKeysTwice,
-    /// The limits of a prefix are only checked before a write is proposed.
-    SkipTenantLimitsOnApply,
     /// The cluster version is raised once most members support it.
     RaiseClusterVersionEarly,
     /// A member sends a command that only its own build supports.

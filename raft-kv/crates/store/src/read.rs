@@ -11,7 +11,7 @@ use raft_kv_types::{
     UndoPreview, UndoRequest, report,
 };
 
-pub use crate::apply::cost_check::{check_cost, depends_on_keys, has_hidden_work, hidden_work};
+pub use crate::apply::cost_check::{check_cost, depends_on_keys};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
@@ -43,8 +43,6 @@ pub use crate::members::runs::runs;
 pub use crate::quota::active_alarms::{alarms, check_read, is_space_low};
 pub use crate::quota::alarm::needs_space;
 pub use crate::quota::live_usage::{recount, usage};
-pub use crate::quota::tenant_usage::tenants;
-pub use crate::quota::tenants::{is_near_limit, miscounted_tenant};
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{

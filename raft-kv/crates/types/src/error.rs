@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::{AlarmKind, LeaseId, NodeId, Revision, Tenant, wire_enum, wire_struct};
+use crate::{AlarmKind, LeaseId, NodeId, Revision, wire_enum, wire_struct};
 
 /// Why a request failed. Each variant says what to do next.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,10 +57,7 @@ impl Error {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
-                NotDone::Unreachable(_)
-                | NotDone::Witness
-                | NotDone::Lagging { .. }
-                | NotDone::RateLimited { .. } => {
+                NotDone::Unreachable(_) | NotDone::Witness | NotDone::Lagging { .. } => {
                     NotDone::Unreachable("the request can't be served at the moment; try again later".into())
                 }
                 NotDone::NoLeader
@@ -146,24 +143,13 @@ pub enum NotDone {
     /// The member is a witness.
     #[error("this member is a witness, which has no keys; connect to another one")]
     Witness,
-    /// The request exceeds the rate of reads or writes of a tenant.
-    #[error(
-        "too many requests for the {tenant}; try again in {millis} ms",
-        millis = .retry_after.as_millis()
-    )]
-    RateLimited {
-        /// The prefix, user or certificate.
-        tenant: Box<Tenant>,
-        /// The time until the next request is accepted, in whole milliseconds.
-        retry_after: Duration,
-    },
 }
 wire_enum!(NotDone {
     1 => NoLeader, 2 => NotLeader, 3 => Busy, 4 => ShuttingDown, 5 => Deadline, 6 => ChangeInProgress,
     7 => Unreachable(why), 8 => NoState, 9 => LimitReached { what },
     20 => TooManyJoinFailures { retry_after as whole_seconds },
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
-    22 => Lagging { max_lag as micros }, 23 => RateLimited { tenant, retry_after as micros }, 24 => Witness,
+    22 => Lagging { max_lag as micros }, 23 => Witness,
 });
 
 impl NotDone {
@@ -604,19 +590,6 @@ pub enum Rejection {
         /// The number of these keys.
         keys: u64,
     },
-    /// The write would exceed a limit of a tenant.
-    #[error(
-        "the {tenant} would have too many {what} (the limit is {limit}); free some, or raise the limit with \
-        `raft-kv quota tenant set`"
-    )]
-    LimitExceeded {
-        /// The prefix, user or certificate.
-        tenant: Box<Tenant>,
-        /// `bytes`, `keys` or `leases`.
-        what: String,
-        /// The limit.
-        limit: u64,
-    },
 }
 wire_enum!(Rejection {
     1 => EmptyKey, 2 => KeyTooLarge { len, max }, 3 => ValueTooLarge { len, max },
@@ -637,8 +610,8 @@ wire_enum!(Rejection {
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
     54 => FenceClosed { held }, 55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
-    58 => LimitExceeded { tenant, what, limit }, 59 => TooManyFences { max }, 60 => HandshakeFailed { why },
-    61 => NodeRemoved, 62 => WorkerExcluded, 63 => BackupKeyOutdated,
+    58 => BackupKeyOutdated, 59 => TooManyFences { max }, 60 => HandshakeFailed { why },
+    61 => NodeRemoved, 62 => WorkerExcluded,
 });
 
 /// What no two members can have in common.
@@ -708,7 +681,6 @@ impl Rejection {
             | Self::TooManySessions
             | Self::TooManyFences { .. }
             | Self::ResponseTooLarge { .. } => self,
-            Self::LimitExceeded { .. } => Self::invalid("request", "it would exceed a limit of the cluster"),
             Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },
             Self::CertificateRejected { .. } | Self::HandshakeFailed { .. } => Self::CertificateRejected {
                 why: "it is no longer trusted, or none could be issued; try again later, and if that does \

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{KeyAccess, LeaseId, Revision, wire_enum, wire_report, wire_struct};
+use crate::{LeaseId, Revision, wire_enum, wire_report, wire_struct};
 
 /// A key and its value at one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -155,13 +155,6 @@ impl KeyRange {
             return key == self.key.as_ref();
         }
         key >= self.key.as_ref() && (self.end.as_ref() == b"\0" || key < self.end.as_ref())
-    }
-
-    /// The first key, to find the tenant in which this range begins. An empty range needs no permission, so
-    /// it gets the empty key, which has no tenant.
-    pub fn tenant_key(&self) -> &Bytes {
-        static NONE: Bytes = Bytes::new();
-        if self.contains(&self.key) { &self.key } else { &NONE }
     }
 
     /// Whether all keys of the range begin with `prefix`.
@@ -434,19 +427,6 @@ pub struct Txn {
 wire_struct!(Txn { compares, success, failure });
 
 impl Txn {
-    /// Visits the keys of each condition and operation, in all branches.
-    pub fn for_each_range(&self, visit: &mut dyn FnMut(KeyAccess, &KeyRange)) {
-        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, &compare.range));
-        for op in self.success.iter().chain(&self.failure) {
-            match op {
-                TxnOp::Range(request) => visit(KeyAccess::Read, &request.range),
-                TxnOp::Put(request) => visit(KeyAccess::Write, &KeyRange::key(request.key.clone())),
-                TxnOp::Delete(request) => visit(KeyAccess::Write, &request.range),
-                TxnOp::Txn(nested) => nested.for_each_range(visit),
-            }
-        }
-    }
-
     /// Whether neither list contains an operation that can change the store.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, TxnOp::Range(_)))

@@ -7,7 +7,7 @@
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
-//! | `quota`, `retention`, `tenant`, `alert` | limits on space, and alerts |
+//! | `quota`, `retention`, `alert` | limits on space, and alerts |
 //! | [`error`] | errors, grouped by what the caller should do next |
 //! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
 //! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
@@ -52,7 +52,6 @@ mod sealing;
 mod secrets;
 mod setters;
 mod state_class;
-mod tenant;
 pub mod time;
 mod transfer;
 mod tree;
@@ -75,7 +74,6 @@ pub use retention::*;
 pub use sealing::*;
 pub use secrets::*;
 pub use state_class::*;
-pub use tenant::*;
 pub use transfer::*;
 pub use tree::*;
 pub use trust::*;

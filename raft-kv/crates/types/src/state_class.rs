@@ -58,7 +58,7 @@ listed! {
         Security = "security",
         /// The cluster's ID and version, and its members with their alarms.
         Membership = "membership",
-        /// The quota, the retention, the limits of tenants, and schedules of rollback points.
+        /// The quota, the retention, and schedules of rollback points.
         Settings = "settings",
         /// Older versions of keys, their authors, and rollback points.
         History = "history",
@@ -81,7 +81,7 @@ listed! {
         /// What rollback points still need is kept.
         Compaction = "compaction",
         /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of existing tasks.
-        Limits = "quota and limits",
+        Quota = "quota",
         /// It shows changes of keys. Other changes make no revision.
         History = "history and diff",
         /// As for the history.
@@ -110,7 +110,7 @@ listed! {
         Rejected = "rejected",
         /// It is removed.
         Deleted = "deleted",
-        /// Its keys count towards the limits.
+        /// Its keys count towards the quota.
         Counted = "counted",
         /// The changes of its keys are reported.
         Shown = "shown",
@@ -147,7 +147,7 @@ impl StateClass {
             Operation::Undo            => [Reverted, Rejected, Kept,    Kept,    Kept,    Kept,    Kept,     Kept,    Kept],
             Operation::DeleteRange     => [Deleted,  Deleted,  Deleted, Deleted, Kept,    Kept,    Kept,     Kept,    Kept],
             Operation::Compaction      => [Kept,     Kept,     Kept,    Kept,    Kept,    Kept,    Kept,     Kept,    Deleted],
-            Operation::Limits          => [Counted,  Counted,  Counted, Counted, Counted, Omitted, Omitted,  Omitted, Omitted],
+            Operation::Quota           => [Counted,  Counted,  Counted, Counted, Counted, Omitted, Omitted,  Omitted, Omitted],
             Operation::History         => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Watch           => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Backup          => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],

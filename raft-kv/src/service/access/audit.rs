@@ -15,7 +15,7 @@ use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
     AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, HistoryBytes, IssuedFor,
-    MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role, TenantChange, TenantLimits,
+    MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
 };
 use tracing::Level;
 
@@ -147,13 +147,6 @@ fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
         IssuedFor::User { name, .. } => format!("user {name}, {kind}"),
     };
     if name.is_empty() { owner } else { format!("{owner} {name}") }
-}
-
-fn limits_text(limits: &TenantLimits) -> String {
-    let TenantLimits { bytes, keys, leases, reads, writes } = *limits;
-    let all =
-        [(bytes, "bytes"), (keys, "keys"), (leases, "leases"), (reads, "reads/s"), (writes, "writes/s")];
-    all.into_iter().filter_map(|(limit, unit)| Some(format!(", {} {unit}", limit?))).collect()
 }
 
 /// Writes the lines of this member's requests.
@@ -333,11 +326,6 @@ impl AuditLog {
                 };
                 ("join", owner(&IssuedFor::Anyone, kind, &request.name))
             }
-            Request::Tenants => ("usage", none()),
-            Request::ChangeTenant(TenantChange::Set(tenant, limits)) => {
-                ("limit-set", format!("{tenant}{}", limits_text(limits)))
-            }
-            Request::ChangeTenant(TenantChange::Remove(tenant)) => ("limit-rm", tenant.to_string()),
             Request::Rejoin { name, .. } => ("rejoin", owner(&IssuedFor::Anyone, "member", name)),
             Request::Enroll(request) => ("enroll", request.name.clone()),
             Request::Readmit(_) => ("readmit", none()),

@@ -9,7 +9,6 @@ pub(crate) mod costly_writes;
 pub(crate) mod current_certificate;
 pub(crate) mod login_limiter;
 pub(crate) mod origin;
-pub(crate) mod rate_limits;
 pub(super) mod request_queue;
 pub(crate) mod reserved_keys;
 pub(crate) mod token_uses;

@@ -16,17 +16,6 @@ use crate::member::context::MemberContext;
 use crate::member::read_limiter::read_state;
 use crate::text::shortened;
 
-/// The tenants for which a call of several requests has been counted. Their rates must not reject its later
-/// requests: the call would stay half done, and at a low rate it could never succeed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Counted {
-    #[default]
-    Nobody,
-    /// Its user and certificate, but not the prefix of its keys.
-    Caller,
-    All,
-}
-
 /// The origin of a request. The default is this process.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct RequestOrigin {
@@ -44,8 +33,6 @@ pub(crate) struct RequestOrigin {
     pub(crate) common_name: Option<Arc<str>>,
     /// More details about the author of its changes.
     pub(crate) annotation: Option<Arc<Annotation>>,
-    /// The tenants whose rates do not apply.
-    pub(crate) counted: Counted,
     /// Whether it waits in queues until it is cancelled. Its timeout only limits the work.
     pub(crate) is_patient: bool,
 }

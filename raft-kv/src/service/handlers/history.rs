@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::{Command, Origin, StateResult, StateView, read};
-use raft_kv_types::{DiffRequest, HistoryRequest, PointChange, UndoRequest};
+use raft_kv_store::{Command, StateResult, StateView, read};
+use raft_kv_types::{Caller, DiffRequest, HistoryRequest, PointChange, UndoRequest};
 
 use crate::limits::ROLLBACK_TIMEOUT;
 use crate::member::clock::now_millis;
@@ -48,7 +48,6 @@ pub(crate) async fn undo_preview(
     timeout: Duration,
 ) -> ServiceResult {
     let undo = Command::Undo(request.clone());
-    let logged = origin.for_log(member.me);
     let preview = origin.read_latest(member, timeout, move |view, caller| {
         read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
             let preview = match read::undo_preview(view, &request)? {
@@ -57,7 +56,7 @@ pub(crate) async fn undo_preview(
             };
             // The preview lists the conflicts, and the caller decides about them.
             let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
-            Ok(dry_run(view, &logged, &forced)?.map(|()| preview))
+            Ok(dry_run(view, caller, &forced)?.map(|()| preview))
         })
     });
     preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
@@ -78,18 +77,17 @@ pub(crate) async fn rollback_check(
     raft_kv_store::validate(&rollback)?;
     // Only the check may take long, not the wait for a leader.
     member.barrier(timeout).await?;
-    let logged = origin.for_log(member.me);
     let checked = origin.read_latest(member, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
-        let check = || dry_run(view, &logged, &rollback);
+        let check = || dry_run(view, caller, &rollback);
         read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
     });
     checked.await.map(|(header, ())| (header, Response::Done))
 }
 
 /// Returns the rejection that an authorized command would get, before it is proposed or when it is applied.
-fn dry_run(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
-    match read::check_cost(view, &origin.caller, command)? {
-        Ok(Some(_)) => read::dry_run(view, origin, command),
+fn dry_run(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<()> {
+    match read::check_cost(view, caller, command)? {
+        Ok(Some(_)) => read::dry_run(view, command),
         Ok(None) => Ok(Err(too_many_skipped())),
         Err(rejection) => Ok(Err(rejection)),
     }

@@ -16,7 +16,6 @@ pub(super) mod retention;
 pub(crate) mod rollback_points;
 pub(super) mod secret_objects;
 pub(crate) mod snapshot;
-pub(super) mod tenants;
 pub(crate) mod watch;
 pub(super) mod watch_history;
 pub(crate) mod watch_set;

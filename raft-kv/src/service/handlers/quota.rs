@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::{Command, Origin, StateView};
+use raft_kv_store::{Command, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{NodeId, QuotaRequest, SpaceStatus};
 
@@ -26,7 +26,7 @@ pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> Roun
     Ok(NextRound::never())
 }
 
-/// Rejects a command that exceeds the quota or a limit of a tenant, or needs disk space that is low, so
+/// Rejects a command that exceeds the quota, or needs disk space that is low, so
 /// that it needs no log entry. Returns the time that is left of `timeout`.
 ///
 /// Far from the limit it compares only numbers. Otherwise it checks an up-to-date state, so
@@ -34,28 +34,21 @@ pub(crate) async fn set_from_options(member: &MemberContext, bytes: u64) -> Roun
 pub(crate) async fn check_space(
     member: &MemberContext,
     node: Option<NodeId>,
-    origin: &Origin,
     command: &Command,
     timeout: Duration,
 ) -> Result<Duration, Error> {
     let SpaceStatus { usage, space_low } = member.runtime.space();
     let size = command.size() as u64;
     let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
-    let is_near_limit = || {
-        let tenants = member.runtime.tenants();
-        let read = |view: &dyn StateView| raft_kv_store::read::is_near_limit(view, &tenants, origin, command);
-        if tenants.all.is_empty() { Ok(false) } else { member.read(read) }
-    };
-    if !raft_kv_store::read::needs_space(command) || !(space_low || close || is_near_limit()?) {
+    if !raft_kv_store::read::needs_space(command) || !(space_low || close) {
         return Ok(timeout);
     }
     // Invalid arguments are reported first, as when the command is applied.
     raft_kv_store::validate(command)?;
     let since = Instant::now();
     member.barrier(timeout).await?;
-    let origin = origin.clone();
     let command = command.clone();
-    let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &origin, &command);
+    let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &command);
     let left = timeout.saturating_sub(since.elapsed());
     Box::pin(read_state(&member.runtime, node, left, read)).await?;
     Ok(timeout.saturating_sub(since.elapsed()))

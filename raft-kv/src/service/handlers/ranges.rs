@@ -21,7 +21,6 @@ use crate::member::read_limiter::{read_large, read_state};
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::access::rate_limits::BURST;
 use crate::service::context::Service;
 
 /// One part of a streamed range.
@@ -164,7 +163,6 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         request.validate()?;
-        self.rates.limit(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let (revision, response) = self.counted(origin, request, timeout).await?;
         Ok((self.member.header(revision), response))
@@ -247,8 +245,6 @@ impl Service {
         };
         let header = self.member.header(self.member.read(check)??);
         let origin = RequestOrigin { caller, ..origin.clone() };
-        // A stream may follow a range that was too large for one response, and that has used up the rate.
-        self.rates.limit(&origin, &what, BURST)?;
         let source = LocalRange { service: self.clone(), origin, range: request.range.clone() };
         Ok((source, RangeCursor::new(request, header)))
     }

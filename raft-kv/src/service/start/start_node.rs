@@ -57,7 +57,6 @@ use crate::runtime::{NodeRuntime, PeerRuntime};
 use crate::service::access::audit::AuditLog;
 use crate::service::access::auth::AccessControl;
 use crate::service::access::costly_writes::CostlyWrites;
-use crate::service::access::rate_limits::TenantRates;
 use crate::service::access::request_queue::RequestQueue;
 use crate::service::context::Service;
 use crate::service::handlers::point_space::PointSpaceTask;
@@ -528,7 +527,6 @@ fn new_service(
         memory: tuning.memory,
         requests: RequestQueue::new(tuning.memory),
         renewals: RequestQueue::new(tuning.memory),
-        rates: TenantRates::new(member.clone()),
         access: AccessControl::new(member.clone(), audit.clone(), tuning.auth_token_ttl),
         audit,
         costly_writes: CostlyWrites::new(member.clone()),

@@ -43,7 +43,7 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
         &["snapshot", "save", "restore"],
         "`raft-kv backup create`, `verify` and `restore` do the same as snapshots in etcd",
     ),
-    (&["limits", "limit", "usage"], "`raft-kv quota tenant ls` lists the limits"),
+    (&["limits", "limit", "usage"], "`raft-kv quota show` shows the usage and the quota"),
     (&["delete"], "`raft-kv del` deletes keys"),
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),

@@ -23,7 +23,6 @@ mod help;
 mod history;
 mod kv;
 mod lease;
-mod limit;
 mod member;
 mod moment;
 mod monitoring;
@@ -52,7 +51,6 @@ pub use endpoint_list::*;
 pub use history::*;
 pub use kv::*;
 pub use lease::*;
-pub use limit::*;
 pub use member::*;
 pub use moment::*;
 pub use monitoring::*;
@@ -152,7 +150,7 @@ pub enum Command {
     Worker(WorkerArgs),
     /// List and end alerts
     Alert(AlertArgs),
-    /// Show or set the quota, the limits of tenants, and how much history is kept
+    /// Show or set the quota, and how much history is kept
     Quota(QuotaArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),

@@ -3,8 +3,7 @@
 use clap::{Args, Subcommand};
 use raft_kv::history::HistoryBytes;
 
-use super::limit::{limit, parse_count};
-use super::{ConnectArgs, Limit, LimitCommand, parse_period, parse_size};
+use super::{ConnectArgs, parse_period, parse_size};
 
 #[derive(Args, Debug)]
 pub struct QuotaArgs {
@@ -27,9 +26,6 @@ pub enum QuotaCommand {
     /// Show the size of the history and its limits, or set some of them. What exceeds any limit is
     /// compacted at once
     History(HistoryLimitArgs),
-    /// List, set and remove the limits of a prefix, user or certificate
-    #[command(subcommand)]
-    Tenant(LimitCommand),
 }
 
 #[derive(Args, Debug)]
@@ -43,6 +39,22 @@ pub struct HistoryLimitArgs {
     /// Size of the history, at least 8MiB; `auto` for as much as the quota, up to 1GiB
     #[arg(long, value_name = "SIZE|auto|off", value_parser = parse_history_bytes)]
     pub bytes: Option<HistoryBytes>,
+}
+
+/// A limit, or `None` for no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limit(pub Option<u64>);
+
+/// Parses `off`, or else a number.
+fn limit(text: &str, number: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
+    match text {
+        "off" => Ok(Limit(None)),
+        _ => number(text).map(|number| Limit(Some(number))).map_err(|why| format!("{why}, or `off`")),
+    }
+}
+
+fn parse_count(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| "expected a whole number".into())
 }
 
 /// Parses an age to seconds. A bare number is rejected, because it means hours in etcd.

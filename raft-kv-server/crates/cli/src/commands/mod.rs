@@ -14,7 +14,6 @@ pub mod endpoint;
 pub mod history;
 pub mod kv;
 pub mod lease;
-pub mod limit;
 pub mod member;
 mod moment;
 pub mod node;

@@ -21,7 +21,6 @@ pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
         QuotaCommand::Show => client.quota().await?,
         QuotaCommand::Set { quota } => client.quota_set(quota.0).await?,
         QuotaCommand::History(limits) => return history(&client, limits, output).await,
-        QuotaCommand::Tenant(command) => return super::limit::run(&client, command, output).await,
     };
     output.print(|| QuotaJson { usage, revision: header.revision }, || usage_text(&usage))
 }

@@ -1,4 +1,4 @@
-//! The page *Cluster*: members, their lag, disks and certificates, the usage of tenants, and the active alerts.
+//! The page *Cluster*: members, their lag, disks and certificates, and the active alerts.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use raft_kv::orchestration::Alert;
 
 use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};
+use crate::commands::member;
 use crate::commands::orchestration::{all_alerts, name_subjects};
-use crate::commands::{limit, member};
 use crate::failure::Failure;
 use crate::output::MembersStatus;
 use crate::output::text::size;
 
-/// How long the page waits for the limits and the alerts.
+/// How long the page waits for the alerts.
 const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn page(console: Shared) -> Response {
@@ -28,11 +28,6 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
     let Console { client, connect, .. } = console;
     let (_, info) = client.info().await?;
     let members = member::survey(connect, client, &info);
-    let tenants = async {
-        info.leader?;
-        // Only administrators may list them.
-        Some(tokio::time::timeout(PART_TIMEOUT, client.tenants()).await.ok()?.ok()?.1)
-    };
     let alerts = async {
         info.leader?;
         let named = async {
@@ -42,7 +37,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
         };
         tokio::time::timeout(PART_TIMEOUT, named).await.ok()
     };
-    let (members, tenants, alerts) = tokio::join!(members, tenants, alerts);
+    let (members, alerts) = tokio::join!(members, alerts);
     let (mut members, states) = members?;
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
@@ -66,14 +61,6 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             h2 { "Members" }
             (members_table(&members, &states))
             @if let Some(note) = states.witness_note(&members) { p.dim { (note) } }
-            @if let Some(tenants) = tenants.filter(|tenants| !tenants.is_empty()) {
-                h2 { "Usage and limits" }
-                (table(
-                    ["ID", "Kind", "Name", "Bytes", "Keys", "Leases", "Reads", "Writes"],
-                    tenants.iter().map(|tenant| limit::row(tenant).map(text)),
-                    "",
-                ))
-            }
         }
     })
 }

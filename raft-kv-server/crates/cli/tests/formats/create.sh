@@ -45,8 +45,8 @@ call raftkv/task/create '{"task": {"id": "web-1", "service": "web", "slot": 1, "
 expect "task ls --service web" web-1
 call auth/user/add '{"name": "alice", "password": "secret"}'
 expect "token create client --user alice" ""
-rk quota tenant set --prefix app/ --keys 777
-expect "quota tenant ls" 777
+rk quota history --revisions 777
+expect "quota history" 777
 rk token create worker --label rack --expires never >/dev/null
 expect "token ls" rack
 last=$(rk put app/last done --json | jq .revision)

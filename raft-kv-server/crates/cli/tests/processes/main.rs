@@ -60,7 +60,6 @@ mod standbys;
 mod start;
 mod stolen_root_key;
 mod stolen_witness;
-mod tenants;
 mod theft;
 mod theft_settings;
 mod tokens;

@@ -226,7 +226,6 @@ fn rows(lines: &str) -> Vec<[String; 2]> {
 fn metrics() {
     // Metrics with labels are only shown with a value, and some have the other members as labels.
     let (_folder, members) = cluster_of(2);
-    members[0].cli(&["quota", "tenant", "set", "--prefix", "a/", "--keys", "1"]).assert_success();
     let listener = Metrics::new();
     listener.handshake_rejected("reason");
     listener.connection_closed("reason");

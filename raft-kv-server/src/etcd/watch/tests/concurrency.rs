@@ -1,7 +1,6 @@
 //! Tests of locks and elections with a real member.
 
 use raft_kv::auth::AuthChange;
-use raft_kv::quota::{Tenant, TenantLimits};
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
@@ -142,37 +141,12 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
 }
 
 #[tokio::test]
-async fn a_limit_rejects_the_whole_call_or_nothing() {
+async fn a_lock_that_exceeds_the_quota_leaves_no_lease() {
     let member = TestMember::new().await;
     let bob = enable_auth(&member.kv, KeyRange::span("a", "z")).await;
-    let (service, own) = (&member.service, &member.kv);
-    let lock = async |name: &'static str, lease| {
-        service.lock(by(&bob, LockRequest { name: name.into(), lease })).await
-    };
-    let (none, user) = (TenantLimits::default(), Tenant::User("bob".into()));
-    let slow = none.reads(1).writes(1);
-    for (prefix, limits) in [("l/", slow), ("full/", none.keys(0))] {
-        own.limit_set(Tenant::Prefix(prefix.into()), limits).await.unwrap();
-    }
-    assert_eq!(rejection(lock("full", 0).await).0, Code::ResourceExhausted);
-    assert!(own.leases().await.unwrap().1.is_empty());
+    member.kv.quota_set(Some(1)).await.unwrap();
 
-    // Each of these calls needs more requests than the rates allow.
-    own.lease_grant_with(1, Duration::from_secs(600)).await.unwrap();
-    let campaign = |value: &'static str| CampaignRequest { name: "e".into(), lease: 1, value: value.into() };
-    service.campaign(by(&bob, campaign("old"))).await.unwrap();
-    own.limit_set(Tenant::Prefix("e/".into()), slow).await.unwrap();
-    service.campaign(by(&bob, campaign("new"))).await.unwrap();
-    own.limit_set(user, slow).await.unwrap();
-    lock("l", 0).await.unwrap();
-
-    let lease = own.leases().await.unwrap().1.into_iter().map(|(id, _)| id).find(|id| *id != 1).unwrap();
-    for _ in 0..1000 {
-        if let Err(status) = lock("l", lease).await {
-            assert_eq!(status.code(), Code::ResourceExhausted);
-            assert!(status.metadata().contains_key("grpc-retry-pushback-ms"));
-            return assert_eq!(keys(&member, "l/").await, 1);
-        }
-    }
-    panic!("the lock is not limited");
+    let locked = member.service.lock(by(&bob, LockRequest { name: "full".into(), lease: 0 })).await;
+    assert!(locked.unwrap_err().message().contains("space exceeded"));
+    assert!(member.kv.leases().await.unwrap().1.is_empty());
 }

@@ -196,8 +196,6 @@ mod tests {
         ("UndoPreview", Allowed::All),
         ("RollbackCheck", Allowed::All),
         ("Tree", Allowed::All),
-        ("Tenants", Allowed::Admins),
-        ("ChangeTenant", Allowed::Admins),
         ("Backup", Allowed::Admins),
         ("ArchivedRecords", Allowed::Admins),
         ("Quota(Show", Allowed::Users),

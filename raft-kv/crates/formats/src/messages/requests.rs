@@ -12,8 +12,8 @@ use raft_kv_types::{
     DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest, HistoryUsage, IdempotencyKey,
     IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList, QuotaRequest,
     RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes, SecretString,
-    StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
-    Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
+    StateHash, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Unreadable, Usage,
+    WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -190,10 +190,6 @@ requests! {
     40 => Tree(request: TreeRequest) -> TreePage = read(Open, Served);
     /// A page of the differences between two moments. The handler checks their range.
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
-    /// Lists the tenants.
-    44 => Tenants -> Vec<TenantStatus> = read(Admin, UpToDate);
-    /// Changes the limits of a tenant. The response lists that tenant.
-    45 => ChangeTenant(change: TenantChange) -> Vec<TenantStatus> = write(Admin, Current);
     /// What an undo would do. The handler checks the permissions that the undo needs.
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
     /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.

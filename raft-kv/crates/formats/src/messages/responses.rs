@@ -12,8 +12,8 @@ use raft_kv_types::{
     AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId,
     DeleteResponse, DiffPage, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus, Member, NodeId,
     PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint, RollbackResult,
-    SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage, TxnResponse,
-    UndoPreview, Usage, WatchBatch, wire_enum, wire_report, wire_struct,
+    SealingKeys, SecretString, StateHash, Term, TokenRecord, TreePage, TxnResponse, UndoPreview, Usage,
+    WatchBatch, wire_enum, wire_report, wire_struct,
 };
 use serde::Serialize;
 
@@ -89,7 +89,6 @@ responses! {
     26 => Alerts(alerts: Vec<Alert>),
     27 => History(page: HistoryPage),
     28 => Tree(page: TreePage),
-    31 => Tenants(tenants: Vec<TenantStatus>),
     32 => UndoPreview(preview: Box<UndoPreview>),
     33 => ArchivedRecords(records: ArchivedRecords),
     34 => Secret(content: Result<raft_kv_types::SecretBytes, raft_kv_types::Unreadable>),

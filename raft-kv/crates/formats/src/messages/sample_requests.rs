@@ -8,8 +8,7 @@ use raft_kv_store::archive::PageRequest;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
     IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
-    RangeRequest, ReadmitRequest, Retention, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest,
-    WatchRequest,
+    RangeRequest, ReadmitRequest, Retention, Role, TreeRequest, Txn, UndoRequest, WatchRequest,
 };
 
 use super::requests::{JoinRequest, Request, WaitingMember};
@@ -136,8 +135,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::History(HistoryRequest::new(KeyRange::key("k"))),
         Request::Tree(TreeRequest::default()),
         Request::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now)),
-        Request::Tenants,
-        Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
         Request::UndoPreview(UndoRequest::new(2)),
         Request::RollbackCheck { point: "p".into(), prefix: None, secrets: Default::default() },
         Request::SealSecret { id: "s".into(), plain: raft_kv_types::SecretBytes { bytes: "plain".into() } },

@@ -152,7 +152,6 @@ impl PointCheck {
             // Other checks decide whether an older revision can be read, and whether there is
             // enough space.
             (Ok(_), Err(Rejection::AlarmActive { .. })) => matches!(change, PointChange::Create { .. }),
-            (Ok(_), Err(Rejection::LimitExceeded { .. })) => matches!(change, PointChange::Rollback { .. }),
             (Ok(_), Err(Rejection::Compacted { .. } | Rejection::FutureRevision { .. })) => {
                 matches!(change, PointChange::Create { at: Some(_), .. })
             }

@@ -40,8 +40,6 @@ fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes,
                 let value = match (table, &key[..]) {
                     // Places in the log and the responses to its requests mean nothing in another cluster.
                     (Table::Retries, _) | (Table::Meta, b"applied" | b"erase" | b"retries") => continue,
-                    // A prefix is counted step by step. `compare` checks the result against the keys.
-                    (Table::Meta, key) if key.starts_with(b"tenants/") => continue,
                     // The record also has sizes of the history.
                     (Table::Meta, b"used") => read::usage(view).expect("it is in memory").to_bytes(),
                     _ => value,
@@ -54,9 +52,6 @@ fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes,
 }
 
 fn compare(original: &MemoryStore, restored: &MemoryStore, except: &[StateClass]) -> CheckResult {
-    if let Some(tenant) = restored.view(read::miscounted_tenant).expect("it is in memory") {
-        return violation(CHECK, format!("it has a wrong usage of the {tenant}"));
-    }
     let mut original = by_class(original);
     let mut restored = by_class(restored);
     for class in StateClass::ALL.iter().filter(|class| !except.contains(class)) {

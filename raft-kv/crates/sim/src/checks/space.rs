@@ -5,7 +5,6 @@
 //! - no command that needs no space is rejected for lack of space; the keys that report dead workers and
 //!   change the leading manager need none
 //! - no command takes space while the disk space of a voter is low
-//! - no write raises the bytes or keys of a prefix above its limits, and no put within them is rejected
 //!
 //! The size is computed from events only, never read from the store.
 
@@ -16,12 +15,10 @@ use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,
-    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Tenant, TenantChange,
-    TenantLimits, Txn, TxnOp,
+    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
 };
 
 use super::{CheckResult, violation};
-use crate::limits::TENANT_COUNT_STEPS;
 
 const CHECK: &str = "quota and disk space";
 
@@ -29,16 +26,6 @@ struct PendingCommand {
     index: Index,
     once: Option<IdempotencyKey>,
     command: Command,
-}
-
-/// A prefix with limits.
-#[derive(Default)]
-struct LimitedPrefix {
-    limits: TenantLimits,
-    /// Whether the members have certainly counted all its keys. Until then, they may allow more.
-    is_counted: bool,
-    /// Its bytes and keys before the current command.
-    before: [u64; 2],
 }
 
 /// Counters of requests that were rejected for lack of space, and of changes made despite it.
@@ -50,8 +37,6 @@ pub struct SpaceCounts {
     pub below: u64,
     /// Requests rejected because of the quota.
     pub over: u64,
-    /// Requests rejected because of the limits of a prefix.
-    pub limited: u64,
     /// Requests rejected because disk space was low.
     pub short: u64,
     /// Changes of keys that succeeded while the usage was above the quota.
@@ -75,7 +60,6 @@ pub struct SpaceCheck {
     values: BTreeMap<Bytes, usize>,
     live: u64,
     quota: Option<u64>,
-    prefixes: BTreeMap<Bytes, LimitedPrefix>,
     alarms: BTreeSet<(NodeId, AlarmKind)>,
     conf: ConfState,
     /// Counters of this check.
@@ -122,9 +106,6 @@ impl SpaceCheck {
             self.configure(pending.index - 1);
             let pending = self.requests.remove(&outcome.request).expect("the command was just found");
             let before = self.live;
-            for (prefix, limited) in &mut self.prefixes {
-                limited.before = usage(&self.values, prefix);
-            }
             let mut made = None;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 made = Some(change.revision);
@@ -139,7 +120,6 @@ impl SpaceCheck {
                 match &outcome.result {
                     Ok(answer) => {
                         self.done(command, answer, before, made)?;
-                        self.check_limits(command)?;
                         self.take_on(command, before);
                     }
                     Err(rejection) => self.rejected(command, rejection)?,
@@ -211,33 +191,12 @@ impl SpaceCheck {
         Ok(())
     }
 
-    fn check_limits(&self, command: &Command) -> CheckResult {
-        for (prefix, LimitedPrefix { limits, is_counted, before }) in &self.prefixes {
-            let after = usage(&self.values, prefix);
-            // The rollback of an administrator is not limited.
-            if *is_counted && !matches!(command, Command::Point(_)) && exceeds(limits, *before, after) {
-                let detail =
-                    format!("{command:?} changed {prefix:?} from {before:?} to {after:?}: {limits:?}");
-                return violation(CHECK, detail);
-            }
-        }
-        Ok(())
-    }
-
     fn take_on(&mut self, command: &Command, live: u64) {
         match command {
             Command::Quota { bytes } => {
                 self.quota = *bytes;
                 self.counts.quotas += 1;
                 self.counts.below += u64::from(bytes.is_some_and(|bytes| bytes < live));
-            }
-            Command::Tenant(TenantChange::Set(Tenant::Prefix(prefix), limits)) => {
-                let limited = self.prefixes.entry(prefix.clone()).or_default();
-                limited.limits = *limits;
-                limited.is_counted |= usage(&self.values, prefix)[1] <= TENANT_COUNT_STEPS as u64;
-            }
-            Command::Tenant(TenantChange::Remove(Tenant::Prefix(prefix))) => {
-                self.prefixes.remove(prefix);
             }
             Command::Alarm(AlarmRequest::Activate(id, kind)) => {
                 self.counts.raised += u64::from(self.alarms.insert((*id, *kind)));
@@ -254,10 +213,6 @@ impl SpaceCheck {
             Rejection::QuotaExceeded { live, quota } => {
                 self.counts.over += 1;
                 (*live, Some(*quota)) == (self.live, self.quota) && self.exceeds_quota(command)
-            }
-            Rejection::LimitExceeded { .. } => {
-                self.counts.limited += 1;
-                self.prefixes.iter().any(|(prefix, limited)| self.exceeds_limits(command, prefix, limited))
             }
             Rejection::AlarmActive { kind: AlarmKind::DiskLow } => {
                 self.counts.short += 1;
@@ -280,19 +235,6 @@ impl SpaceCheck {
         )
     }
 
-    /// Whether the limits of a prefix may reject the command. For puts, the result is exact.
-    fn exceeds_limits(&self, command: &Command, prefix: &Bytes, limited: &LimitedPrefix) -> bool {
-        match command {
-            Command::Put(put) if !put.ignore_value => {
-                let mut values = self.values.clone();
-                values.insert(put.key.clone(), put.value.len());
-                exceeds(&limited.limits, limited.before, usage(&values, prefix))
-            }
-            Command::Point(PointChange::Rollback { .. }) => true,
-            command => takes_space(command),
-        }
-    }
-
     /// Whether the quota may reject the command. For puts, the result is exact.
     fn exceeds_quota(&self, command: &Command) -> bool {
         let Some(quota) = self.quota else { return false };
@@ -307,19 +249,6 @@ impl SpaceCheck {
             command => takes_space(command),
         }
     }
-}
-
-/// The bytes and the keys of a prefix.
-fn usage(values: &BTreeMap<Bytes, usize>, prefix: &Bytes) -> [u64; 2] {
-    let sizes =
-        values.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(key, value)| key.len() + value);
-    sizes.fold([0, 0], |[bytes, keys], size| [bytes + size as u64, keys + 1])
-}
-
-/// Whether the bytes or the keys have grown, and are above their limit.
-fn exceeds(limits: &TenantLimits, before: [u64; 2], after: [u64; 2]) -> bool {
-    let limits = [limits.bytes, limits.keys];
-    (0..2).any(|at| after[at] > before[at] && limits[at].is_some_and(|limit| after[at] > limit))
 }
 
 /// Whether the command may increase the used space.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision, RevisionEvents,
-    SnapshotMeta, Tenant, Term,
+    SnapshotMeta, Term,
 };
 
 use super::overlay::Overlay;
@@ -24,7 +24,6 @@ use crate::history::retention_record::RetentionRecord;
 use crate::lease::LeaseChange;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
-use crate::quota::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
 use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
     log_key, meta, past_key, value_key,
@@ -116,8 +115,6 @@ pub struct AppliedState {
     pub retention: Retention,
     /// See [`RetentionRecord::disk_share`].
     pub disk_share: Option<u64>,
-    /// The tenants with their limits.
-    pub tenants: Arc<Tenants>,
     /// The cluster version.
     pub cluster_version: ClusterVersion,
 }
@@ -135,7 +132,6 @@ impl AppliedState {
             quota: load_meta(view, meta::QUOTA)?,
             retention,
             disk_share,
-            tenants: Arc::new(Tenants::load(view)?),
             cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
         })
     }
@@ -177,8 +173,6 @@ pub struct CurrentCommand {
     pub is_limited: bool,
     pub may_change_points: bool,
     pub read_results: ReadResults,
-    /// The tenants of its caller, if it grants a lease.
-    pub lease_holders: Vec<(Tenant, TenantRecord)>,
 }
 
 /// What most commands need from the store, so that a batch reads it only once.
@@ -216,8 +210,6 @@ pub struct ApplyBatch<'a> {
     pub state: AppliedState,
     /// The size of the live keys before the current command.
     pub used_before: LiveUsage,
-    /// The usage of the tenants' prefixes, which is stored at the end of the batch.
-    pub prefix_usage: PrefixUsage,
     pub options: ApplyOptions,
     pub entry: CurrentEntry,
     pub command: CurrentCommand,
@@ -239,7 +231,6 @@ impl<'a> ApplyBatch<'a> {
             overlay: Overlay::new(view),
             state: state.clone(),
             used_before: state.used,
-            prefix_usage: PrefixUsage::default(),
             options: ApplyOptions::default(),
             entry: CurrentEntry { term: state.applied.term, ..CurrentEntry::default() },
             command: CurrentCommand::default(),
@@ -284,7 +275,6 @@ impl<'a> ApplyBatch<'a> {
         let replaced = before.as_ref().map(VersionRecord::value_len);
         let len_before = replaced.unwrap_or(0);
         self.state.used.put(&key, replaced, value.len())?;
-        self.prefix_usage.count_key(&self.overlay, &self.state.tenants, &key, replaced, Some(value.len()))?;
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -317,13 +307,6 @@ impl<'a> ApplyBatch<'a> {
             points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
         }
         self.state.used.delete(&key, before.value_len())?;
-        self.prefix_usage.count_key(
-            &self.overlay,
-            &self.state.tenants,
-            &key,
-            Some(before.value_len()),
-            None,
-        )?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
@@ -352,7 +335,6 @@ impl<'a> ApplyBatch<'a> {
         let history_before = self.used_before.history;
         self.state.used.settle();
         self.used_before = self.state.used;
-        self.prefix_usage.settle();
         let events = self.open.take_events();
         if events.is_empty() {
             return;
@@ -449,7 +431,6 @@ impl<'a> ApplyBatch<'a> {
         self.open.changes.clear();
         self.cache.alarms = None;
         self.state.used = self.used_before;
-        self.prefix_usage.revert(&self.state.tenants);
         if self.command.may_change_points {
             self.command.may_change_points = false;
             self.repin()?;
@@ -458,8 +439,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Ends the batch, and returns all its writes.
-    pub fn into_writes(mut self) -> StateBatch {
-        self.prefix_usage.store(&mut self.overlay);
+    pub fn into_writes(self) -> StateBatch {
         self.overlay.into_batch()
     }
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, RangeRequest, Txn, TxnOp, report};
+use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp, report};
 
 use super::error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
@@ -15,8 +15,7 @@ use crate::history::points::{check_client_point, check_client_rollback, has_part
 use crate::history::undo;
 use crate::kv::txn;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
-    SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES,
+    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{Pairs, STORE, StateView, Table};
@@ -78,55 +77,6 @@ pub fn check_cost(view: &dyn StateView, caller: &Caller, command: &Command) -> S
         return Ok(Ok(None));
     }
     Ok(keys?.map(|keys| Some(keys + skipped / SKIPPED_KEYS_PER_READ)))
-}
-
-/// Whether a command can cause much more work than its size says.
-pub fn has_hidden_work(command: &Command) -> bool {
-    depends_on_keys(command) || !copied_keys(command).is_empty()
-}
-
-/// Returns the work that a valid command causes beyond its size, in bytes: the values that it copies, and
-/// [`VALUE_READ_BYTES`] for each key that it reads or changes.
-pub fn hidden_work(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<u64> {
-    split_rejection((|| {
-        let keys = match command {
-            Command::Point(PointChange::Rollback { point, prefix, .. }) => {
-                match check_client_rollback(view, point, prefix.as_ref()) {
-                    // It is too large to be counted, and allowed while authentication is disabled.
-                    Err(ApplyError::Rejected(_)) if crate::history::points::point(view, point)?.is_some() => {
-                        crate::limits::MAX_CLIENT_CHANGED_KEYS
-                    }
-                    counted => counted?,
-                }
-            }
-            _ if depends_on_keys(command) => check_cost(view, caller, command)??.unwrap_or_default(),
-            _ => 0,
-        };
-        let mut bytes = keys * VALUE_READ_BYTES as u64;
-        for key in copied_keys(command) {
-            let request = RangeRequest::key(key.clone());
-            let (_, found) = crate::read::range(view, &request)??;
-            bytes += found.kvs.first().map_or(0, |kv| kv.value.len() as u64);
-        }
-        Ok(bytes)
-    })())
-}
-
-/// The keys of the puts that keep the value, and so write it again.
-fn copied_keys(command: &Command) -> Vec<&Bytes> {
-    fn of_txn(txn: &Txn) -> Vec<&Bytes> {
-        let ops = txn.success.iter().chain(&txn.failure).flat_map(|op| match op {
-            TxnOp::Put(put) if put.ignore_value => vec![&put.key],
-            TxnOp::Txn(nested) => of_txn(nested),
-            _ => Vec::new(),
-        });
-        ops.collect()
-    }
-    match command {
-        Command::Put(put) if put.ignore_value => vec![&put.key],
-        Command::Txn(txn) => of_txn(txn),
-        _ => Vec::new(),
-    }
 }
 
 fn measure(

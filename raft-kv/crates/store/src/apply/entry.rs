@@ -8,7 +8,7 @@ use super::batch::{ApplyBatch, CurrentCommand, ReadResults};
 use super::error::{ApplyError, split_rejection};
 use super::request_budget::RequestBudget;
 use super::{audit, idempotency};
-use crate::command::proposal::{EntryData, Origin, Proposal, ProposalResult};
+use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
 use crate::history::{compact, points, retention, undo};
@@ -16,7 +16,7 @@ use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
 use crate::members::{self, runs, upgrade};
-use crate::quota::{alarm, tenants};
+use crate::quota::alarm;
 use crate::{auth, kv, lease, quota, trust};
 
 /// An entry whose only command needs its own batches.
@@ -81,8 +81,6 @@ fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<Proposa
     batch.overlay.begin();
     batch.command.sender = origin.node;
     batch.command.proposer = request.member;
-    batch.command.lease_holders =
-        tenants::lease_holders(batch.view(), &batch.state.tenants, origin, command)?;
     batch.command.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
         None if batch.options.clients == Some((request.member, request.boot)) => ReadResults::Returned,
@@ -119,11 +117,11 @@ pub fn apply_step(
     batch.entry.authors.begin(*time);
     batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
-    let Proposal { origin, command, .. } = proposal;
+    let Proposal { command, .. } = proposal;
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
     let step = |batch: &mut ApplyBatch| {
         if first {
-            check_point_change(batch, origin, command)?;
+            check_point_change(batch, command)?;
         }
         batch.command.may_change_points = true;
         points::step(batch, change, *index)
@@ -138,20 +136,12 @@ pub fn apply_step(
 }
 
 /// Rejects a [`Command::Point`] before it begins if it is invalid, or if there is no space for it.
-pub fn check_point_change(
-    batch: &mut ApplyBatch,
-    origin: &Origin,
-    command: &Command,
-) -> Result<(), ApplyError> {
+pub fn check_point_change(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
     let Command::Point(change) = command else { unreachable!("the caller passes only changes of points") };
     validate(command)?;
     alarm::check(batch, command)?;
     points::check_stolen_secrets(batch.view(), change, trust::sealing(batch.view())?.stolen_object_keys)?;
     quota::check_rollback(batch, change)?;
-    // No tenant may keep an administrator from repairing the keys.
-    if !origin.caller.is_unrestricted() {
-        tenants::check_rollback(batch, change)?;
-    }
     Ok(())
 }
 
@@ -212,7 +202,6 @@ pub fn apply_command(batch: &mut ApplyBatch, command: &Command) -> Result<Comman
     let response = execute(batch, command)?;
     if alarm::needs_space(command) {
         quota::check(batch, command)?;
-        tenants::check(batch)?;
     }
     Ok(response)
 }
@@ -238,7 +227,6 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided),
         Command::MemberUpdate(record) => members::changes::update(batch, record),
         Command::MemberLabels { id, labels } => members::changes::set_labels(batch, *id, labels),
-        Command::Tenant(change) => tenants::change(batch, change),
         Command::Trust(change) => trust::change(batch, change),
         #[cfg(any(test, feature = "test-hooks"))]
         Command::Noop => next_version::noop(batch),

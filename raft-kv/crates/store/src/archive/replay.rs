@@ -1,7 +1,7 @@
 //! Applies archived changes to the state of a full backup, in their order.
 //!
-//! It can stop anywhere. A key always has the lease that it was written with, and the sizes of leases and
-//! the usage of tenants are computed from the keys, never taken from the archive.
+//! It can stop anywhere. A key always has the lease that it was written with, and the sizes of leases
+//! are computed from the keys, never taken from the archive.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +15,9 @@ use crate::apply::batch::ApplyBatch;
 use crate::history::points;
 use crate::limits::MIN_LEASE_TTL;
 use crate::machine::PreparedBatch;
-use crate::quota::tenants;
-use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key, meta};
+use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key};
 use crate::tables::{STORE, StateStore, Table};
-use crate::{ApplyOutput, StateMachine, Tenants, lease, mutation, trust};
+use crate::{ApplyOutput, StateMachine, lease, mutation, trust};
 
 /// A state to which archived changes are applied. Nothing is flushed.
 #[derive(Debug)]
@@ -144,11 +143,6 @@ impl<S: StateStore> Replay<S> {
     pub fn keep(&mut self, revocation: &LaterRevocation) -> Result<bool, StorageFailure> {
         self.write(|batch, _| revocation.apply(batch))
     }
-
-    /// Completes the state. [`StateMachine::restore`] then makes a new cluster of it.
-    pub fn finish(mut self) -> Result<(), StorageFailure> {
-        self.write(|batch, _| tenants::recount_leases(batch))
-    }
 }
 
 fn replay_event(
@@ -182,7 +176,7 @@ fn assume_lease(
     id: LeaseId,
 ) -> Result<(), StorageFailure> {
     let held = lease::held(batch.view(), id)?;
-    let record = LeaseRecord { ttl: MIN_LEASE_TTL, held, node: None, tenants: Vec::new() };
+    let record = LeaseRecord { ttl: MIN_LEASE_TTL, held, node: None };
     batch.overlay.put(Table::Lease, lease_key(id), &record);
     assumed.insert(id);
     Ok(())
@@ -202,10 +196,6 @@ fn replay_record(
     }
     if *table != Table::Lease {
         batch.overlay.write(*table, key.clone(), value);
-        if *table == Table::Meta && key == meta::TENANTS {
-            let new = Tenants::load(batch.view())?;
-            tenants::replace(batch, new)?;
-        }
         return Ok(());
     }
     let id = from_lease_key(key)?;

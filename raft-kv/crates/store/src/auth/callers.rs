@@ -27,12 +27,6 @@ pub fn still_authorized(view: &dyn StateView, caller: &Caller, operation: &Acces
     authorize(view, &refreshed(view, caller)?, operation)
 }
 
-/// Whether the caller is a member, an administrator or root, according to the current users and roles.
-pub fn is_administrator(view: &dyn StateView, caller: &Caller) -> Result<bool, StorageFailure> {
-    let authorizer = split_rejection(Authorizer::of(view, &refreshed(view, caller)?))?;
-    Ok(authorizer.is_ok_and(|authorizer| authorizer.is_administrator()))
-}
-
 /// [`Authorizer::is_limited`], according to the current users and roles.
 pub fn is_limited(view: &dyn StateView, caller: &Caller) -> Result<bool, StorageFailure> {
     let authorizer = split_rejection(Authorizer::of(view, &refreshed(view, caller)?))?;

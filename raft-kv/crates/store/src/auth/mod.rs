@@ -15,8 +15,8 @@ mod reserved_keys;
 
 pub use authorizer::{AccessRequest, Authorizer};
 pub use callers::{
-    administers, admit, authorize, certificate_user, is_administrator, is_limited, issued_for, named_user,
-    refreshed, still_authorized,
+    administers, admit, authorize, certificate_user, is_limited, issued_for, named_user, refreshed,
+    still_authorized,
 };
 pub(crate) use change::purge;
 pub use change::{change, validate};

@@ -10,10 +10,9 @@ pub mod validate;
 use std::time::Duration;
 
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, KeyAccess, KeyRange, LeaseId,
-    Member, MemberLabels, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest,
-    PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest,
-    point_range, wire_enum,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member, MemberLabels,
+    MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse, Retention,
+    Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -107,8 +106,6 @@ pub enum Command {
         /// Its labels.
         labels: MemberLabels,
     },
-    /// Changes the limits of a tenant.
-    Tenant(TenantChange),
     /// A command that only the simulated newer build supports; see `next_version`.
     #[cfg(any(test, feature = "test-hooks"))]
     FutureCommand {
@@ -124,7 +121,7 @@ wire_enum!(Command {
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
-    26 => MemberLabels { id, labels }, 27 => Tenant(change), 28 => SessionLeaseGrant { id, ttl },
+    26 => MemberLabels { id, labels }, 28 => SessionLeaseGrant { id, ttl },
     29 => ResetFence { key },
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
@@ -206,21 +203,6 @@ impl Command {
             Self::Point(PointChange::Rollback { .. }) => true,
             Self::Point(PointChange::Create { at, .. }) => at.is_some(),
             _ => false,
-        }
-    }
-
-    /// Visits the keys that the command can read or change, except those of a lease.
-    pub fn for_each_range(&self, visit: &mut dyn FnMut(KeyAccess, &KeyRange)) {
-        match self {
-            Self::Put(request) => visit(KeyAccess::Write, &KeyRange::key(request.key.clone())),
-            Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
-                visit(KeyAccess::Write, range)
-            }
-            Self::Txn(request) => request.for_each_range(visit),
-            Self::Point(PointChange::Rollback { prefix, .. }) => {
-                visit(KeyAccess::Write, &point_range(prefix.as_ref()))
-            }
-            _ => {}
         }
     }
 }

@@ -54,8 +54,7 @@ impl Command {
             Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_)) => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }
-            Self::Retention(_) => SETTINGS,
-            Self::Quota { .. } | Self::Tenant(_) => SETTINGS,
+            Self::Retention(_) | Self::Quota { .. } => SETTINGS,
             Self::MemberUpdate(_)
             | Self::MemberLabels { .. }
             | Self::Trust(_)

@@ -41,7 +41,6 @@ impl Command {
                 Self::MemberLabels { labels, .. } => {
                     labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
                 }
-                Self::Tenant(change) => change.tenant().name().len(),
                 Self::Retention(RetentionChange::Options { member, .. }) => member.len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),

@@ -42,7 +42,6 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         )),
         Command::MemberUpdate(record) => member(record),
         Command::MemberLabels { labels, .. } => super::field_limits::labels(labels),
-        Command::Tenant(change) => crate::quota::tenants::validate(change),
         Command::Trust(change) => crate::trust::validate(change),
         Command::ResetFence { key } => super::field_limits::key_len(key),
         Command::Auth(change) => crate::auth::validate(change),

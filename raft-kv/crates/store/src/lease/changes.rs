@@ -13,7 +13,6 @@ use crate::command::CommandResponse;
 use crate::lease::{LeaseChange, exists, keys};
 use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
 use crate::mutation;
-use crate::quota::{tenant_usage, tenants};
 use crate::tables::Table;
 use crate::tables::format::{LeaseRecord, damaged, lease_key, load};
 
@@ -24,16 +23,17 @@ pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandRes
     }
     let ttl = ttl.max(MIN_LEASE_TTL);
     let node = batch.command.sender;
-    let tenants = tenants::hold_lease(batch)?;
-    batch.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
+    batch.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node });
     batch.output.leases.push(LeaseChange::Granted { id, ttl, node });
     Ok(CommandResponse::Lease { id, ttl })
 }
 
 /// Revokes a lease and deletes its keys.
 pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
-    let record = load(batch.view(), Table::Lease, &lease_key(id))?.ok_or(Rejection::LeaseNotFound { id })?;
-    end(batch, id, &record)?;
+    if !exists(batch.view(), id)? {
+        return Err(Rejection::LeaseNotFound { id }.into());
+    }
+    end(batch, id)?;
     Ok(CommandResponse::Done)
 }
 
@@ -51,16 +51,13 @@ pub fn expire(batch: &mut ApplyBatch, ids: &[LeaseId], decided: Term) -> Result<
             None if at > 0 => break,
             rest => left = rest.unwrap_or(0),
         }
-        end(batch, id, &record)?;
+        end(batch, id)?;
         batch.seal();
     }
     Ok(CommandResponse::Done)
 }
 
-fn end(batch: &mut ApplyBatch, id: LeaseId, record: &LeaseRecord) -> Result<(), ApplyError> {
-    for tenant in &record.tenants {
-        tenant_usage::release_lease(&mut batch.overlay, *tenant)?;
-    }
+fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
     let keys = keys(batch.view(), id)?;
     batch.overlay.remove(Table::Lease, lease_key(id));
     for key in keys {

@@ -63,7 +63,7 @@ impl<S: StateStore> Import<S> {
     /// Adds a lease.
     pub fn lease(&mut self, id: LeaseId, ttl: i64) -> Result<(), StorageFailure> {
         let ttl = ttl.clamp(MIN_LEASE_TTL, MAX_LEASE_TTL);
-        let record = LeaseRecord { ttl, held: 0, node: None, tenants: Vec::new() };
+        let record = LeaseRecord { ttl, held: 0, node: None };
         self.machine
             .store
             .write(StateBatch { writes: vec![(Table::Lease, lease_key(id), Some(record.to_bytes()))] })

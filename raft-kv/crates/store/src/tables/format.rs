@@ -26,7 +26,7 @@ pub const MAX_INLINE_BYTES: usize = 512;
 /// Declares the module `meta`. Each record must name its class.
 macro_rules! meta_keys {
     ($($(#[$doc:meta])* $name:ident: $class:ident = $key:literal;)*) => {
-        /// The keys of [`Table::Meta`]. One that ends with a slash is the prefix of several records.
+        /// The keys of [`Table::Meta`].
         pub mod meta {
             use raft_kv_types::StateClass;
 
@@ -64,10 +64,6 @@ meta_keys! {
     RETENTION: Settings = b"retention";
     /// The ages of some revisions; absent until a leader first reports the time.
     REVISION_AGES: History = b"ages";
-    /// All tenants; absent until the first one is added.
-    TENANTS: Settings = b"tenants";
-    /// Followed by the ID of a tenant: its usage.
-    TENANT_USAGE: UserData = b"tenants/";
     /// The epoch of the cluster, which each restore and recovery increases; absent in the first one.
     EPOCH: Membership = b"epoch";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.
@@ -98,10 +94,9 @@ pub fn class_of_table(table: Table) -> Option<StateClass> {
 
 /// The class of a record. See [`class_of_table`] for the versions of keys.
 pub fn class_of(table: Table, key: &[u8]) -> StateClass {
-    let is_named = |name: &[u8]| key == name || (name.ends_with(b"/") && key.starts_with(name));
     let own = match table {
-        Table::Meta => meta::ALL.iter().find(|(name, _)| is_named(name)).map(|(_, class)| *class),
-        Table::Points => is_named(SCHEDULES).then_some(StateClass::Settings),
+        Table::Meta => meta::ALL.iter().find(|(name, _)| *name == key).map(|(_, class)| *class),
+        Table::Points => key.starts_with(SCHEDULES).then_some(StateClass::Settings),
         _ => class_of_table(table),
     };
     own.unwrap_or(StateClass::History)
@@ -299,10 +294,8 @@ pub struct LeaseRecord {
     pub held: u64,
     /// The node whose client requested the lease; `None` for a member itself.
     pub node: Option<NodeId>,
-    /// The IDs of the tenants that it counts for.
-    pub tenants: Vec<u64>,
 }
-wire_struct!(LeaseRecord { ttl, held, node, tenants });
+wire_struct!(LeaseRecord { ttl, held, node });
 
 /// The authors of the revisions in a record of [`Table::Log`]. Revisions that are replayed from an archive
 /// have none.

@@ -72,10 +72,7 @@ pub fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     config(&mut bench, ConfChange::Promote(other), &[VOTER, other], &[]);
     assert_eq!(bench.put("k", ""), rejected);
     assert_eq!(bench.ask(nested_put()), rejected);
-    assert_eq!(
-        bench.view(|view| read::check_space(view, &Origin::default(), &put("k", "v"))).unwrap(),
-        rejected.map(drop)
-    );
+    assert_eq!(bench.view(|view| read::check_space(view, &put("k", "v"))).unwrap(), rejected.map(drop));
     bench.reopen();
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     assert_eq!(bench.put("k", ""), rejected);

@@ -51,8 +51,7 @@ fn random_command(random: &mut StdRng) -> Command {
     let number = random.random_range(1..4u64);
     let (name, lease) = (format!("n{number}"), number as LeaseId);
     let key = format!("{name}/{}", random.random_range(0..3));
-    let prefix = Tenant::Prefix(bytes(&format!("{name}/")));
-    match random.random_range(0..22) {
+    match random.random_range(0..19) {
         0..3 => put(&key, &"v".repeat(random.random_range(0..9))),
         3..7 => put_leased(&key, random.random_range(1..4)),
         7 => delete(KeyRange::prefix(name)),
@@ -64,12 +63,6 @@ fn random_command(random: &mut StdRng) -> Command {
         15 => Command::Auth(user_add(&name)),
         16 => Command::Auth(AuthChange::UserDelete { name }),
         17 => Command::Quota { bytes: Some(number << 20) },
-        18 => Command::Tenant(TenantChange::Set(prefix, TenantLimits::default().keys(number + 1))),
-        19 => Command::Tenant(TenantChange::Remove(prefix)),
-        20 => Command::Tenant(TenantChange::Set(
-            Tenant::Certificate("one".into()),
-            TenantLimits::default().leases(9),
-        )),
         _ => Command::Point(PointChange::SetSchedule(PointSchedule {
             name,
             every: Duration::from_secs(3600),
@@ -114,7 +107,6 @@ pub fn replayed(
     }
     advance(&mut replay, to.revision);
     late.into_iter().for_each(|changes| replay.learn_leases(changes).unwrap());
-    replay.finish().unwrap();
     store
 }
 

@@ -252,7 +252,7 @@ fn a_large_delete_is_written_before_the_next_entry() {
 }
 
 /// Enables authentication. Returns a user that may read and write all keys, but is not an administrator.
-fn tenant(bench: &mut Bench) -> Caller {
+fn plain_user(bench: &mut Bench) -> Caller {
     bench.auth_ok([
         user_add("root"),
         role_add("root"),
@@ -283,7 +283,7 @@ fn one_request_of_a_user_changes_few_keys() {
         bench.view(|view| read::check_cost(view, caller, command)).unwrap()
     };
     assert!(cost(bench, &Caller::Anonymous, &all).is_ok(), "authentication is disabled");
-    let user = tenant(bench);
+    let user = plain_user(bench);
     let assert_rejected = |bench: &mut Bench, command: Command| {
         assert_too_many(cost(bench, &user, &command));
         assert_too_many(bench.ask(by_caller(user.clone(), command)));
@@ -306,7 +306,7 @@ fn one_request_of_a_user_changes_few_keys() {
 #[test]
 fn a_user_attaches_few_keys_to_a_lease() {
     let bench = &mut Bench::new();
-    let user = tenant(bench);
+    let user = plain_user(bench);
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     let value = Bytes::from(vec![0; MAX_CLIENT_LEASE_BYTES / 8]);
     let put = |number| Command::Put(PutRequest { lease: 1, ..PutRequest::new(key(number), value.clone()) });

@@ -23,7 +23,6 @@ mod retention;
 mod rotation;
 mod sealing;
 mod state_classes;
-mod tenants;
 mod tokens;
 mod trust;
 mod users;

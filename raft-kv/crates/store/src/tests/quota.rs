@@ -168,9 +168,7 @@ fn check_entry(
 ) -> Result<CommittedEntry, TestCaseError> {
     let index = bench.machine.applied().index + 1;
     let entry = CommittedEntry { index, term: 1, payload: bench.proposals(commands) };
-    let first = commands
-        .first()
-        .map(|first| bench.view(|view| read::check_space(view, &Origin::default(), first)).unwrap());
+    let first = commands.first().map(|first| bench.view(|view| read::check_space(view, first)).unwrap());
     let applied = bench.machine.apply(vec![entry.clone()]).unwrap();
     let result = applied.outcomes.first().map(|outcome| match &outcome.result {
         Err(rejection @ Rejection::QuotaExceeded { .. }) => Err(rejection.clone()),

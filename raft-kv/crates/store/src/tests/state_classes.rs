@@ -109,7 +109,7 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
         Operation::Compaction => {
             effect_of(class, |bench| ask(Command::Compact { revision: bench.machine.revision() })(bench))
         }
-        Operation::Limits => {
+        Operation::Quota => {
             let mut bench = Bench::new();
             change(&mut bench, class, 1);
             bench.ask(delete(KeyRange::key("old"))).unwrap();
@@ -271,12 +271,9 @@ fn a_closed_fence_has_a_revision_that_no_leader_knows() {
 
 #[test]
 fn a_full_cluster_still_records_fences_workers_and_alerts() {
-    let limit = TenantLimits::default().keys(0);
-    for full in [
-        Command::Quota { bytes: Some(1) },
-        Command::Tenant(TenantChange::Set(Tenant::Prefix(bytes("_rk/")), limit)),
-        Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::DiskLow)),
-    ] {
+    for full in
+        [Command::Quota { bytes: Some(1) }, Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::DiskLow))]
+    {
         let mut bench = Bench::new();
         bench.ask(full).unwrap();
         bench.ask(fence(FENCE, 1)).unwrap();

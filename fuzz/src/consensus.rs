@@ -14,7 +14,7 @@ use raft_kv_consensus::limits::ELECTION_TICKS;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{Durable, LogIdentity, LogWrite, LogWriter, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::{
-    LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext, RelayOrder,
+    LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext,
 };
 use raft_kv_sim::stream;
 use raft_kv_types::codec::Wire;
@@ -175,27 +175,11 @@ impl TestMember {
         (self.handed, self.applied) = (vec![state], 0);
     }
 
-    /// Treats a message as an order to pass on entries, up to each of the limits of the log.
-    fn relay(&self, message: &PeerMessage) {
-        let log = self.core.log();
-        for last in
-            [0, log.first_index().saturating_sub(1), log.last_index(), log.last_index() + 1, Index::MAX]
-        {
-            let term = log.term(last).ok().flatten().unwrap_or(0);
-            let bytes = [message.to_bytes(), last.to_bytes(), term.to_bytes()].concat();
-            let order = RelayOrder::from_bytes(bytes.into()).expect("the order is encoded like a frame");
-            if let Some(append) = self.core.fill(order).expect("the disk is healthy") {
-                assert_eq!(RelayOrder::of(&append).map(|order| order.last_index()), Some(last));
-            }
-        }
-    }
-
     fn random_step(&mut self, u: &mut Unstructured) -> Result<()> {
         match u.int_in_range(0..=31)? {
             // One message at a time, so that the content of the disk is known after each step.
             0..=14 => {
                 let message = message(u, &self.core)?;
-                self.relay(&message.1);
                 self.step(RaftInput::Messages(vec![message]));
             }
             15 => (0..u.int_in_range(1..=40)?).for_each(|_| self.step(RaftInput::Tick)),
@@ -255,7 +239,6 @@ fn random_conf(u: &mut Unstructured) -> Result<ConfState> {
         2 => voters(&[1]),
         3 => ConfState { learners: ids(&[4]), ..voters(&[1]) },
         4 => ConfState { learners: ids(&[1]), ..voters(&[2, 3]) },
-        5 => ConfState { voters_outgoing: ids(&[1, 2]), auto_leave: true, ..voters(&[1, 3]) },
         _ => ConfState::default(),
     })
 }
@@ -265,7 +248,6 @@ fn change(u: &mut Unstructured) -> Result<ConfChange> {
     Ok(match u.int_in_range(0..=4)? {
         0 => ConfChange::AddLearner(MemberRecord { id, ..MemberRecord::default() }),
         1 => ConfChange::Promote(id),
-        2 => ConfChange::LeaveJoint,
         _ => ConfChange::Remove(id),
     })
 }
@@ -344,7 +326,7 @@ fn message(u: &mut Unstructured, core: &RaftCore<RaftLog<SimDisk>>) -> Result<(N
     }
     entries.encode(&mut bytes);
     let meta = if kind == SNAPSHOT {
-        let conf = ConfState { auto_leave: u.ratio(1, 8)?, ..random_conf(u)? };
+        let conf = random_conf(u)?;
         Some(SnapshotMeta { index: near(u, status.last_index)?, term: near(u, status.term)?, conf })
     } else {
         None

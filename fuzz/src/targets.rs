@@ -134,7 +134,7 @@ pub fn peer_frame(bytes: &[u8]) {
     let _: Option<PeerFrame> = decode_unique(&frame.to_bytes());
     let _ = frame.urgent();
     let message = match frame {
-        PeerFrame::Raft(message) | PeerFrame::Relayed(message) => Some(message),
+        PeerFrame::Raft(message) => Some(message),
         PeerFrame::Positions(append) => append.expand(),
         _ => None,
     };
@@ -194,8 +194,7 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         seeds.push(("proposals", list.clone()));
         seeds.push(("state_machine", list));
     }
-    let conf =
-        ConfState { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)], ..ConfState::default() };
+    let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)] };
     let (data, context) = (Bytes::from_static(b"data"), Bytes::from_static(b"context"));
     let entry = Entry { index: 9, term: 3, kind: EntryKind::Normal, data, context };
     for kind in 1..=10 {
@@ -244,13 +243,11 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("keys", noise(6, 300)),
     ];
     seeds.extend(own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))));
-    // An append for a feeder, from a feeder and for the witness, with the last index and term that they have.
-    for (frame, last) in [(16, &[9u64, 3][..]), (17, &[]), (18, &[12])] {
-        let mut bytes = raft_message(1, std::slice::from_ref(&entry), None);
-        bytes[0] = frame;
-        bytes.extend(last.iter().flat_map(|number| number.to_le_bytes()));
-        seeds.push(("peer_frame", bytes));
-    }
+    // An append for the witness, with its last index.
+    let mut positions = raft_message(1, std::slice::from_ref(&entry), None);
+    positions[0] = 18;
+    positions.extend(12u64.to_le_bytes());
+    seeds.push(("peer_frame", positions));
     seeds.extend(etcd_files::seeds().into_iter().map(|bytes| ("etcd_files", bytes)));
     seeds
 }

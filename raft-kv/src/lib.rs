@@ -149,14 +149,10 @@ pub mod certificates {
     };
 }
 
-/// The members of a cluster, their roles and their zones.
+/// The members of a cluster and their roles.
 pub mod cluster {
-    pub use raft_kv_store::validate_labels;
     pub use raft_kv_types::error::MemberField;
-    pub use raft_kv_types::{
-        ClusterVersion, Index, Member, MemberKind, MemberLabels, MemberRecord, MemberRole, Placement,
-        Placements, RaftRole, ZONE_LABEL,
-    };
+    pub use raft_kv_types::{ClusterVersion, Index, Member, MemberKind, MemberRecord, MemberRole, RaftRole};
 }
 
 /// The less common settings of a member, and checks that a program can make before it starts one.

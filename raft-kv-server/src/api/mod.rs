@@ -328,7 +328,7 @@ impl EtcdApi {
     /// Whether this member is still catching up to become a voter.
     pub fn is_learner(&self) -> bool {
         let role = self.leadership.borrow().role;
-        role == RaftRole::Learner && !self.client.is_standby()
+        role == RaftRole::Learner && !self.client.is_replica()
     }
 
     /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any other new member

@@ -141,7 +141,7 @@ impl Ca {
     /// Fetches a data key, and the earlier ones in use, from the first of the members that has it.
     async fn fetch_key(&self, id: DataKeyId, may_have_it: impl Fn(NodeId) -> bool) -> Result<(), Error> {
         let mut members = self.member.read(raft_kv_store::read::members)?;
-        let witness = witness_in(&self.member.read(raft_kv_store::read::placements)?);
+        let witness = witness_in(&self.member.read(raft_kv_store::read::kinds)?);
         members.retain(|member| {
             let id = member.record.id;
             id != self.member.me && Some(id) != witness && may_have_it(id)

@@ -415,10 +415,10 @@ impl MemberRenewer {
         self.endpoint.record_certificate();
         let mut seen = self.ca.member.trust.take_seen_certificates();
         // If it is alone, or alone with the witness, no other member can report its certificate.
-        let (members, placements) = self.ca.member.read(|view| {
-            Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::placements(view)?))
+        let (members, kinds) = self.ca.member.read(|view| {
+            Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::kinds(view)?))
         })?;
-        if members == 1 + usize::from(witness_in(&placements).is_some()) {
+        if members == 1 + usize::from(witness_in(&kinds).is_some()) {
             let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
             let leaf = self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
             if let Some(record) =

@@ -182,20 +182,6 @@ impl Client {
         Ok(client)
     }
 
-    /// Lets this client and its clones prefer the members whose [zone](crate::cluster::ZONE_LABEL) is `zone`, even if
-    /// they are not among its endpoints. It uses the others only while none of these responds. Has no effect on a
-    /// client of the member in this process.
-    ///
-    /// # Errors
-    /// Those of [`placements`](Self::placements). The client then looks for its zone again later. The same holds if
-    /// the call is cancelled.
-    pub async fn prefer_zone(&self, zone: impl Into<String>) -> Result<(), Error> {
-        match self.backend() {
-            ClientBackend::Remote(remote) => remote.prefer_zone(zone.into()).await,
-            ClientBackend::Local(_) => Ok(()),
-        }
-    }
-
     /// The status of certificate renewal; `None` unless the client was made by
     /// [`connect_renewing`](Self::connect_renewing) or [`connect_reloading`](Self::connect_reloading).
     pub fn renewals(&self) -> Option<tokio::sync::watch::Receiver<RenewalStatus>> {

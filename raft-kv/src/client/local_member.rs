@@ -373,9 +373,9 @@ impl LocalMember {
         *self.here.service().ok()?.member.points_near_limit.lock()
     }
 
-    /// Whether this member is a read replica or a spare. For Raft it is a learner, but it serves all requests.
-    pub fn is_standby(&self) -> bool {
-        self.here.service().is_ok_and(|service| service.member.runtime.is_standby())
+    /// Whether this member is a read replica. For Raft it is a learner, but it serves all requests.
+    pub fn is_replica(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.runtime.is_replica())
     }
 
     /// Whether this member was added as a learner that waits for [`Client::member_promote`]. Other new members
@@ -395,11 +395,10 @@ impl LocalMember {
 
     /// The learners that wait to be promoted, as this member knows them. None once the member has ended.
     pub fn waiting_learners(&self) -> Vec<NodeId> {
-        let placements =
-            self.here.service().and_then(|service| service.member.read(raft_kv_store::read::placements));
-        let mut placements = placements.unwrap_or_default();
-        placements.retain(|_, placement| placement.kind == Some(MemberKind::Learner));
-        placements.into_keys().collect()
+        let kinds = self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
+        let mut kinds = kinds.unwrap_or_default();
+        kinds.retain(|_, kind| *kind == MemberKind::Learner);
+        kinds.into_keys().collect()
     }
 
     /// Snapshots sent and received by this member, even while it has no state yet. `None` once the

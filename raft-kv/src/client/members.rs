@@ -6,7 +6,7 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, Header, Member, MemberRecord, NodeId, Placements, Revision, StateHash,
+    AlarmKind, AlarmRequest, Alert, Header, Member, MemberRecord, NodeId, Revision, StateHash,
 };
 
 use super::client::Client;
@@ -27,15 +27,6 @@ impl Client {
     /// Those of any [read](Self#errors). Cancel safe.
     pub async fn local_members(&self) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::LocalMembers).await
-    }
-
-    /// The labels of the members, and the settings of read replicas and spares. Like
-    /// [`local_members`](Self::local_members), this works without a leader, but may be outdated.
-    ///
-    /// # Errors
-    /// Those of any [read](Self#errors). Cancel safe.
-    pub async fn placements(&self) -> Result<Placements, Error> {
-        Ok(self.info().await?.1.placements)
     }
 
     /// Changes a member's name or address.
@@ -62,7 +53,7 @@ impl Client {
         self.send(call::MemberAdd { addr: addr.into(), is_learner }).await
     }
 
-    /// Makes a learner or a spare a voter. Learners that have caught up become voters automatically.
+    /// Makes a learner a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If

@@ -12,9 +12,8 @@ use raft_kv_net::PeerCertificates;
 use raft_kv_net::pki::UnlockKey;
 use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
-use raft_kv_store::{validate_kind, validate_labels};
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{CustomRoot, MemberKind, MemberLabels, Retention, SecretString, setters};
+use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};
 
 use super::memory::Memory;
 use super::start_error::StartError;
@@ -79,12 +78,9 @@ pub struct Config {
     pub no_create: bool,
     /// The cluster's unlock key. While autolock is on, a member needs it to join and to start again.
     pub unlock_key: Option<UnlockKey>,
-    /// Lets a new member join as a read replica, a spare or a witness. Ignored when it is started
+    /// Lets a new member join as a read replica or a witness. Ignored when it is started
     /// again.
     pub kind: Option<MemberKind>,
-    /// Its labels, such as its [zone](crate::cluster::ZONE_LABEL); at most [`limits::MAX_MEMBER_LABELS`]. Without any, a member
-    /// that is started again keeps those that it has.
-    pub labels: MemberLabels,
     /// Sizes and rates. The defaults suit most clusters.
     pub tuning: Tuning,
 }
@@ -101,7 +97,6 @@ setters!(Config {
     no_create: bool,
     unlock_key: impl Into<Option<UnlockKey>>,
     kind: impl Into<Option<MemberKind>>,
-    labels: impl Into<MemberLabels>,
     tuning: Tuning,
 });
 
@@ -125,7 +120,6 @@ impl Config {
             no_create: false,
             unlock_key: None,
             kind: None,
-            labels: MemberLabels::new(),
             tuning: Tuning::default(),
         }
     }
@@ -157,8 +151,6 @@ impl Config {
 pub(crate) fn validate_config(config: &Config) -> Result<String, StartError> {
     check_name(&config.name)?;
     config.tuning.check()?;
-    config.kind.map(validate_kind).transpose()?;
-    validate_labels(&config.labels)?;
     Ok(advertised(config.listen_addr, config.advertise_addr.as_deref())?)
 }
 
@@ -380,8 +372,6 @@ pub struct Overrides {
     pub readmission: Option<Readmission>,
     /// See [`Config::external_signer`].
     pub external_signer: Option<ExternalSigner>,
-    /// See [`Config::labels`].
-    pub labels: MemberLabels,
 }
 
 setters!(Overrides {
@@ -397,7 +387,6 @@ setters!(Overrides {
     unlocking: UnlockMode,
     readmission: impl Into<Option<Readmission>>,
     external_signer: impl Into<Option<ExternalSigner>>,
-    labels: impl Into<MemberLabels>,
 });
 
 /// Admits members as etcd does: those of the first list, and those that [`member_add`](crate::Client::member_add)

@@ -147,7 +147,7 @@ fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFai
     Ok(Some(StateSummary {
         applied: read::applied(view)?,
         members: read::members(view)?,
-        witness: witness_in(&read::placements(view)?),
+        witness: witness_in(&read::kinds(view)?),
         revision: read::current_revision(view)?,
         epoch: read::epoch(view)?,
         is_key_external: read::trusted(view)?.issuing_root().key.is_none(),
@@ -189,7 +189,7 @@ impl StoppedMember {
         raised(revision, options)?;
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
-        let quorum = conf.voters == [node_config.node] && !conf.is_joint();
+        let quorum = conf.voters == [node_config.node];
         let removes_others = options.remove_learners && !conf.learners.is_empty();
         let alone = quorum && !removes_others && !options.without_log && options.purge.is_none();
         let (own, others): (Vec<_>, Vec<_>) =

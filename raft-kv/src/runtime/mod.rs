@@ -391,9 +391,9 @@ impl NodeRuntime {
         self.own_kind.is_witness()
     }
 
-    /// Whether this member is a read replica or a spare.
-    pub fn is_standby(&self) -> bool {
-        self.own_kind.is_standby()
+    /// Whether this member is a read replica.
+    pub fn is_replica(&self) -> bool {
+        self.own_kind.is_replica()
     }
 
     /// Whether this member stays a learner until a client promotes it.

@@ -4,13 +4,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_kv_replica::apply::ApplyReport;
-use raft_kv_types::{MemberKind, NodeId, kind_in};
+use raft_kv_types::{MemberKind, NodeId};
 
 /// What the applied state says about this member.
 pub(super) struct OwnKind {
     me: NodeId,
     is_witness: OnceLock<bool>,
-    is_standby: AtomicBool,
+    is_replica: AtomicBool,
     awaits_promotion: AtomicBool,
 }
 
@@ -19,15 +19,15 @@ impl OwnKind {
         Self {
             me,
             is_witness: OnceLock::new(),
-            is_standby: AtomicBool::new(false),
+            is_replica: AtomicBool::new(false),
             awaits_promotion: AtomicBool::new(false),
         }
     }
 
     pub(super) fn update(&self, report: &ApplyReport) {
         if report.members.is_some() {
-            let kind = kind_in(&report.placements, self.me);
-            self.is_standby.store(kind.is_some_and(MemberKind::is_standby), Ordering::Release);
+            let kind = report.kinds.get(&self.me).copied();
+            self.is_replica.store(kind == Some(MemberKind::Replica), Ordering::Release);
             self.awaits_promotion.store(kind == Some(MemberKind::Learner), Ordering::Release);
             self.is_witness.get_or_init(|| kind == Some(MemberKind::Witness));
         }
@@ -38,9 +38,9 @@ impl OwnKind {
         self.is_witness.get().copied()
     }
 
-    /// Whether it is a read replica or a spare.
-    pub(super) fn is_standby(&self) -> bool {
-        self.is_standby.load(Ordering::Acquire)
+    /// Whether it is a read replica.
+    pub(super) fn is_replica(&self) -> bool {
+        self.is_replica.load(Ordering::Acquire)
     }
 
     /// Whether it stays a learner until a client promotes it.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raft_kv::backups::{convert_etcd_directory, holds_etcd, members_of_converted};
 use raft_kv::certificates::{UnlockKey, is_locked};
-use raft_kv::cluster::{MemberKind, MemberLabels, RaftRole};
+use raft_kv::cluster::{MemberKind, RaftRole};
 use raft_kv::config::{Overrides, Readmission, UnlockMode, holds_member};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
@@ -24,7 +24,7 @@ use raft_kv_server::telemetry::traces::Tracer;
 use sd_notify::NotifyState;
 use serde::Serialize;
 
-use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, Settings, SignerArgs, parse_duration};
+use crate::args::{ListenArgs, Settings, SignerArgs};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::Summary;
@@ -119,30 +119,16 @@ async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Re
 
 /// Warns of settings for another kind of member than this one.
 async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
-    if !settings.spare && Ok(settings.replace_after) != parse_duration(DEFAULT_REPLACE_AFTER) {
-        tracing::warn!("--replace-after has no effect without --spare");
-    }
-    if !(settings.replica || settings.witness || settings.spare) {
+    if !(settings.replica || settings.witness) {
         return;
     }
     // A member without data does not know its kind yet.
-    let Ok(placements) = node.client().placements().await else { return };
-    let kind = placements.get(&node.id()).and_then(|placement| placement.kind);
-    // It is normal that a spare has become a voter.
-    if let Some(MemberKind::Spare { replace_after }) = kind
-        && settings.spare
-        && replace_after != settings.replace_after
-    {
-        tracing::warn!(
-            "--replace-after stays {replace_after:?}; to change it, remove this spare from the cluster, and let \
-             it join again with an empty data directory"
-        );
-    }
+    let Ok((_, info)) = node.client().info().await else { return };
     for (option, is_set, wanted) in [
         ("replica", settings.replica, MemberKind::Replica),
         ("witness", settings.witness, MemberKind::Witness),
     ] {
-        if is_set && kind != Some(wanted) {
+        if is_set && info.kind != Some(wanted) {
             tracing::warn!(
                 "--{option} has no effect on an existing member; remove it from the cluster, and let it join \
                  again with an empty data directory"
@@ -167,7 +153,6 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .hide_addresses(settings.hide_addresses)
         .no_create(settings.no_create)
         .kind(check::kind(settings).map_err(Failure::usage)?)
-        .labels(MemberLabels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));
     if let Some(peers) = compat::peers(settings) {
         let mut config = config.peers(peers);
@@ -231,7 +216,6 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
         .endpoints(settings.join.clone())
         .peers(compat::peers(settings))
         .readmission(readmission(settings))
-        .labels(MemberLabels::from_iter(settings.label.clone()))
         .external_signer(check::signer(&settings.signer)?);
     overrides.client_addr = listen.etcd_addr.map(|given| given.0);
     Ok(overrides)
@@ -371,7 +355,7 @@ async fn wait_for_vote(node: &Node) {
 
 /// A member without data does not know its kind yet.
 async fn kind_of(node: &Node) -> Option<MemberKind> {
-    node.client().placements().await.ok()?.get(&node.id())?.kind
+    node.client().info().await.ok()?.1.kind
 }
 
 /// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it has its

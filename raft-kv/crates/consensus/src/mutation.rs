@@ -31,10 +31,6 @@ raft_kv_types::mutations! {
     SkipMessageValidation,
     /// Raft persists its term without its vote.
     ForgetVote,
-    /// A replica passes on the entries that it has at the positions of an append, whatever their term.
-    RelayOtherEntries,
-    /// A spare becomes an additional voter while the voter that it replaces still counts.
-    PromoteBeforeDemote,
     /// A leader sends an append whose entries do not follow its index. A witness would then store wrong entries.
     SendMisplacedEntries,
     /// A witness starts elections.

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    ClusterId, ClusterVersion, Index, NodeId, Placements, Revision, Term, TransferCounts, Usage, wire_report,
+    ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term, TransferCounts, Usage, wire_report,
 };
 use serde::Serialize;
 
@@ -24,7 +24,7 @@ pub struct Info {
     pub leader: Option<NodeId>,
     /// Its Raft term.
     pub term: Term,
-    /// Whether it has no vote: it is a learner, a read replica or a spare.
+    /// Whether it has no vote: it is a learner or a read replica.
     pub learner: bool,
     /// The last log entry it knows to be committed.
     pub committed: Index,
@@ -78,9 +78,9 @@ pub struct Info {
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that its build supports.
     pub supported_version: ClusterVersion,
-    /// The labels of the members, and the settings of read replicas and spares, as it knows them.
+    /// Its kind; `None` for an ordinary voter.
     #[serde(skip)]
-    pub placements: Placements,
+    pub kind: Option<MemberKind>,
 }
 wire_report!(Info + Default {
     cluster,
@@ -114,7 +114,7 @@ wire_report!(Info + Default {
     background_failures,
     cluster_version,
     supported_version,
-    placements,
+    kind,
 });
 
 /// A background task of a member that fails again and again, or makes no progress.

@@ -6,20 +6,19 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv_formats::info::Info;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ConnectionPurpose, Credentials};
 use raft_kv_net::{MemberConnection, ResponseStream, log_panic};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{Header, Member, MemberRole, witness_in};
+use raft_kv_types::{Header, Member};
 use rand::seq::SliceRandom;
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::outgoing::{content_of, decode_response, unexpected};
+use crate::outgoing::{decode_response, unexpected};
 use crate::renewal_status::RenewalStatus;
 use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
@@ -54,8 +53,6 @@ const SENT_UNIT_BYTES: usize = 16 * 1024;
 pub struct RemoteConnection {
     /// In the order in which they are tried. Those that failed lately come last.
     endpoints: Mutex<Vec<String>>,
-    /// The zone whose members are preferred.
-    zone: Mutex<Option<String>>,
     credentials: Mutex<Credentials>,
     /// Counts the changes of the certificate.
     certificates: watch::Sender<u64>,
@@ -112,7 +109,6 @@ impl RemoteConnection {
         Ok(Self {
             endpoints: Mutex::new(endpoints),
             pause_factor: AtomicU32::new(1),
-            zone: Mutex::default(),
             credentials: Mutex::new(credentials),
             certificates: watch::Sender::new(0),
             current: Mutex::new(None),
@@ -190,46 +186,6 @@ impl RemoteConnection {
         if let Some(current) = current {
             self.discard(&current);
         }
-    }
-
-    /// Prefers the members of a zone from now on.
-    pub async fn prefer_zone(&self, zone: String) -> Result<(), Error> {
-        *self.zone.lock() = Some(zone);
-        let listed = self.call(Request::LocalMembers, DEFAULT_REQUEST_TIMEOUT).await;
-        self.move_to_zone(&content_of::<Vec<Member>>(listed)?.1).await
-    }
-
-    /// Connects to a member in the preferred zone, if the current one is elsewhere and one there has a quorum.
-    /// Requests in progress and open watches stay on the old connection.
-    async fn move_to_zone(&self, members: &[Member]) -> Result<(), Error> {
-        let Some(zone) = self.zone.lock().clone() else { return Ok(()) };
-        let listed = self.call(Request::Info, DEFAULT_REQUEST_TIMEOUT).await;
-        let (header, info) = content_of::<Box<Info>>(listed)?;
-        let placements = info.placements;
-        let is_near = |id| placements.get(id).is_some_and(|placement| placement.zone() == Some(&zone));
-        let near =
-            members.iter().filter(|member| is_near(&member.record.id) && member.role != MemberRole::Witness);
-        let mut near: Vec<String> = near.map(|member| member.record.addr.clone()).collect();
-        if near.is_empty() || (is_near(&header.member) && witness_in(&placements) != Some(header.member)) {
-            return Ok(());
-        }
-        // The clients of a zone should not all choose the same member.
-        near.shuffle(&mut rand::rng());
-        let credentials = self.credentials();
-        let connected = async {
-            let dialer = MemberConnection::connect(&near, &credentials, ConnectionPurpose::Client).await?;
-            decode_response(ask(&dialer, &Request::Members.to_bytes()).await?).map(|_| dialer)
-        };
-        let Ok(Ok(dialer)) = timeout(CONNECT_TIMEOUT, connected).await else { return Ok(()) };
-        near.sort_by_key(|addr| addr != dialer.endpoint());
-        let mut current = self.current.lock();
-        if self.credentials.lock().chain == credentials.chain {
-            *current = Some(Arc::new(dialer));
-            let mut endpoints = self.endpoints.lock();
-            endpoints.retain(|endpoint| !near.contains(endpoint));
-            endpoints.splice(..0, near);
-        }
-        Ok(())
     }
 
     /// The current credentials.
@@ -468,8 +424,7 @@ impl RemoteConnection {
 }
 
 /// Replaces the endpoints of members that get new addresses, for as long as the client exists.
-/// Otherwise, a client would lose the cluster when the last member has moved. Also returns to the
-/// preferred zone.
+/// Otherwise, a client would lose the cluster when the last member has moved.
 pub fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
     tokio::spawn(log_panic("member-addresses", async move {
@@ -484,8 +439,6 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
                         let mut endpoints = remote.endpoints.lock();
                         *endpoints = endpoints_after_moves(&endpoints, &known, &members);
                     }
-                    // After an error, the next round tries again.
-                    let _ = remote.move_to_zone(&members).await;
                     known = members;
                     failures = 0;
                 }
@@ -559,7 +512,8 @@ mod tests {
     use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
     use raft_kv_types::{
-        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, NodeId, QuotaRequest, Role,
+        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, MemberRole, NodeId,
+        QuotaRequest, Role,
     };
 
     use super::*;

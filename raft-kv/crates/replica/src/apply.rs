@@ -7,7 +7,7 @@ use raft_kv_store::archive::Journal;
 use raft_kv_store::{ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    ClusterVersion, CommittedEntry, Index, Member, MemberRun, NodeId, Placements, Revision, RevisionEvents,
+    ClusterVersion, CommittedEntry, Index, Member, MemberKinds, MemberRun, NodeId, Revision, RevisionEvents,
     SnapshotMeta, SpaceStatus,
 };
 
@@ -53,8 +53,8 @@ pub struct ApplyReport {
     pub all_leases: Option<Vec<LeaseChange>>,
     /// All members, if they changed.
     pub members: Option<Vec<Member>>,
-    /// The placements of the members, if `members` is set.
-    pub placements: Placements,
+    /// The kinds of the members, if `members` is set.
+    pub kinds: MemberKinds,
     /// Members that no other member will accept soon, if the members or the trusted certificates
     /// changed: see [`raft_kv_store::read::stranded`].
     pub stranded: Option<raft_kv_store::read::StrandedMembers>,
@@ -166,7 +166,7 @@ impl<S: StateStore> Applier<S> {
             installed,
             all_leases: Some(leases?),
             members: Some(members?),
-            placements: self.store.view(raft_kv_store::read::placements)?,
+            kinds: self.store.view(raft_kv_store::read::kinds)?,
             stranded: Some(self.store.view(raft_kv_store::read::stranded)?),
             runs: Some(self.store.view(raft_kv_store::read::runs)?),
             auth: Some(self.auth()?),
@@ -244,10 +244,10 @@ impl<S: StateStore> Applier<S> {
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
         let members =
             if applied.members_changed { Some(self.store.view(raft_kv_store::read::members)?) } else { None };
-        let placements = if applied.members_changed {
-            self.store.view(raft_kv_store::read::placements)?
+        let kinds = if applied.members_changed {
+            self.store.view(raft_kv_store::read::kinds)?
         } else {
-            Placements::new()
+            MemberKinds::new()
         };
         let trust_or_members_changed = applied.members_changed || applied.trust_changed;
         let stranded = if trust_or_members_changed {
@@ -275,7 +275,7 @@ impl<S: StateStore> Applier<S> {
             leases: applied.leases,
             large: applied.large,
             members,
-            placements,
+            kinds,
             stranded,
             runs,
             auth,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{LeaseId, MemberKind, NodeId, Term, kind_in};
+use raft_kv_types::{LeaseId, MemberKind, NodeId, Term};
 
 use crate::health::Health;
 use crate::lease_handover::{LEASES_PER_FRAME, LeaseTimes};
@@ -22,7 +22,7 @@ impl<L: LogView> Replica<L> {
     /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or votes.
     pub(crate) fn report_health(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
         if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
-            && (kind_in(&self.placements, self.me) != Some(MemberKind::Replica) || mutation!(PromoteReplica))
+            && (self.kinds.get(&self.me) != Some(&MemberKind::Replica) || mutation!(PromoteReplica))
             && let Some(health) = self.health.report(now, self.applied.index)
         {
             out.frames.push((leader, PeerFrame::Health(health)));

@@ -12,7 +12,7 @@
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
 //! | [`health`], `handover`, `flow_control` | how well members keep up; what a leader does when it stalls, or they lag |
-//! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
+//! | `witness`, `witness_gate` | the witness |
 //! | `stale_directory_check`, `run_announcements` | the detection of an old copy of a data directory |
 //! | `cluster_version`, `version_reports` | when the cluster version is raised |
 //! | [`apply`], [`replay`] | the apply stage, which feeds the state machine |
@@ -32,7 +32,6 @@ mod admission;
 pub mod apply;
 mod close_requests;
 mod cluster_version;
-mod feeders;
 mod flow_control;
 pub mod flush_schedule;
 mod forward_retry;
@@ -59,9 +58,7 @@ pub mod replica;
 pub mod request;
 mod responders;
 mod run_announcements;
-mod spares;
 mod stale_directory_check;
-mod standbys;
 #[cfg(test)]
 mod tests;
 mod version_reports;

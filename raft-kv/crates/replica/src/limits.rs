@@ -19,8 +19,6 @@ pub const WATCH_BATCH_BYTES: usize = 1024 * 1024;
 
 // Members, nodes and certificates
 
-/// Maximum number of read replicas that share one copy of the leader's entries.
-pub const REPLICA_GROUP: usize = 8;
 /// How long the leader waits for a voter before it commits entries with the witness instead.
 pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
 

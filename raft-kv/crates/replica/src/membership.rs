@@ -49,13 +49,7 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
             }
             check_removal(*id, members, status, me)
         }
-        ConfChange::LeaveJoint | ConfChange::Replace { .. } => Err(automatic_change()),
     }
-}
-
-/// The error for a change that only the leader proposes.
-pub fn automatic_change() -> Error {
-    Rejection::invalid("change", "the leader makes such changes automatically").into()
 }
 
 fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> Result<(), Rejection> {
@@ -248,6 +242,5 @@ mod tests {
         let full: Vec<u64> = (1..=limits::MAX_MEMBERS as u64).collect();
         let got = self::check(&ConfChange::AddLearner(record(99)), &members(&full, &[]), &status(1, &[]), ME);
         assert_eq!(got, Err(Rejection::TooManyMembers { max: limits::MAX_MEMBERS as u64 }.into()));
-        assert!(self::check(&ConfChange::LeaveJoint, &members(&[1], &[]), &status(1, &[]), ME).is_err());
     }
 }

@@ -41,10 +41,6 @@ raft_kv_types::mutations! {
     IgnoreMissingPromise,
     /// A read replica becomes a voter when it has caught up.
     PromoteReplica,
-    /// A member that may vote accepts appends from others than the leader.
-    VoterAcceptsRelayed,
-    /// A spare that does not respond, or that is behind, gets a vote.
-    PromoteAbsentSpare,
     /// A member gets a vote although its disk is nearly full, or although it does not apply its entries.
     PromoteUnfitMember,
     /// A leader stays although its disk, its state machine or its threads for clients hang.

@@ -25,7 +25,6 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let mut messages = Vec::new();
-        let mut orders = Vec::new();
         for (from, frame) in frames {
             if from == self.me {
                 static OWN_ID: LogLimit = LogLimit::new();
@@ -46,11 +45,6 @@ impl<L: LogView> Replica<L> {
                     }
                     messages.push((from, message));
                 }
-                PeerFrame::Relayed(append) if self.accepts_relayed(&append) => {
-                    messages.push((append.from(), append))
-                }
-                PeerFrame::Relayed(_) => {}
-                PeerFrame::Relay(order) => orders.push((from, *order)),
                 PeerFrame::LastPromise { term, index } => {
                     self.directory_check.note_promise(from, (term, index))
                 }
@@ -106,7 +100,7 @@ impl<L: LogView> Replica<L> {
                 self.report_health(now, out);
             }
         }
-        orders.into_iter().try_for_each(|(from, order)| self.relay(from, order, out))
+        Ok(())
     }
 
     fn handle_forwarded(

@@ -166,7 +166,7 @@ impl<L: LogView> Replica<L> {
     /// longer. After that they need a quorum to get a new certificate.
     fn check_conf(&self, change: &ConfChange, mut status: RaftStatus) -> Result<(), Error> {
         membership::check(change, &self.members, &status, self.me)?;
-        check_one_witness(change, &self.placements)?;
+        check_one_witness(change, &self.kinds)?;
         if self.stranded.ids.is_empty() || !matches!(change, ConfChange::Remove(_)) {
             return Ok(());
         }

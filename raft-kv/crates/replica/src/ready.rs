@@ -7,11 +7,10 @@ use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use raft_kv_types::{
-    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, kind_in, report, witness_in,
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, report, witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
-use crate::feeders::Feeders;
 use crate::flow_control::FlowControl;
 use crate::lease_calls::LeaseCall;
 use crate::leases::LeaseLookup;
@@ -52,20 +51,15 @@ impl<L: LogView> Replica<L> {
             self.leadership_changed(leadership, out);
         }
         out.silent_leader = output.silent_leader.or(out.silent_leader);
-        let mut orders = Vec::new();
         for (to, message) in output.messages {
             self.directory_check.note_own_promise(message.promise());
             if message.is_snapshot() {
                 self.snapshots.start_transfer(to);
                 out.snapshots.push((to, message));
-            } else if let Some(order) = self.relay_order(&message) {
-                orders.push(order);
             } else if let Some(message) = self.pass_gate(now, message) {
                 out.frames.push((to, PeerFrame::Raft(message)));
             }
         }
-        // A feeder needs its own append first.
-        out.frames.append(&mut orders);
         if let Some(meta) = output.install {
             out.apply.push(ApplyWork::Install(meta));
             if !mutation!(TruncateBeforeInstall) {
@@ -111,7 +105,6 @@ impl<L: LogView> Replica<L> {
                 self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
             }
             self.forward_retry.leader_changed();
-            self.feeders = Feeders::default();
             self.witness_gate = WitnessGate::default();
             self.health_reports.clear();
             self.flow_control = FlowControl::default();
@@ -197,7 +190,6 @@ impl<L: LogView> Replica<L> {
         }
         if self.leads() && self.leadership.ready && self.stopping.is_none() {
             self.promote(now, out)?;
-            self.manage_standbys(now, out)?;
         }
         if self.stopping.is_some() {
             self.transfer_leadership(now, out)?;
@@ -232,7 +224,7 @@ impl<L: LogView> Replica<L> {
 
     fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
         let status = self.core.status();
-        let waits = |id| kind_in(&self.placements, id) == Some(MemberKind::Learner);
+        let waits = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
         let learner = membership::to_promote(&self.members, &status)
             .find(|id| !waits(*id) && self.may_get_vote(now, *id));
         learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
@@ -300,8 +292,8 @@ impl<L: LogView> Replica<L> {
             // member that may be gone for good.
             self.flushes.request();
             self.members = members.clone();
-            self.placements = report.placements;
-            let witness = witness_in(&self.placements);
+            self.kinds = report.kinds;
+            let witness = witness_in(&self.kinds);
             if self.core.witness() != witness {
                 self.core.set_witness(witness);
                 self.witness_gate = WitnessGate::default();

@@ -14,13 +14,12 @@ use raft_kv_store::read::StrandedMembers;
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Index, Leadership, LeaseId, Member, MemberRun, NodeId, Placements, Revision, SnapshotMeta,
+    Index, Leadership, LeaseId, Member, MemberKinds, MemberRun, NodeId, Revision, SnapshotMeta,
     StaleDirectory, witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::cluster_version::SupportedVersions;
-use crate::feeders::Feeders;
 use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
@@ -191,8 +190,7 @@ pub struct Replica<L: LogView> {
     pub(crate) lease_clock: LeaseClock,
     pub(crate) lease_handover: LeaseHandover,
     pub(crate) members: Vec<Member>,
-    pub(crate) placements: Placements,
-    pub(crate) feeders: Feeders,
+    pub(crate) kinds: MemberKinds,
     pub(crate) witness_gate: WitnessGate,
     pub(crate) stranded: StrandedMembers,
     /// The last entry that the state machine has reported as applied.
@@ -236,7 +234,7 @@ impl<L: LogView> Replica<L> {
         let mut directory_check = StaleDirectoryCheck::new(identity.me, run, &start.applied.conf);
         let mut core = RaftCore::new(options, log)?;
         core.defer_commit_messages();
-        core.set_witness(witness_in(&start.placements));
+        core.set_witness(witness_in(&start.kinds));
         let status = core.status();
         directory_check.begin(start.runs.unwrap_or_default(), (status.term, status.last_index));
         let mut leases = LeaseTimers::default();
@@ -258,8 +256,7 @@ impl<L: LogView> Replica<L> {
             lease_clock: LeaseClock::default(),
             lease_handover: LeaseHandover::default(),
             members: start.members.unwrap_or_default(),
-            placements: start.placements,
-            feeders: Feeders::default(),
+            kinds: start.kinds,
             witness_gate: WitnessGate::default(),
             stranded: start.stranded.unwrap_or_default(),
             erase_to: start.erase_to,

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use raft_kv_store::{
-    Command, CommandResponse, Origin, validate, validate_kind, validate_member, validate_repeatable,
-};
+use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_member, validate_repeatable};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term, TrustChange};
 
 use crate::limits;
-use crate::membership::automatic_change;
 
 /// Identifies a request within this process until it is answered.
 pub type Ticket = u64;
@@ -27,6 +24,7 @@ pub struct LocalRequest {
 
 /// A request to the node.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(clippy::large_enum_variant)] // Nearly all requests are commands.
 pub enum NodeRequest {
     /// Apply a command to the store.
     Command {
@@ -127,12 +125,9 @@ pub fn admit(request: &NodeRequest) -> Result<(), Error> {
             }
             Ok(admit_command(origin, command)?)
         }
-        NodeRequest::Conf(ConfChange::AddLearner(record)) => Ok(validate_member(record)?),
-        NodeRequest::Conf(ConfChange::AddAs(record, kind)) => {
-            validate_kind(*kind)?;
+        NodeRequest::Conf(ConfChange::AddLearner(record) | ConfChange::AddAs(record, _)) => {
             Ok(validate_member(record)?)
         }
-        NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. }) => Err(automatic_change()),
         NodeRequest::Conf(_)
         | NodeRequest::Barrier
         | NodeRequest::Lease { .. }

@@ -1,4 +1,4 @@
-//! Which members respond to a leader, and since when. Raft itself forgets that every second.
+//! Which members respond to a leader. Raft itself forgets that every second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,16 +6,11 @@ use std::time::Duration;
 use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_types::NodeId;
 
-use crate::membership::SILENCE;
-use crate::spares::Presence;
-
 /// What a leader has heard since its first tick as the leader. Empty on other members.
 #[derive(Debug, Default)]
 pub(crate) struct Responders {
     led_since: Option<Duration>,
     last_heard: BTreeMap<NodeId, Duration>,
-    /// Since when each member has responded without a long silence.
-    responding_since: BTreeMap<NodeId, Duration>,
 }
 
 impl Responders {
@@ -23,9 +18,6 @@ impl Responders {
     pub(crate) fn tick(&mut self, now: Duration, status: &RaftStatus) {
         self.led_since.get_or_insert(now);
         for (id, _) in status.progress.iter().filter(|(_, progress)| progress.recent_active) {
-            if !self.heard_within(now, *id, SILENCE) {
-                self.responding_since.insert(*id, now);
-            }
             self.last_heard.insert(*id, now);
         }
     }
@@ -37,15 +29,5 @@ impl Responders {
     /// How long this member has been the leader.
     pub(crate) fn time_as_leader(&self, now: Duration) -> Duration {
         now.saturating_sub(self.led_since.unwrap_or(now))
-    }
-
-    /// The presence of another member.
-    pub(crate) fn presence(&self, now: Duration, id: NodeId) -> Presence {
-        let since = |at: Option<&Duration>| at.map_or(self.time_as_leader(now), |at| now.saturating_sub(*at));
-        if self.heard_within(now, id, SILENCE) {
-            Presence::Responding(since(self.responding_since.get(&id)))
-        } else {
-            Presence::Silent(since(self.last_heard.get(&id)))
-        }
     }
 }

@@ -39,7 +39,7 @@ impl<L: LogView> Replica<L> {
         self.directory_check.settle(now, self.me, &self.applied.conf);
         if self.directory_check.is_passive() {
             let conf = self.directory_check.voters(&self.applied.conf);
-            for id in conf.all_voters() {
+            for id in conf.voters.iter().copied() {
                 self.send_run(id, out);
             }
             return;

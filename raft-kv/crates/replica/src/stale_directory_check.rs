@@ -58,7 +58,7 @@ impl StaleDirectoryCheck {
             run,
             began: (0, 0),
             // A single voter has no other member to ask.
-            finished: run.number == 0 || (conf.voters == [me] && !conf.is_joint()),
+            finished: run.number == 0 || conf.voters == [me],
             stale: None,
             confirmed_by: BTreeSet::new(),
             leader_confirmed: false,
@@ -151,7 +151,7 @@ impl StaleDirectoryCheck {
         if !self.leader_confirmed && (self.witness_objects || !conf.is_quorum(has_confirmed)) {
             return;
         }
-        let all = conf.all_voters().all(has_confirmed);
+        let all = conf.voters.iter().copied().all(has_confirmed);
         let since = *self.quorum_since.get_or_insert(now);
         self.finished = all || now.saturating_sub(since) >= REMAINING_RESPONSES_TIMEOUT;
     }

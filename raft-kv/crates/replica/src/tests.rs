@@ -1,8 +1,8 @@
 //! Replicas driven by hand: values in, values out, with a log in memory.
 
 mod leases;
+mod read_replicas;
 mod slow_members;
-mod standbys;
 mod witness;
 
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ impl TestCluster {
     fn with_standbys(size: u64, standbys: &[MemberKind]) -> Self {
         let all: Vec<_> = (1..=size + standbys.len() as u64).map(NodeId).collect();
         let (voters, learners) = all.split_at(size as usize);
-        let conf = ConfState { voters: voters.into(), learners: learners.into(), ..ConfState::default() };
+        let conf = ConfState { voters: voters.into(), learners: learners.into() };
         let meta = SnapshotMeta { index: all.len() as u64, term: 1, conf };
         let members = all.iter().map(|id| (*id, TestReplica::new(*id, &meta, standbys))).collect();
         let answers = all.iter().map(|id| (*id, Vec::new())).collect();
@@ -396,18 +396,15 @@ fn a_forged_or_oversized_request_has_no_effect() {
     let huge = PutRequest::new("k", Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]));
     let other = RequestId { member: leader, ..request };
     let proposal = |request, command: Command| Proposal { request, ..command.into() };
-    let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
+    let remove_stranger = |request| ConfProposal { change: ConfChange::Remove(NodeId(99)), request };
     let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };
     let frames = vec![
         PeerFrame::Forward { term, proposals: vec![proposal(request, expire)] },
         PeerFrame::Forward { term, proposals: vec![proposal(request, Command::Put(huge))] },
         PeerFrame::Forward { term, proposals: vec![proposal(other, Command::Noop)] },
         PeerFrame::Forward { term: term + 1, proposals: vec![proposal(request, Command::Noop)] },
-        PeerFrame::ForwardConf { term, proposal: leave },
-        PeerFrame::ForwardConf {
-            term,
-            proposal: ConfProposal { change: ConfChange::LeaveJoint, request: None },
-        },
+        PeerFrame::ForwardConf { term, proposal: remove_stranger(Some(request)) },
+        PeerFrame::ForwardConf { term, proposal: remove_stranger(None) },
         PeerFrame::Declined { requests: vec![request, other], why: Error::Unknown(Unknown::Deadline) },
         PeerFrame::ReadConfirmed { context, index: Some(u64::MAX) },
         PeerFrame::ReadConfirmed { context, index: None },

@@ -3,7 +3,7 @@
 //! Every frame comes from a verified member. Everything else that it claims is checked where it is
 //! used. Tags are part of the protocol between versions and never change their meaning.
 
-use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext, RelayOrder, WitnessAppend};
+use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext, WitnessAppend};
 use raft_kv_store::{Command, Origin, Proposal};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
@@ -133,10 +133,6 @@ pub enum PeerFrame {
         /// The highest version that the build supports.
         version: ClusterVersion,
     },
-    /// The leader asks a read replica to pass an append on to another one.
-    Relay(Box<RelayOrder>),
-    /// An append of the leader that the sender passes on.
-    Relayed(PeerMessage),
     /// An append for the witness.
     Positions(WitnessAppend),
     /// How well the sender keeps up, for its leader.
@@ -150,7 +146,7 @@ wire_enum!(PeerFrame {
     7 => LeaseCall { request, id, renew }, 8 => LeaseReply { request, result }, 9 => Transfer { to },
     10 => AnnounceRun { run, end }, 11 => RunReply { run, stale, leads, conf, applied },
     12 => LastPromise { term, index }, 13 => CloseRequests { term, boot, up_to }, 14 => RequestsClosed { term, boot, up_to, index },
-    15 => SupportedVersion { run, version }, 16 => Relay(order), 17 => Relayed(append),
+    15 => SupportedVersion { run, version },
     18 => Positions(append), 19 => Health(health), 20 => LeaseTimes(times),
 });
 
@@ -161,7 +157,7 @@ impl PeerFrame {
         let is_about_itself = |proposal: &Proposal| {
             let about = match &proposal.command {
                 Command::MemberUpdate(record) => record.id,
-                Command::MemberLabels { id, .. } | Command::Trust(TrustChange::Failed { id, .. }) => *id,
+                Command::Trust(TrustChange::Failed { id, .. }) => *id,
                 _ => return false,
             };
             about == id && proposal.origin == Origin::default()
@@ -185,8 +181,6 @@ impl PeerFrame {
             | Self::LeaseTimes(_)
             | Self::Transfer { .. }
             | Self::RequestsClosed { .. }
-            | Self::Relay(_)
-            | Self::Relayed(_)
             | Self::Positions(_) => false,
         }
     }
@@ -198,7 +192,7 @@ impl PeerFrame {
             Self::Raft(message) => message.priority() == MessagePriority::Urgent,
             // It must arrive after the requests that it closes, which may still be on the way.
             Self::Forward { .. } | Self::ForwardConf { .. } | Self::CloseRequests { .. } => false,
-            Self::Relay(_) | Self::Relayed(_) | Self::Positions(_) | Self::LeaseTimes(_) => false,
+            Self::Positions(_) | Self::LeaseTimes(_) => false,
             _ => true,
         }
     }
@@ -230,7 +224,7 @@ mod tests {
         let origin = raft_kv_store::Origin { idempotency_key, node: Some(NodeId(6)), ..Default::default() };
         let record = MemberRecord { id: two, name: "m2".into(), addr: "h:1".into(), ..Default::default() };
         let context = ReadContext { node: one, boot: 2, counter: 3 };
-        let conf = ConfState { voters: vec![one], learners: vec![two], ..ConfState::default() };
+        let conf = ConfState { voters: vec![one], learners: vec![two] };
         let status = report!(LeaseStatus { id: 1, keys: vec!["k".into()] });
         let conf_of = |change| ConfProposal { change, request: Some(request) };
         let declined = |why| PeerFrame::Declined { requests: vec![request; 2], why };

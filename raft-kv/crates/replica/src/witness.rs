@@ -18,7 +18,12 @@ impl<L: LogView> Replica<L> {
 
     /// The other voters that can lead, including one that is being replaced.
     pub(crate) fn other_leaders(&self) -> impl Iterator<Item = NodeId> {
-        self.applied.conf.all_voters().filter(|id| *id != self.me && Some(*id) != self.core.witness())
+        self.applied
+            .conf
+            .voters
+            .iter()
+            .copied()
+            .filter(|id| *id != self.me && Some(*id) != self.core.witness())
     }
 
     /// Returns a message if it can be sent as it is. Holds back an append for the witness.

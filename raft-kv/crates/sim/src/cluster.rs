@@ -41,7 +41,7 @@ pub const COMPARE_EVERY: Index = 32;
 pub struct ClusterOptions {
     /// Number of hosts. The first one starts the cluster and the others join it.
     pub hosts: usize,
-    /// The read replicas, the spares and the witness, which run on the last hosts in this order.
+    /// The read replicas and the witness, which run on the last hosts in this order.
     pub standbys: Vec<MemberKind>,
     /// Behavior of the network.
     pub network: NetworkOptions,
@@ -180,21 +180,6 @@ pub(crate) struct RandomStreams {
     pub(crate) reports_exits: bool,
 }
 
-/// Which hosts join as read replicas, spares or witnesses. A spare and the voter that it replaces exchange their parts.
-#[derive(Debug, Default)]
-pub(crate) struct StandbyHosts {
-    pub(crate) by_host: BTreeMap<HostId, MemberKind>,
-    /// The last replacement that is included.
-    pub(crate) replaced_at: Index,
-}
-
-impl StandbyHosts {
-    /// The last of `hosts` hosts are `standbys`.
-    pub(crate) fn new(hosts: usize, standbys: &[MemberKind]) -> Self {
-        Self { by_host: (hosts - standbys.len()..).zip(standbys.iter().copied()).collect(), replaced_at: 0 }
-    }
-}
-
 /// Counters of a simulated cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterCounts {
@@ -208,10 +193,6 @@ pub struct ClusterCounts {
     pub cuts: u64,
     /// Members that joined.
     pub joins: u64,
-    /// Voters that a spare has replaced.
-    pub replacements: u64,
-    /// Appends that a read replica has passed on.
-    pub relayed: u64,
     /// Members that stopped because they had been removed.
     pub removals_noticed: u64,
     /// Times that a member had a partially applied entry.
@@ -273,7 +254,8 @@ pub struct Cluster {
     pub(crate) host_by_id: BTreeMap<NodeId, HostId>,
     pub(crate) next_ticket: Ticket,
     pub(crate) joining: BTreeMap<HostId, PendingJoin>,
-    pub(crate) standbys: StandbyHosts,
+    /// The hosts that join as read replicas or as the witness.
+    pub(crate) standbys: BTreeMap<HostId, MemberKind>,
     pub(crate) ca: CaState,
     pub(crate) happened: Vec<ClusterEvent>,
     pub(crate) counts: ClusterCounts,
@@ -317,7 +299,9 @@ impl Cluster {
             host_by_id: BTreeMap::new(),
             next_ticket: 1,
             joining: BTreeMap::new(),
-            standbys: StandbyHosts::new(options.hosts, &options.standbys),
+            standbys: (options.hosts - options.standbys.len()..)
+                .zip(options.standbys.iter().copied())
+                .collect(),
             ca: CaState::default(),
             happened: Vec::new(),
             counts: ClusterCounts::default(),
@@ -437,11 +421,10 @@ impl Cluster {
         (0..self.hosts.len()).filter(|host| leads(host).is_some()).max_by_key(leads)
     }
 
-    /// Number of voters in the leader's configuration. 0 without a leader, and while a joint
-    /// configuration is active.
+    /// Number of voters in the leader's configuration. 0 without a leader.
     pub fn voters(&self) -> usize {
         let conf = self.leader().and_then(|host| self.hosts[host].applied()).map(|at| at.conf);
-        conf.map_or(0, |conf| if conf.is_joint() { 0 } else { conf.voters.len() })
+        conf.map_or(0, |conf| conf.voters.len())
     }
 
     /// Processes one event and appends everything that happened to `happened`.

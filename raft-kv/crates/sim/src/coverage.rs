@@ -145,8 +145,6 @@ impl SeedRun {
             ("snapshots installed", cluster.snapshots_installed),
             ("logs compacted", cluster.cuts),
             ("members joined", cluster.joins),
-            ("voters replaced by a spare", cluster.replacements),
-            ("appends passed on by a replica", cluster.relayed),
             ("reads of history for watchers", cluster.watch_reads),
             ("watches resumed", self.workload.resumed),
             ("leases granted and renewed", renewals),

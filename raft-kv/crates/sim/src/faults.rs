@@ -65,7 +65,7 @@ pub(crate) enum RunTimer {
     Lose,
     /// Lets operators change the CA.
     Operator,
-    /// Lets operators change zones.
+    /// Lets operators try to leave the witness alone.
     Standbys,
     /// Lets the archiver take its next step.
     Archive,
@@ -507,7 +507,7 @@ impl Nemesis {
         let Some(conf) = conf else { return true };
         let sound = |host: &HostId| {
             let member = &cluster.hosts()[*host];
-            let part = if cluster.standbys.by_host.contains_key(host) && !cluster.is_witness(*host) {
+            let part = if cluster.standbys.contains_key(host) && !cluster.is_witness(*host) {
                 &conf.learners
             } else {
                 &conf.voters
@@ -515,8 +515,7 @@ impl Nemesis {
             let sound = member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)
         };
-        conf.is_joint()
-            || conf.voters.len() < 3
+        conf.voters.len() < 3
             || !(0..cluster.hosts().len()).filter(|host| Some(*host) != except).all(|host| sound(&host))
     }
 

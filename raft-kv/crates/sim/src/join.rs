@@ -80,7 +80,7 @@ impl Cluster {
                 let trust_settings =
                     self.trust_settings(join.contact).expect("the contacted member has a state");
                 let credentials = SimCredentials { certificate, trust_settings };
-                let kind = self.standbys.by_host.get(&host).copied();
+                let kind = self.standbys.get(&host).copied();
                 let what = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
                 self.send_join_request(host, join.contact, JoinStep::Add(record, credentials), what);
             }

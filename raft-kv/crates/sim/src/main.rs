@@ -199,7 +199,7 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     if total.seeds < 200 || arguments.options.mutation.is_some() || arguments.options.intensity < 1.0 {
         return None;
     }
-    const MUST: [&str; 45] = [
+    const MUST: [&str; 43] = [
         "stopped: crashed",
         "stopped: gracefully",
         "stopped: its disk failed",
@@ -239,8 +239,6 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
         "disk space alarms cleared",
         "members that found their state damaged",
         "cluster versions raised",
-        "voters replaced by a spare",
-        "appends passed on by a replica",
         "hosts upgraded",
         "hosts downgraded",
         "user requests allowed by their roles",

@@ -75,7 +75,6 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::RollbackByReader,
     mutation::UndoIgnoresConflicts,
     mutation::PromoteReplica,
-    mutation::PromoteBeforeDemote,
     mutation::WitnessGetsValues,
     mutation::WitnessCampaigns,
     mutation::WitnessVotesForAnyLog,

@@ -317,7 +317,6 @@ impl Cluster {
         }
         for work in effects.apply {
             if let ApplyWork::Entries(entries) = &work {
-                self.note_replacements(entries);
                 self.happened.push(ClusterEvent::Committed(host, entries.clone()));
             }
             self.queue_for_apply(host, ApplyTask::Work(work));
@@ -376,7 +375,6 @@ impl Cluster {
     }
 
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, frame: &PeerFrame) {
-        self.counts.relayed += u64::from(matches!(frame, PeerFrame::Relayed(_)));
         if let PeerFrame::Raft(message) = frame
             && message.grants_vote()
         {

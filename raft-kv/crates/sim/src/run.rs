@@ -175,7 +175,6 @@ pub(crate) struct SeedRun {
     pub(crate) restore_recovery: RestoreRecovery,
     managers: Option<Managers>,
     archiver: Archiver,
-    standby_random: ChaCha8Rng,
     workload_timers: Vec<WorkloadTimer>,
     run_timers: BTreeMap<u64, RunTimer>,
     next_timer: u64,
@@ -264,7 +263,6 @@ impl SeedRun {
             upgrader: Upgrader::new(seed),
             invariants: InvariantChecks::default(),
             restore_recovery: RestoreRecovery::new(seed, options.together),
-            standby_random: stream(seed, "zones"),
             workload_timers,
             run_timers: BTreeMap::new(),
             next_timer: FIRST_TIMER,
@@ -286,7 +284,7 @@ impl SeedRun {
         self.start_timer(Duration::ZERO, RunTimer::Next);
         self.start_timer(Duration::ZERO, RunTimer::Operator);
         self.start_timer(Duration::ZERO, RunTimer::Builds);
-        if !self.cluster.options.standbys.is_empty() || self.options.together {
+        if self.cluster.witness_host().is_some() {
             self.start_timer(Duration::ZERO, RunTimer::Standbys);
         }
         if self.options.together {
@@ -574,7 +572,7 @@ impl SeedRun {
             }
             RunTimer::Standbys if !self.healthy => {
                 self.start_timer(standbys::INTERVAL, timer);
-                standbys::operate(&mut self.cluster, &mut self.standby_random);
+                standbys::remove_last_member_with_data(&mut self.cluster);
             }
             RunTimer::Archive => {
                 self.start_timer(archiver::INTERVAL, timer);

@@ -56,9 +56,7 @@ pub use apply::batch::{ApplyOutput, AuditEvent};
 pub use apply::error::StateResult;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use command::FutureValue;
-pub use command::field_limits::{
-    kind as validate_kind, labels as validate_labels, member as validate_member,
-};
+pub use command::field_limits::member as validate_member;
 pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 pub use command::validate::{validate, validate_repeatable, validate_txn, validate_txn_within};
 pub use command::{Command, CommandResponse, RetentionChange};

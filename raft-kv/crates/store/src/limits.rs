@@ -1,7 +1,5 @@
 //! The limits that this crate enforces, and those of the crates below it.
 
-use std::time::Duration;
-
 pub use raft_kv_types::limits::*;
 
 // Keys, values and requests
@@ -112,10 +110,6 @@ pub const MAX_PREDECESSORS: usize = 16;
 pub const MAX_TRUSTED_ROOTS: usize = 4;
 /// Maximum number of remembered keys of revoked roots.
 pub const MAX_REVOKED_KEYS: usize = 64;
-/// Minimum time for which a voter is gone before a spare replaces it.
-pub const MIN_REPLACE_AFTER: Duration = Duration::from_secs(3);
-/// Maximum number of labels of a member. Their names and values are limited like the member's name.
-pub const MAX_MEMBER_LABELS: usize = 16;
 /// Maximum length of a join token's secret, in bytes.
 pub const MAX_SECRET_BYTES: usize = 256;
 

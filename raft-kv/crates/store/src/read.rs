@@ -38,7 +38,7 @@ pub use crate::members::changes::removed;
 use crate::members::cluster_version;
 pub use crate::members::epoch::epoch;
 pub use crate::members::forming;
-pub use crate::members::placements::placements;
+pub use crate::members::kinds::kinds;
 pub use crate::members::runs::runs;
 pub use crate::quota::active_alarms::{alarms, check_read, is_space_low};
 pub use crate::quota::alarm::needs_space;

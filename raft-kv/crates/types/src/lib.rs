@@ -6,7 +6,7 @@
 //! | `history`, `points` | authors, differences, undo and rollback points |
 //! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
-//! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
+//! | `member`, `member_kind`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
 //! | `quota`, `retention`, `alert` | limits on space, and alerts |
 //! | [`error`] | errors, grouped by what the caller should do next |
 //! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
@@ -40,8 +40,8 @@ pub mod limits;
 mod log;
 pub mod log_limit;
 mod member;
+mod member_kind;
 pub mod mutation;
-mod placement;
 mod points;
 mod purge;
 mod quota;
@@ -65,7 +65,7 @@ pub use kv::*;
 pub use leadership::*;
 pub use log::*;
 pub use member::*;
-pub use placement::*;
+pub use member_kind::*;
 pub use points::*;
 pub use purge::*;
 pub use quota::*;

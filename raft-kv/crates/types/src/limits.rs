@@ -43,7 +43,7 @@ pub const MAX_MISSED_ROTATIONS: usize = 6;
 pub const MAX_INTERMEDIATES: usize = 3;
 /// Maximum size of a root or intermediate certificate, in bytes.
 pub const MAX_CERTIFICATE_BYTES: usize = 16 * 1024;
-/// Maximum number of members, including learners and spares, but not read replicas.
+/// Maximum number of members, including learners, but not read replicas.
 pub const MAX_MEMBERS: usize = 15;
 /// Maximum number of read replicas.
 pub const MAX_REPLICAS: usize = 32;

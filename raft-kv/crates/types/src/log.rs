@@ -49,45 +49,26 @@ pub struct HardState {
 }
 wire_struct!(HardState { term, vote, commit });
 
-/// The membership as Raft stores it.
+/// The membership as Raft stores it. It changes by one member at a time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfState {
     /// Members that vote, in ascending order.
     pub voters: Vec<NodeId>,
     /// Members that replicate the log but do not vote, in ascending order.
     pub learners: Vec<NodeId>,
-    /// The previous voters while a joint configuration is active.
-    pub voters_outgoing: Vec<NodeId>,
-    /// Voters that become learners when the joint configuration ends.
-    pub learners_next: Vec<NodeId>,
-    /// Whether Raft leaves the joint configuration automatically.
-    pub auto_leave: bool,
 }
-wire_struct!(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave });
+wire_struct!(ConfState { voters, learners });
 
 impl ConfState {
-    /// Whether the voters are being changed, so that there are two sets of them.
-    pub fn is_joint(&self) -> bool {
-        !self.voters_outgoing.is_empty()
-    }
-
-    /// Whether a member votes, in either set of voters.
+    /// Whether a member votes.
     pub fn votes(&self, id: NodeId) -> bool {
-        self.voters.contains(&id) || self.voters_outgoing.contains(&id)
+        self.voters.contains(&id)
     }
 
-    /// The members that vote in either set of voters, each once.
-    pub fn all_voters(&self) -> impl Iterator<Item = NodeId> {
-        let leaving = self.voters_outgoing.iter().filter(|id| !self.voters.contains(id));
-        self.voters.iter().chain(leaving).copied()
-    }
-
-    /// Whether the members for which `counts` is true are a majority of the voters, and in a joint
-    /// configuration also of the previous voters. Without voters there is no majority: a member that has
-    /// just joined knows none, and must not conclude that the others agree.
+    /// Whether the members for which `counts` is true are a majority of the voters. Without voters there is no
+    /// majority: a member that has just joined knows none, and must not conclude that the others agree.
     pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let is_majority = |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() > ids.len() / 2;
-        is_majority(&self.voters) && (!self.is_joint() || is_majority(&self.voters_outgoing))
+        self.voters.iter().filter(|id| counts(**id)).count() > self.voters.len() / 2
     }
 }
 
@@ -112,23 +93,10 @@ pub enum ConfChange {
     Promote(NodeId),
     /// Removes a member permanently. Its ID is never used again.
     Remove(NodeId),
-    /// Leaves a joint configuration, which completes a replacement. Only the leader proposes it.
-    LeaveJoint,
-    /// Adds a read replica, a spare or a witness as a learner.
+    /// Adds a member of this kind as a learner.
     AddAs(MemberRecord, MemberKind),
-    /// Exchanges a spare and a voter. It begins a joint configuration, in which every decision needs a
-    /// majority of the old voters and one of the new voters. Only the leader proposes it.
-    Replace {
-        /// The member that gets a vote.
-        spare: NodeId,
-        /// The member that becomes a spare.
-        voter: NodeId,
-    },
 }
-wire_enum!(ConfChange {
-    1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => LeaveJoint,
-    5 => AddAs(record, kind), 6 => Replace { spare, voter },
-});
+wire_enum!(ConfChange { 1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => AddAs(record, kind) });
 
 impl ConfChange {
     /// Adds a member that becomes a voter, or else one of this kind.
@@ -145,7 +113,7 @@ impl ConfChange {
     }
 }
 
-/// The `context` of an [`EntryKind::Config`] entry. Empty if Raft leaves a joint configuration.
+/// The `context` of an [`EntryKind::Config`] entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfProposal {
     /// The requested change.
@@ -197,26 +165,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_is_a_majority_of_each_set_of_voters() {
+    fn a_quorum_is_a_majority_of_the_voters() {
         let ids = |digits: &str| Vec::from_iter(digits.bytes().map(|digit| NodeId((digit - b'0').into())));
-        // Voters, outgoing voters, all voters, the members that count, and whether they are a quorum.
-        for (voters, outgoing, all, counted, expect) in [
-            ("1", "", "1", "1", true),
-            ("12", "", "12", "1", false),
-            ("123", "", "123", "13", true),
-            ("123", "", "123", "19", false),
-            ("1234", "", "1234", "12", false),
-            ("124", "123", "1243", "12", true),
-            ("124", "123", "1243", "134", true),
-            ("124", "123", "1243", "14", false),
-            ("124", "123", "1243", "13", false),
-            ("", "", "", "123", false),
-            ("", "123", "123", "123", false),
+        // The voters, the members that count, and whether they are a quorum.
+        for (voters, counted, expect) in [
+            ("1", "1", true),
+            ("12", "1", false),
+            ("123", "13", true),
+            ("123", "19", false),
+            ("1234", "12", false),
+            ("", "123", false),
         ] {
-            let (voters, voters_outgoing) = (ids(voters), ids(outgoing));
-            let conf = ConfState { voters, voters_outgoing, learners: ids("9"), ..ConfState::default() };
+            let conf = ConfState { voters: ids(voters), learners: ids("9") };
             assert_eq!(conf.is_quorum(|id| ids(counted).contains(&id)), expect, "{counted} in {conf:?}");
-            assert_eq!(Vec::from_iter(conf.all_voters()), ids(all));
         }
     }
 }

@@ -95,13 +95,11 @@ pub enum MemberRole {
     Learner,
     /// Replicates the log and never votes: see [`MemberKind::Replica`](crate::MemberKind::Replica).
     Replica,
-    /// Replicates the log and may replace a voter: see [`MemberKind::Spare`](crate::MemberKind::Spare).
-    Spare,
     /// Votes, but has no keys: see [`MemberKind::Witness`](crate::MemberKind::Witness). It is a learner until it
     /// has caught up.
     Witness,
 }
-wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Spare, 5 => Witness });
+wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Witness });
 
 impl MemberRole {
     /// Whether a member with this role counts towards the quorum.

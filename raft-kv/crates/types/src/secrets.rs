@@ -159,7 +159,7 @@ impl Role {
     /// The nodes that have this role, for people.
     pub fn holders(self) -> &'static str {
         match self {
-            Self::Manager => "voter, read replica or spare",
+            Self::Manager => "voter or read replica",
             role => role.as_str(),
         }
     }

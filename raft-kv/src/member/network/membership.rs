@@ -11,7 +11,7 @@ use raft_kv_formats::node_config::{NodeConfig, check_addr};
 use raft_kv_net::Endpoint;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{ConfChange, Header, Member, MemberKind, MemberLabels, MemberRecord, NodeId};
+use raft_kv_types::{ConfChange, Header, Member, MemberKind, MemberRecord, NodeId};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -152,19 +152,6 @@ impl MemberContext {
         }
         self.announced.store(true, Ordering::Release);
         Ok(())
-    }
-
-    /// Records this member's labels in the cluster.
-    pub(crate) async fn announce_labels(&self, labels: &MemberLabels) -> RoundResult {
-        if !self.catches_up().await {
-            return Ok(NextRound::after(CATCH_UP_PAUSE));
-        }
-        let recorded = self.read(raft_kv_store::read::placements)?.remove(&self.me).unwrap_or_default();
-        if recorded.labels != *labels {
-            let command = Command::MemberLabels { id: self.me, labels: labels.clone() };
-            self.apply(command, self.runtime.request_timeout()).await?;
-        }
-        Ok(NextRound::never())
     }
 }
 

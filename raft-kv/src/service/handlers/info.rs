@@ -52,7 +52,7 @@ pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceR
         epoch: member.read(read::epoch)?,
         cluster_version: member.read(read::cluster_version)?,
         supported_version: raft_kv_store::cluster_version::supported(),
-        placements: member.read(read::placements)?,
+        kind: member.read(read::kinds)?.remove(&member.me),
         followers: followers(&status),
         background_failures: member.tasks.failures(),
     });

@@ -9,11 +9,10 @@ use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
 use raft_kv_net::RequestStream;
 use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
-use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, MemberRole, NodeId,
-    NodeStanding, Placement, Role, SealingKeys, TrustChange, kind_in,
+    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding, Role,
+    SealingKeys, TrustChange,
 };
 
 use super::peers::place_of_peer;
@@ -141,23 +140,13 @@ pub(crate) async fn rejoin(
     let old = OldMember { id: identity.node, stolen: sealing.stolen };
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
-    // A read replica, a spare or a witness stays one.
-    let placement = service.member.read(raft_kv_store::read::placements)?.remove(&identity.node);
-    let Placement { kind, labels } = placement.unwrap_or_default();
-    // Another request may just have removed the placement.
+    // A read replica or a witness stays one.
+    let kind = service.member.read(raft_kv_store::read::kinds)?.remove(&identity.node);
+    // Another request may just have removed the member.
     let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
     let mut tries = 0;
     loop {
         let answered = admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
-        if let Ok((_, Response::Joined(joined))) = &answered
-            && !labels.is_empty()
-        {
-            let command = Command::MemberLabels { id: joined.node, labels: labels.clone() };
-            if let Err(error) = service.member.apply(command, service.member.runtime.request_timeout()).await
-            {
-                tracing::warn!(%error, name = requested.name, "a member may have lost its labels; start it with them");
-            }
-        }
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
         let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
@@ -238,7 +227,6 @@ async fn admit_member(
     check_name(&name)?;
     check_addr(&addr)?;
     check_client_url(&client_url)?;
-    kind.map(raft_kv_store::validate_kind).transpose()?;
     // Reject an invalid request before anything is changed for it.
     raft_kv_net::pki::request_public_key(request)?;
     let members = service.member.runtime.read(raft_kv_store::read::members)?;
@@ -252,19 +240,12 @@ async fn admit_member(
         // Its place was removed since it was checked.
         Admission::Peer(_) => return Err(Error::NotDone(NotDone::ChangeInProgress)),
     };
-    // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
-    let may_be_outdated = |replaced: &&Member| match kind {
-        Some(kind) => matches!(kind, MemberKind::Spare { .. }) && replaced.role == MemberRole::Voter,
-        None => true,
-    };
-    let kind = match replaced.filter(may_be_outdated) {
-        Some(replaced) => kind_in(&service.member.read(raft_kv_store::read::placements)?, replaced.record.id),
-        None => kind,
-    };
+    // Unless it asks for another kind, it continues as what the lost member was.
+    let kinds = service.member.read(raft_kv_store::read::kinds)?;
+    let kind = kind.or_else(|| kinds.get(&replaced?.record.id).copied());
     let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
     // A witness must not push a member with data out. Its name and address are then simply taken.
-    let placements = service.member.read(raft_kv_store::read::placements)?;
-    let replaced = replaced.filter(|it| role != Role::Witness || kind_in(&placements, it.record.id) == kind);
+    let replaced = replaced.filter(|it| role != Role::Witness || kinds.get(&it.record.id).copied() == kind);
     let announced = replaced.filter(|it| it.record.is_announced()).map(|it| it.record.id);
     let node = announced.unwrap_or_else(|| NodeId(random()));
     let hosts = hosts_of(&addr, &client_url);

@@ -169,8 +169,7 @@ impl NewMember {
             return Err(StartError::data_dir(dir.path(), why));
         }
         if config.kind.is_some() {
-            let why =
-                "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
+            let why = "a read replica or a witness can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
         let client_url = self.client_endpoint.url();

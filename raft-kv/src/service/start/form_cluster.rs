@@ -9,7 +9,7 @@
 //! itself, and no other process can put data into the directory of one that has none. The new cluster then passes
 //! `gate.rs`.
 //!
-//! A cluster may also live on in members that are not in the list, such as spares. These keep reconnecting
+//! A cluster may also live on in members that are not in the list, such as replacements. These keep reconnecting
 //! to the listed addresses. Cluster creation therefore waits for incoming connections, and queries their source
 //! addresses. This does not detect members that are down or partitioned; only `Config::no_create` covers those.
 //!

@@ -12,7 +12,7 @@ use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
-use raft_kv_types::{MemberLabels, NodeStanding};
+use raft_kv_types::NodeStanding;
 use tokio::sync::{mpsc, watch};
 
 use super::create_member::{NewMember, open_parts, store_joined_member};
@@ -76,8 +76,6 @@ struct Startup {
     /// Addresses of other members, besides those that it remembers.
     list: MemberList,
     readmission: Option<Readmission>,
-    /// Replace the member's labels, unless there are none.
-    labels: MemberLabels,
     peers: Option<Peers>,
     hide_addresses: bool,
 }
@@ -85,9 +83,9 @@ struct Startup {
 impl Startup {
     fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
         let NewMember { config, client_endpoint, signer, dir, .. } = new;
-        let Config { tuning, labels, peers, hide_addresses, .. } = config;
+        let Config { tuning, peers, hide_addresses, .. } = config;
         let list = MemberList::default();
-        Self { dir, tuning, client_endpoint, signer, list, readmission, labels, peers, hide_addresses }
+        Self { dir, tuning, client_endpoint, signer, list, readmission, peers, hide_addresses }
     }
 }
 
@@ -140,7 +138,6 @@ impl Node {
                 endpoints: endpoints.unwrap_or_default(),
                 readmission: token.map(|token| Readmission { token }),
                 external_signer: config.external_signer,
-                labels: config.labels,
                 peers: config.peers,
                 unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
                 ..Overrides::default()
@@ -276,7 +273,6 @@ impl Node {
     /// a newer version; the certificate has expired; or the address is in use.
     pub async fn open(data_dir: &Path, mut overrides: Overrides, tuning: Tuning) -> Result<Self, StartError> {
         tuning.check()?;
-        raft_kv_store::validate_labels(&overrides.labels)?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
         let dir = DataDir::open(data_dir, false)?;
         metadata_copies::restore_damaged(dir.path());
@@ -315,19 +311,10 @@ impl Node {
             restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning).await?;
         }
         dir.write_config(&node_config)?;
-        let Overrides { endpoints, readmission, labels, peers, hide_addresses, .. } = overrides;
+        let Overrides { endpoints, readmission, peers, hide_addresses, .. } = overrides;
         let list = MemberList { others: endpoints, earlier };
-        let startup = Startup {
-            dir,
-            tuning,
-            client_endpoint,
-            signer,
-            list,
-            readmission,
-            labels,
-            peers,
-            hide_addresses,
-        };
+        let startup =
+            Startup { dir, tuning, client_endpoint, signer, list, readmission, peers, hide_addresses };
         Self::run(startup, node_config, keystore).await
     }
 
@@ -340,7 +327,6 @@ impl Node {
             signer,
             list,
             readmission,
-            labels,
             peers: admitted,
             hide_addresses,
         } = startup;
@@ -439,11 +425,6 @@ impl Node {
         let updater = AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
-        if !labels.is_empty() {
-            tasks.repeat("labels", (member, labels), |(member, labels)| {
-                member.announce_labels(labels).boxed()
-            });
-        }
         let client_listener = Mutex::new(client_endpoint.listener);
         let mut node = Self { service, endpoint, served, tasks, dir, client_listener };
         wait_for_replay(&node.service.member).await;

@@ -35,7 +35,7 @@ pub enum MemberCommand {
         #[arg(long, value_name = "HOST:PORT")]
         addr: String,
     },
-    /// Promote a learner or a spare to a voter
+    /// Promote a learner to a voter
     Promote {
         /// ID or name of the member
         member: String,

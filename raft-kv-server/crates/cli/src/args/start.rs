@@ -18,12 +18,11 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 use raft_kv::Rejection;
-use raft_kv::cluster::validate_labels;
 use raft_kv::config::check_name;
 use raft_kv::history::Retention;
 use raft_kv::limits::{
     ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_MEMORY_BYTES,
-    MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
 use tracing_subscriber::EnvFilter;
 
@@ -42,9 +41,6 @@ pub struct StartArgs {
     #[command(flatten)]
     pub settings: Settings,
 }
-
-/// The default of `--replace-after`.
-pub const DEFAULT_REPLACE_AFTER: &str = "10m";
 
 const SETTINGS_HELP: &str = "\
 Each option is also an environment variable and a key of the configuration file: --listen-addr,
@@ -108,19 +104,9 @@ pub struct Settings {
     /// Let a new member join as a read replica, which serves clients but never votes
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub replica: bool,
-    /// Let a new member join as a spare, which serves clients and takes the place of a voter that is gone
-    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
-    pub spare: bool,
     /// Let a new member join as a witness, which votes but stores no keys and serves no clients
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub witness: bool,
-    /// Time for which a voter must be gone before this new spare replaces it, at least 3s
-    #[arg(long, value_name = "TIME", value_parser = parse_replace_after, default_value = DEFAULT_REPLACE_AFTER)]
-    pub replace_after: Duration,
-    /// Labels of the member. `zone` names the machines that may fail together, as in `zone=eu-1a`
-    /// [default: those of its last start]
-    #[arg(long, value_name = "NAME=VALUE,…", value_delimiter = ',', value_parser = parse_label)]
-    pub label: Vec<(String, String)>,
     /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of a slow
     /// disk sync. Should be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
@@ -292,10 +278,6 @@ fn parse_election_timeout(text: &str) -> Result<Duration, String> {
     within(text, (ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT), "1s to 1m")
 }
 
-fn parse_replace_after(text: &str) -> Result<Duration, String> {
-    at_least(text, MIN_REPLACE_AFTER)
-}
-
 fn parse_max_lag(text: &str) -> Result<Duration, String> {
     at_least(text, MIN_MAX_LAG)
 }
@@ -306,13 +288,6 @@ fn parse_auth_token_ttl(text: &str) -> Result<Duration, String> {
 
 fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
     Some(parse_duration(text)?).filter(|time| *time >= least).ok_or(format!("expected at least {least:?}"))
-}
-
-fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.trim().split_once('=').ok_or("expected NAME=VALUE, such as zone=eu-1a")?;
-    let label = (name.to_owned(), value.to_owned());
-    validate_labels(&[label.clone()].into()).map_err(|rejection| rejection.to_string())?;
-    Ok(label)
 }
 
 fn within(text: &str, (least, most): (Duration, Duration), bounds: &str) -> Result<Duration, String> {

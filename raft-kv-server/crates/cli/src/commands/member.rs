@@ -3,7 +3,7 @@
 //! run on its machine, without a token.
 
 use raft_kv::certificates::CLUSTER_TOKEN_ID;
-use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole, Placements};
+use raft_kv::cluster::{Member, MemberField, MemberRecord, MemberRole};
 use raft_kv::config::{check_addr, check_name};
 use raft_kv::monitoring::Info;
 use raft_kv::quota::check_room;
@@ -80,8 +80,7 @@ pub async fn survey(
 ) -> Result<(Vec<Member>, MembersStatus), Failure> {
     let (members, stale) = list(client, info.leader).await?;
     let responses = Some(ask_members(connection, info, &members).await?);
-    let placements = client.placements().await?;
-    Ok((members, MembersStatus { leader: info.leader, responses, stale, placements }))
+    Ok((members, MembersStatus { leader: info.leader, responses, stale }))
 }
 
 /// The members, and whether the list may be outdated. If no leader responds, it comes from the
@@ -105,15 +104,7 @@ async fn print_change(
 ) -> Result<(), Failure> {
     let leader =
         if output.json() { client.info().await.ok().and_then(|(_, info)| info.leader) } else { None };
-    let mut placements = Placements::new();
-    if output.json() {
-        match client.placements().await {
-            Ok(found) => placements = found,
-            // The change is made, so the command must not fail.
-            Err(error) => tracing::warn!(%error, "the list lacks the kinds and labels of the members"),
-        }
-    }
-    let status = MembersStatus { leader, placements, ..MembersStatus::default() };
+    let status = MembersStatus { leader, ..MembersStatus::default() };
     output.print(|| members_json(members, &status), || format!("member {id} {what}"))
 }
 

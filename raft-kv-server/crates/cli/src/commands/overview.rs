@@ -154,12 +154,7 @@ impl Overview {
                 .map(|alert| alert.text.clone())
                 .collect(),
             failures: infos.iter().chain([info]).map(failures).collect(),
-            status: MembersStatus {
-                leader: info.leader,
-                responses: Some(infos),
-                stale,
-                ..MembersStatus::default()
-            },
+            status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust: trust.unwrap_or_default(),
             history: history.unwrap_or_default().map(|(_, usage)| usage),

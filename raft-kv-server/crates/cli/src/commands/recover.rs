@@ -239,7 +239,7 @@ fn known_state(recovery: &Recovery) -> String {
             "  lost: writes that the other members acknowledged while this member was behind, if there are \
              any\n",
         ),
-        Some(MemberRole::Learner | MemberRole::Replica | MemberRole::Spare) => text.push_str(
+        Some(MemberRole::Learner | MemberRole::Replica) => text.push_str(
             "  lost: everything that this learner had not received; writes are acknowledged without \
              waiting for learners. Recover another member instead if it has a later entry\n",
         ),

@@ -72,12 +72,11 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
         responses().find(|info| info.leader == Some(info.member)).map_or(&[][..], |info| &info.followers);
     let row = |member: &Member| {
         let id = member.record.id;
-        let labels = states.labels_text(member);
         let reported =
             |show: fn(&Info) -> Markup| responses().find(|info| info.member == id).map_or(text("-"), show);
         let lag = followers.iter().find(|follower| follower.member == id);
         [
-            html! { (member.record.name) @if !labels.is_empty() { " " span.dim { (labels) } } },
+            text(&member.record.name),
             status(&states.text(member)),
             lag.map_or(text("-"), |follower| text(format!("{} entries", follower.lag))),
             reported(|info| text(size(info.state_bytes))),

@@ -14,14 +14,14 @@ pub mod value_diff;
 use std::io::{self, IsTerminal, Write};
 
 use anstream::{AutoStream, ColorChoice};
-use raft_kv::cluster::{Member, MemberLabels, MemberRole, Placements};
+use raft_kv::cluster::{Member, MemberRole};
 use raft_kv::kv::LeaseStatus;
 use raft_kv::monitoring::{Info, TransferStatus};
 use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision, logging};
 use serde::Serialize;
 
 use self::state_keys::shown_value;
-use self::text::{Text, labels_text, table, wrap};
+use self::text::{Text, table, wrap};
 use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
 use crate::output::json::BytesField;
@@ -238,7 +238,6 @@ pub fn role_word(role: MemberRole) -> &'static str {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
         MemberRole::Replica => "replica",
-        MemberRole::Spare => "spare",
         MemberRole::Witness => "witness",
     }
 }
@@ -251,19 +250,9 @@ pub struct MembersStatus {
     pub responses: Option<Vec<Info>>,
     /// Whether the list comes from the state of a single member.
     pub stale: bool,
-    pub placements: Placements,
 }
 
 impl MembersStatus {
-    fn labels(&self, member: &Member) -> MemberLabels {
-        self.placements.get(&member.record.id).map(|placement| placement.labels.clone()).unwrap_or_default()
-    }
-
-    /// The labels of a member as `NAME=VALUE,…`.
-    pub fn labels_text(&self, member: &Member) -> String {
-        labels_text(self.labels(member))
-    }
-
     pub fn responds(&self, member: &Member) -> Option<bool> {
         Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
     }
@@ -322,7 +311,6 @@ struct MemberJson<'a> {
     addr: &'a str,
     etcd_url: &'a str,
     role: &'a str,
-    labels: MemberLabels,
     leader: bool,
     responds: Option<bool>,
     snapshot: Option<TransferJson>,
@@ -343,7 +331,6 @@ pub fn members_json<'a>(members: &'a [Member], status: &'a MembersStatus) -> imp
         addr: &member.record.addr,
         etcd_url: &member.record.client_url,
         role: role_word(member.role),
-        labels: status.labels(member),
         leader: Some(member.record.id) == status.leader,
         responds: status.responds(member),
         snapshot: status.snapshot_for(member).map(|transfer| transfer_json(transfer, false)),
@@ -357,17 +344,9 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
     let row = |member: &Member| {
         let version = status.version(member).unwrap_or("-").to_owned();
         let record = &member.record;
-        [
-            record.id.to_string(),
-            record.name.clone(),
-            record.addr.clone(),
-            status.text(member),
-            version,
-            status.labels_text(member),
-        ]
+        [record.id.to_string(), record.name.clone(), record.addr.clone(), status.text(member), version]
     };
-    let labels = if members.iter().all(|member| status.labels(member).is_empty()) { "" } else { "LABELS" };
-    let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION", labels], members.iter().map(row));
+    let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION"], members.iter().map(row));
     let text = text
         + status.witness_note(members).map(|note| format!("\n{}\n", wrap(&note, ""))).unwrap_or_default();
     if status.stale { text + STALE_LIST.to_owned() } else { text }
@@ -480,9 +459,9 @@ mod tests {
             members_text(&members, &status).render(false),
             r#"{"members":[
                 {"id":"0000000000000001","name":"one","addr":"h:1","etcd_url":"","role":"voter","leader":true,
-                    "labels":{},"responds":true,"snapshot":null,"version":"0.1.0"},
+                    "responds":true,"snapshot":null,"version":"0.1.0"},
                 {"id":"0000000000000002","name":"second","addr":"h:1","etcd_url":"","role":"learner","leader":false,
-                    "labels":{},"responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
+                    "responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
                 "stale":false}"#,
             "ID                NAME    ADDRESS  STATUS                       VERSION\n\
              0000000000000001  one     h:1      leader                       0.1.0\n\

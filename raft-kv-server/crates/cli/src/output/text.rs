@@ -21,8 +21,8 @@ const STATUS_TONES: [(Tone, &str); 3] = [
         Tone::Bad,
         "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, active",
     ),
-    (Tone::Unsettled, "learner, pending, may rejoin, unknown, at-risk"),
-    (Tone::Good, "leader, voter, replica, spare, witness, healthy, valid, ready, running, complete"),
+    (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
+    (Tone::Good, "leader, voter, replica, witness, valid, ready, running, complete"),
 ];
 
 /// What a status means, which decides its color.

@@ -52,17 +52,16 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     problems
 }
 
-/// Whether a new member joins as a read replica, a spare or a witness.
+/// Whether a new member joins as a read replica or a witness.
 pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
-    let kind = match (settings.replica, settings.spare, settings.witness) {
-        (false, false, false) => return Ok(None),
-        (true, false, false) => MemberKind::Replica,
-        (false, true, false) => MemberKind::Spare { replace_after: settings.replace_after },
-        (false, false, true) => MemberKind::Witness,
-        _ => return Err("a member is either a replica, a spare or a witness; set only one of them".into()),
+    let kind = match (settings.replica, settings.witness) {
+        (false, false) => return Ok(None),
+        (true, false) => MemberKind::Replica,
+        (false, true) => MemberKind::Witness,
+        (true, true) => return Err("a member is either a replica or a witness; set only one of them".into()),
     };
     if settings.join.is_empty() {
-        return Err("a replica, a spare or a witness can't create a cluster; add `--join HOST:PORT,…`".into());
+        return Err("a replica or a witness can't create a cluster; add `--join HOST:PORT,…`".into());
     }
     Ok(Some(kind))
 }

@@ -1,6 +1,6 @@
-//! Read replicas, spares and witnesses as real processes, with the command line and etcdctl.
+//! Read replicas and witnesses as real processes, with the command line and etcdctl.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
 use crate::process::{Member, cluster_of, one_member, path_str, raft_kv, run, token_file, wait_until};
@@ -16,10 +16,8 @@ fn listed(asked: &Member, name: &str) -> Value {
 #[ignore = "needs etcd"]
 fn a_replica_serves_etcd_clients_and_stays_a_replica() {
     let (folder, one) = one_member();
-    let options = ["--replica", "--max-lag", "2s", "--label", "zone=far,rack=7"];
+    let options = ["--replica", "--max-lag", "2s"];
     let replica = one.add_member_with("replica", folder.path(), &options);
-    let labels = json!({ "zone": "far", "rack": "7" });
-    wait_until("the labels are known", || listed(&one, "replica")["labels"] == labels);
     let etcdctl = Etcdctl::of(&replica, folder.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();
     assert_eq!(etcdctl.run(&["get", "key", "--print-value-only"]).stdout, "value\n");
@@ -28,37 +26,9 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica() {
     assert!(replica.metrics().lines().any(|line| line == "etcd_server_is_learner 0"));
     one.cli(&["member", "promote", "replica"]).assert_fails(1, &["never votes"]);
 
-    let mut replica =
-        Member::start(&["start", "--witness", "--replace-after", "1h"], &replica.stop()).unwrap();
-    for warning in ["--replace-after has no effect", "--witness has no effect"] {
-        replica.running.next_message(warning).unwrap();
-    }
-    let entry = listed(&replica, "replica");
-    assert_eq!((&entry["role"], &entry["labels"]), (&json!("replica"), &labels));
-}
-
-#[test]
-fn a_spare_replaces_a_killed_voter() {
-    let (folder, mut voters) = cluster_of(3);
-    let spare = voters[0].add_member_with("spare", folder.path(), &["--spare", "--replace-after", "3s"]);
-    spare.cli(&["put", "key", "value"]).assert_success();
-    let mut spare = Member::start(&["start", "--spare", "--replace-after", "1h"], &spare.stop()).unwrap();
-    spare.running.next_message("--replace-after stays 3s").unwrap();
-    drop(voters.pop());
-    wait_until("the voter is replaced", || listed(&spare, "three")["role"] == "spare");
-    // It keeps its vote even if it loses its disk, and joins with the same settings.
-    let (addr, id, token) = (spare.addr.clone(), spare.id.clone(), token_file(folder.path(), &spare.token()));
-    drop(spare);
-    let start = ["start", "--spare", "--name", "spare", "--listen-addr", &addr, "--etcd-addr", "off"];
-    let join = ["--join", &voters[0].addr, "--token-file", &token];
-    let spare = Member::start(&[&start[..], &join].concat(), &folder.path().join("new")).unwrap();
-    wait_until("the new member votes", || {
-        let entry = listed(&spare, "spare");
-        entry["role"] == "voter" && entry["id"] != id
-    });
-    // Without the replacement, this would cost the quorum.
-    drop(voters.pop());
-    spare.cli(&["put", "key", "value"]).assert_success();
+    let mut replica = Member::start(&["start", "--witness"], &replica.stop()).unwrap();
+    replica.running.next_message("--witness has no effect").unwrap();
+    assert_eq!(listed(&replica, "replica")["role"], "replica");
 }
 
 #[test]
@@ -119,10 +89,8 @@ fn settings_that_do_not_fit_are_rejected() {
     let data_dir = folder.path().join("new");
     for (options, code, expected) in [
         (&["--replica"][..], 2, "--join"),
-        (&["--replica", "--spare", "--join", "h:1"], 2, "either"),
-        (&["--replace-after", "1s"], 2, "at least 3s"),
+        (&["--replica", "--witness", "--join", "h:1"], 2, "either"),
         (&["--max-lag", "1ms"], 2, "at least 100ms"),
-        (&["--label", "zone"], 2, "NAME=VALUE"),
     ] {
         let start = ["start", "--data-dir", data_dir.to_str().unwrap()];
         raft_kv(&[&start, options].concat()).assert_fails(code, &[expected]);

@@ -142,20 +142,11 @@ pub(super) fn conf_to_raft(conf: &ConfState) -> eraftpb::ConfState {
     let mut raw = eraftpb::ConfState::default();
     raw.set_voters(to_ids(&conf.voters));
     raw.set_learners(to_ids(&conf.learners));
-    raw.set_voters_outgoing(to_ids(&conf.voters_outgoing));
-    raw.set_learners_next(to_ids(&conf.learners_next));
-    raw.set_auto_leave(conf.auto_leave);
     raw
 }
 
 pub(super) fn conf_from_raft(raw: &eraftpb::ConfState) -> ConfState {
-    ConfState {
-        voters: to_nodes(raw.get_voters()),
-        learners: to_nodes(raw.get_learners()),
-        voters_outgoing: to_nodes(raw.get_voters_outgoing()),
-        learners_next: to_nodes(raw.get_learners_next()),
-        auto_leave: raw.get_auto_leave(),
-    }
+    ConfState { voters: to_nodes(raw.get_voters()), learners: to_nodes(raw.get_learners()) }
 }
 
 pub(super) fn hard_to_raft(hard: &HardState) -> eraftpb::HardState {

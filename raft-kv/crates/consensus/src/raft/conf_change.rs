@@ -4,7 +4,7 @@
 //! Raft's own encoding of a change is written only for Raft's check of the proposal, and is never
 //! read back. A committed change is rebuilt from our [`ConfProposal`] beside it.
 
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_kv_types::codec::{Malformed, Wire, malformed};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
@@ -13,17 +13,11 @@ use raft_kv_types::{
 
 use super::adapter::is_in;
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
-use crate::mutation;
 
 /// Checks whether `change` can be applied to `conf`.
 pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejection> {
     let unfit = |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
     match change {
-        ConfChange::LeaveJoint if conf.is_joint() => Ok(()),
-        ConfChange::LeaveJoint => {
-            Err(Rejection::invalid("membership change", "no joint change is in progress"))
-        }
-        _ if conf.is_joint() => Err(Rejection::invalid("membership change", "another one is in progress")),
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if record.id == NodeId(0) => {
             Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
         }
@@ -40,8 +34,6 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
         ConfChange::Promote(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
         ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
         ConfChange::Promote(_) => Ok(()),
-        ConfChange::Replace { voter, .. } if !conf.votes(*voter) => unfit(*voter, "is not a voter"),
-        ConfChange::Replace { spare, .. } => check(&ConfChange::Promote(*spare), conf),
         ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
         ConfChange::Remove(id) if conf.voters == [*id] => {
             Err(Rejection::MemberRequired { id: *id, why: "it is the only voter; add another first".into() })
@@ -52,40 +44,21 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
 
 /// Converts `change` to Raft's type.
 pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
-    let mut all = ConfChangeV2::default();
-    let mut add = |id: NodeId, kind| {
-        let mut single = ConfChangeSingle::default();
-        single.set_node_id(id.0);
-        single.set_change_type(kind);
-        all.mut_changes().push(single);
-    };
-    match change {
+    let (id, kind) = match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
-            add(record.id, ConfChangeType::AddLearnerNode);
+            (record.id, ConfChangeType::AddLearnerNode)
         }
-        ConfChange::Promote(id) => add(*id, ConfChangeType::AddNode),
-        ConfChange::Remove(id) => add(*id, ConfChangeType::RemoveNode),
-        ConfChange::Replace { spare, .. } if mutation!(PromoteBeforeDemote) => {
-            add(*spare, ConfChangeType::AddNode);
-        }
-        ConfChange::Replace { spare, voter } => {
-            add(*spare, ConfChangeType::AddNode);
-            add(*voter, ConfChangeType::AddLearnerNode);
-            // A leader that is being replaced must transfer its leadership before the joint change ends.
-            all.set_transition(ConfChangeTransition::Explicit);
-        }
-        ConfChange::LeaveJoint => {}
-    }
-    all
+        ConfChange::Promote(id) => (*id, ConfChangeType::AddNode),
+        ConfChange::Remove(id) => (*id, ConfChangeType::RemoveNode),
+    };
+    let single = ConfChangeSingle { node_id: id.0, change_type: kind, ..ConfChangeSingle::default() };
+    ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
 }
 
-/// Returns the change in a configuration entry. An entry that Raft made itself ends a joint change.
+/// Returns the change in a configuration entry.
 pub(super) fn from_entry(entry: &Entry) -> Result<ConfProposal, Malformed> {
     if entry.kind != EntryKind::Config {
         return malformed("a membership change is not a configuration entry");
-    }
-    if entry.context.is_empty() {
-        return Ok(ConfProposal { change: ConfChange::LeaveJoint, request: None });
     }
     ConfProposal::from_bytes(entry.context.clone())
 }
@@ -121,22 +94,9 @@ fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
             without(&mut after.learners, *id);
             with(&mut after.voters, *id);
         }
-        ConfChange::Replace { spare, voter } => {
-            after = apply_to(&ConfChange::Promote(*spare), conf);
-            without(&mut after.voters, *voter);
-            after.voters_outgoing.clone_from(&conf.voters);
-            after.learners_next = vec![*voter];
-        }
         ConfChange::Remove(id) => {
             without(&mut after.learners, *id);
             without(&mut after.voters, *id);
-        }
-        ConfChange::LeaveJoint => {
-            after.voters_outgoing.clear();
-            for id in std::mem::take(&mut after.learners_next) {
-                with(&mut after.learners, id);
-            }
-            after.auto_leave = false;
         }
     }
     after
@@ -153,11 +113,9 @@ mod tests {
     use super::*;
 
     fn change() -> impl Strategy<Value = ConfChange> {
-        (0..5u8, 1..6u64).prop_map(|(kind, id)| match kind {
+        (0..3u8, 1..6u64).prop_map(|(kind, id)| match kind {
             0 => ConfChange::AddLearner(MemberRecord { id: NodeId(id), ..MemberRecord::default() }),
             1 => ConfChange::Promote(NodeId(id)),
-            2 => ConfChange::Replace { spare: NodeId(id), voter: NodeId(id % 5 + 1) },
-            3 => ConfChange::LeaveJoint,
             _ => ConfChange::Remove(NodeId(id)),
         })
     }
@@ -175,12 +133,7 @@ mod tests {
             let mut tracker = ProgressTracker::new(16);
             let take = |tracker: &mut ProgressTracker, change: &ConfChange| {
                 let raw = to_raft(change);
-                let (conf, changes) = match raw.enter_joint() {
-                    Some(auto_leave) => Changer::new(tracker).enter_joint(auto_leave, raw.get_changes()),
-                    None if raw.leave_joint() => Changer::new(tracker).leave_joint(),
-                    None => Changer::new(tracker).simple(raw.get_changes()),
-                }
-                .unwrap();
+                let (conf, changes) = Changer::new(tracker).simple(raw.get_changes()).unwrap();
                 tracker.apply_conf(conf, changes, 1);
             };
             take(&mut tracker, &ConfChange::Promote(NodeId(1)));

@@ -25,8 +25,7 @@ use super::message::{is_continuous, split};
 use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
 use super::{
     DurabilityProof, FollowerProgress, LogView, MessageRejection, PeerMessage, RaftInput, RaftOptions,
-    RaftOutput, RaftStatus, ReadContext, RejectedConfChange, RelayOrder, ReplicationState, conf_change,
-    log_forwarding,
+    RaftOutput, RaftStatus, ReadContext, RejectedConfChange, ReplicationState, conf_change, log_forwarding,
 };
 use crate::{limits, mutation};
 
@@ -166,7 +165,7 @@ impl<L: LogView> RaftCore<L> {
         if leading != self.leading_term() {
             self.announced_commit = 0;
             // A new leader has just received the votes of a quorum.
-            self.silent_ticks = self.conf.all_voters().map(|id| (id, 0)).collect();
+            self.silent_ticks = self.conf.voters.iter().copied().map(|id| (id, 0)).collect();
             // Raft has forgotten these reads, and a late response must not confirm them.
             out.rejected_reads.extend(std::mem::take(&mut self.reads));
         }
@@ -251,7 +250,7 @@ impl<L: LogView> RaftCore<L> {
     }
 
     /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected with its own
-    /// removal in its log, or while a spare replaces it.
+    /// removal in its log.
     pub fn is_leaving(&self) -> bool {
         self.is_leaving || !self.conf.voters.contains(&NodeId(self.raw.raft.id))
     }
@@ -302,21 +301,6 @@ impl<L: LogView> RaftCore<L> {
     /// As leader: the last entry that a member has acknowledged in this term.
     pub fn matched(&self, id: NodeId) -> Index {
         self.raw.raft.prs().get(id.0).map_or(0, |progress| progress.matched)
-    }
-
-    /// As leader: the last entry sent to a member that gets entries without waiting for its responses.
-    pub fn sent_to(&self, id: NodeId) -> Option<Index> {
-        let progress = self.raw.raft.prs().get(id.0)?;
-        (progress.state == ProgressState::Replicate).then(|| progress.next_idx - 1)
-    }
-
-    /// The append that the leader wants this member to pass on; `None` if its log lacks the entries.
-    ///
-    /// # Errors
-    /// If the log can't be read.
-    pub fn fill(&self, order: RelayOrder) -> Result<Option<PeerMessage>, StorageFailure> {
-        let append = order.fill(&self.raw.raft.raft_log);
-        self.check_failure().map(|()| append)
     }
 
     /// The log.
@@ -638,7 +622,7 @@ impl<L: LogView> RaftCore<L> {
         if raft.state != StateRole::Leader {
             return Err(Error::NotDone(NotDone::NotLeader));
         }
-        if raft.has_pending_conf() || (self.conf.is_joint() && proposal.change != ConfChange::LeaveJoint) {
+        if raft.has_pending_conf() {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
         conf_change::check(&proposal.change, &self.conf)?;

@@ -15,7 +15,6 @@ pub mod log_view;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod memory_log;
 mod message;
-mod relay;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -27,7 +26,6 @@ pub use core::RaftCore;
 pub use conf_change::committed_entry;
 pub use log_view::{DurabilityProof, LogView};
 pub use message::{MessagePriority, PeerMessage};
-pub use relay::RelayOrder;
 pub use types::{
     FollowerProgress, RaftInput, RaftOptions, RaftOutput, RaftStatus, ReadContext, RejectedConfChange,
     ReplicationState,

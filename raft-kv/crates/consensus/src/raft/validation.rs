@@ -252,12 +252,10 @@ pub(super) fn is_sound(conf: &ConfState) -> bool {
     let ascending = |ids: &[NodeId]| {
         ids.first().is_none_or(|first| first.0 != 0) && ids.windows(2).all(|pair| pair[0] < pair[1])
     };
-    let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
+    let lists = [&conf.voters, &conf.learners];
     lists.iter().all(|list| ascending(list) && list.len() <= MAX_MEMBERS_AND_REPLICAS)
         && !conf.voters.is_empty()
-        && conf.learners.iter().all(|id| !conf.votes(*id) && !conf.learners_next.contains(id))
-        && conf.learners_next.iter().all(|id| conf.voters_outgoing.contains(id) && !conf.voters.contains(id))
-        && (conf.is_joint() || (conf.learners_next.is_empty() && !conf.auto_leave))
+        && conf.learners.iter().all(|id| !conf.votes(*id))
 }
 
 fn vote(message: &Message) -> Result<(), MessageRejection> {

@@ -259,7 +259,7 @@ pub struct JoinRequest {
     pub addr: String,
     /// The URL of its etcd API, `https://host:port`; empty if it has none.
     pub client_url: String,
-    /// Set for a read replica, a spare or a witness.
+    /// Set for a read replica or a witness.
     pub kind: Option<MemberKind>,
     /// The proof that the member knows the unlock key, if it has one.
     pub unlock_proof: Option<Bytes>,

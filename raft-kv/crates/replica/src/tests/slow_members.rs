@@ -2,7 +2,6 @@
 
 use raft_kv_types::MemberRole;
 
-use super::standbys::SPARE;
 use super::witness::with_witness;
 use super::*;
 
@@ -126,19 +125,23 @@ fn a_leader_that_stops_chooses_a_successor_that_keeps_up() {
 }
 
 #[test]
-fn a_spare_gets_no_vote_while_it_is_unfit() {
+fn a_learner_gets_no_vote_while_it_is_unfit() {
     let is_promoted = |fault: Fault| {
-        let mut cluster = TestCluster::with_standbys(3, &[SPARE]);
+        let mut cluster = TestCluster::with_standbys(3, &[MemberKind::Learner]);
         fault(&mut cluster, NodeId(4));
-        cluster.members.remove(&cluster.follower());
-        cluster.ask(cluster.leader().unwrap(), put("k", 1)).unwrap();
-        cluster.run_for(2 * limits::MIN_REPLACE_AFTER);
+        let leader = cluster.leader().unwrap();
+        cluster.ask(leader, put("k", 1)).unwrap();
+        cluster.run_for(Duration::from_secs(3));
+
+        // From now on it is an ordinary learner, which the leader promotes by itself.
+        cluster.members.get_mut(&leader).unwrap().replica.kinds.clear();
+        cluster.run_for(Duration::from_secs(3));
         cluster.roles()[3] == MemberRole::Voter
     };
     let full_disk: Fault = |cluster, id| cluster.process(id, vec![ReplicaInput::DiskLow(true)]);
     let all = || [full_disk, TestCluster::hold_apply].map(is_promoted);
     assert_eq!(all(), [false; 2]);
-    assert_eq!(mutation::with(Some(mutation::PromoteUnfitMember), all), [true; 2]);
+    assert!(is_promoted(|_, _| {}));
 }
 
 impl TestCluster {

@@ -40,8 +40,7 @@ impl ClusterVersionCheck {
 
     /// A change of the configuration was committed.
     pub fn configured(&mut self, conf: &ConfState) {
-        let all = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
-        self.members = all.into_iter().flatten().copied().collect();
+        self.members = conf.voters.iter().chain(&conf.learners).copied().collect();
     }
 
     /// A leader's proposal to raise the version was committed.
@@ -89,11 +88,7 @@ mod tests {
     /// supports `version`.
     fn check(version: ClusterVersion, counted: &[(u64, u64)], done: bool, expect: bool) {
         let mut check_state = ClusterVersionCheck { version: 6, ..ClusterVersionCheck::default() };
-        check_state.configured(&ConfState {
-            voters: vec![NodeId(1)],
-            learners: vec![NodeId(2)],
-            ..ConfState::default()
-        });
+        check_state.configured(&ConfState { voters: vec![NodeId(1)], learners: vec![NodeId(2)] });
         check_state.started(NodeId(1), 1, 7);
         check_state.started(NodeId(2), 2, 6);
         check_state.started(NodeId(2), 3, version);

@@ -350,7 +350,7 @@ mod tests {
     fn low_disk_space_of_a_voter_rejects_growth() {
         let mut log = Log::default();
         let conf = ConfState { voters: vec![NodeId(4)], ..ConfState::default() };
-        log.space.configured(1, &ConfChange::LeaveJoint, &conf);
+        log.space.configured(1, &ConfChange::Promote(NodeId(4)), &conf);
         log.index = 1;
         let raise = |id| Command::Alarm(AlarmRequest::Activate(NodeId(id), AlarmKind::DiskLow));
         let alarmed = || Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });

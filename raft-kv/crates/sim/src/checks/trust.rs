@@ -194,7 +194,7 @@ impl RotationCheck {
                 |id: &&NodeId| nodes.iter().any(|it| it.id == **id) && pending.iter().all(|it| it.id != **id);
             voters.is_empty() || voters.iter().filter(stands).count() > voters.len() / 2
         };
-        if !quorum(&conf.voters) || !quorum(&conf.voters_outgoing) {
+        if !quorum(&conf.voters) {
             let detail = format!("{ended:?} settled while {pending:?} had not moved, of {conf:?}");
             return violation("no rotation settles before a quorum has moved", detail);
         }

@@ -64,10 +64,6 @@ pub(super) fn membership(
         }
         ConfChange::Promote(id) => ("member-promote", label(view, *id)?),
         ConfChange::Remove(id) => ("member-rm", label(view, *id)?),
-        ConfChange::Replace { spare, voter } => {
-            ("member-replace", format!("{} by {}", label(view, *voter)?, label(view, *spare)?))
-        }
-        ConfChange::LeaveJoint => return Ok(()),
     };
     let through = proposer.map_or(Ok("the leader".into()), |id| label(view, id))?;
     batch.output.audit.push(AuditEvent {

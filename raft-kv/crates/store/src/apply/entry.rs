@@ -226,7 +226,6 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::LeaseRevoke { id } => lease::changes::revoke(batch, *id),
         Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided),
         Command::MemberUpdate(record) => members::changes::update(batch, record),
-        Command::MemberLabels { id, labels } => members::changes::set_labels(batch, *id, labels),
         Command::Trust(change) => trust::change(batch, change),
         #[cfg(any(test, feature = "test-hooks"))]
         Command::Noop => next_version::noop(batch),

@@ -2,9 +2,9 @@
 
 use raft_kv_types::error::Rejection;
 pub use raft_kv_types::validate::key_len;
-use raft_kv_types::{MemberKind, MemberLabels, MemberRecord, NodeId};
+use raft_kv_types::{MemberRecord, NodeId};
 
-use crate::limits::{MAX_ADDR_BYTES, MAX_MEMBER_LABELS, MAX_NAME_BYTES, MIN_REPLACE_AFTER};
+use crate::limits::{MAX_ADDR_BYTES, MAX_NAME_BYTES};
 
 pub fn text(field: &str, text: &str, max: usize) -> Result<(), Rejection> {
     if text.is_empty() {
@@ -31,29 +31,5 @@ pub fn member(record: &MemberRecord) -> Result<(), Rejection> {
     match record.client_url.as_str() {
         "" => Ok(()),
         url => text("member client URL", url, MAX_ADDR_BYTES + "https://".len()),
-    }
-}
-
-/// Rejects invalid labels of a member.
-pub fn labels(labels: &MemberLabels) -> Result<(), Rejection> {
-    if labels.len() > MAX_MEMBER_LABELS {
-        return Err(Rejection::invalid(
-            "labels",
-            format!("there are {}, the limit is {MAX_MEMBER_LABELS}", labels.len()),
-        ));
-    }
-    labels.iter().try_for_each(|(name, value)| {
-        text("label name", name, MAX_NAME_BYTES).and_then(|()| text("label value", value, MAX_NAME_BYTES))
-    })
-}
-
-/// Rejects a spare that would replace a voter during a restart or an election.
-pub fn kind(kind: MemberKind) -> Result<(), Rejection> {
-    match kind {
-        MemberKind::Spare { replace_after } if replace_after < MIN_REPLACE_AFTER => {
-            let why = format!("{replace_after:?} is too short; use at least {MIN_REPLACE_AFTER:?}");
-            Err(Rejection::invalid("time until a spare replaces a voter", why))
-        }
-        MemberKind::Spare { .. } | MemberKind::Replica | MemberKind::Witness | MemberKind::Learner => Ok(()),
     }
 }

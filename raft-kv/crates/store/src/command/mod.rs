@@ -10,9 +10,9 @@ pub mod validate;
 use std::time::Duration;
 
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member, MemberLabels,
-    MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse, Retention,
-    Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member, MemberRecord,
+    MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse, Retention, Revision, Term,
+    TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -99,13 +99,6 @@ pub enum Command {
     },
     /// Reverts the changes of a revision.
     Undo(UndoRequest),
-    /// Replaces the labels of a member.
-    MemberLabels {
-        /// The member.
-        id: NodeId,
-        /// Its labels.
-        labels: MemberLabels,
-    },
     /// A command that only the simulated newer build supports; see `next_version`.
     #[cfg(any(test, feature = "test-hooks"))]
     FutureCommand {
@@ -121,7 +114,7 @@ wire_enum!(Command {
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
-    26 => MemberLabels { id, labels }, 28 => SessionLeaseGrant { id, ttl },
+    28 => SessionLeaseGrant { id, ttl },
     29 => ResetFence { key },
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },

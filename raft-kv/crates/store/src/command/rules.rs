@@ -56,7 +56,6 @@ impl Command {
             }
             Self::Retention(_) | Self::Quota { .. } => SETTINGS,
             Self::MemberUpdate(_)
-            | Self::MemberLabels { .. }
             | Self::Trust(_)
             | Self::Auth(_)
             | Self::Alarm(_)

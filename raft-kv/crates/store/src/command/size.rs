@@ -38,9 +38,6 @@ impl Command {
                 Self::Trust(change) => trust_change_size(change),
                 Self::Auth(change) => auth_change_size(change),
                 Self::Point(change) => point_change_size(change),
-                Self::MemberLabels { labels, .. } => {
-                    labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
-                }
                 Self::Retention(RetentionChange::Options { member, .. }) => member.len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),

@@ -41,7 +41,6 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
             "it is empty; if the member has not joined yet, remove it and add it again",
         )),
         Command::MemberUpdate(record) => member(record),
-        Command::MemberLabels { labels, .. } => super::field_limits::labels(labels),
         Command::Trust(change) => crate::trust::validate(change),
         Command::ResetFence { key } => super::field_limits::key_len(key),
         Command::Auth(change) => crate::auth::validate(change),

@@ -4,12 +4,9 @@
 //! before it is proposed. The ID of a removed member is never used again.
 
 use raft_kv_types::error::{MemberField, Rejection, StorageFailure};
-use raft_kv_types::{
-    ConfChange, ConfState, MemberKind, MemberLabels, MemberRecord, NodeId, Placement, Placements,
-    SnapshotMeta, kind_in,
-};
+use raft_kv_types::{ConfChange, ConfState, MemberKind, MemberKinds, MemberRecord, NodeId, SnapshotMeta};
 
-use super::{placements, runs};
+use super::{kinds, runs};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, field_limits};
@@ -37,18 +34,15 @@ pub fn config(
     }
     batch.state.applied.conf = after;
     let present = ids(&batch.state.applied.conf);
-    change_placements(batch, |placements| {
-        place(placements, change);
-        placements.retain(|id, _| present.contains(id));
+    change_kinds(batch, |kinds| {
+        note_kind(kinds, change);
+        kinds.retain(|id, _| present.contains(id));
     })?;
     if let Some(needed) = forming(batch.view())? {
-        // Read replicas and spares never become voters by joining.
-        let placements = placements::placements(batch.view())?;
-        let is_standby = |id: &&NodeId| kind_in(&placements, **id).is_some_and(MemberKind::is_standby);
-        if (batch.state.applied.conf.voters.len()
-            + batch.state.applied.conf.learners.iter().filter(is_standby).count()) as u64
-            >= needed
-        {
+        // Read replicas never become voters by joining.
+        let kinds = kinds::kinds(batch.view())?;
+        let replicas = kinds.values().filter(|kind| **kind == MemberKind::Replica).count();
+        if (batch.state.applied.conf.voters.len() + replicas) as u64 >= needed {
             batch.overlay.remove(Table::Meta, meta::FORMING);
         }
     }
@@ -73,53 +67,37 @@ fn put_record(batch: &mut ApplyBatch, record: &MemberRecord, kind: Option<Member
     batch.overlay.put(Table::Members, member_key(record.id), &record);
 }
 
-/// Changes the placements. There is no record while all members have the default one.
-pub fn change_placements(
+/// Changes the kinds of the members. There is no record while all are ordinary voters.
+pub fn change_kinds(
     batch: &mut ApplyBatch,
-    change: impl FnOnce(&mut Placements),
+    change: impl FnOnce(&mut MemberKinds),
 ) -> Result<(), StorageFailure> {
-    let before = placements::placements(batch.view())?;
+    let before = kinds::kinds(batch.view())?;
     let mut after = before.clone();
     change(&mut after);
-    after.retain(|_, placement| *placement != Placement::default());
     if after == before {
         return Ok(());
     }
     if after.is_empty() {
-        batch.overlay.remove(Table::Members, placements::KEY);
+        batch.overlay.remove(Table::Members, kinds::KEY);
     } else {
-        batch.overlay.put(Table::Members, placements::KEY, &after);
+        batch.overlay.put(Table::Members, kinds::KEY, &after);
     }
     batch.output.members_changed = true;
     Ok(())
 }
 
-/// Records which members are read replicas, spares or witnesses after a change.
-fn place(placements: &mut Placements, change: &ConfChange) {
+/// Records the kind that a member has after a change.
+fn note_kind(kinds: &mut MemberKinds, change: &ConfChange) {
     match change {
-        ConfChange::AddAs(record, kind) => placements.entry(record.id).or_default().kind = Some(*kind),
-        ConfChange::Promote(id) => {
-            placements.entry(*id).or_default().kind.take_if(|kind| *kind != MemberKind::Witness);
+        ConfChange::AddAs(record, kind) => {
+            kinds.insert(record.id, *kind);
         }
-        ConfChange::Replace { spare, voter } => {
-            let kind = placements.entry(*spare).or_default().kind.take();
-            placements.entry(*voter).or_default().kind = kind;
+        ConfChange::Promote(id) if kinds.get(id) != Some(&MemberKind::Witness) => {
+            kinds.remove(id);
         }
-        ConfChange::AddLearner(_) | ConfChange::Remove(_) | ConfChange::LeaveJoint => {}
+        ConfChange::AddLearner(_) | ConfChange::Promote(_) | ConfChange::Remove(_) => {}
     }
-}
-
-/// Replaces the labels of a member.
-pub fn set_labels(
-    batch: &mut ApplyBatch,
-    id: NodeId,
-    labels: &MemberLabels,
-) -> Result<CommandResponse, ApplyError> {
-    if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
-        return Err(Rejection::MemberNotFound { id }.into());
-    }
-    change_placements(batch, |placements| placements.entry(id).or_default().labels.clone_from(labels))?;
-    Ok(CommandResponse::Done)
 }
 
 /// Changes the name or address of a member. The address may be in use: members that exchange their
@@ -137,7 +115,7 @@ pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandRe
     if old.name != record.name {
         trust::count_as_new(batch, record.id)?;
     }
-    let kind = kind_in(&placements::placements(batch.view())?, record.id);
+    let kind = kinds::kinds(batch.view())?.get(&record.id).copied();
     put_record(batch, record, kind);
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.state.applied.conf)?))
@@ -178,11 +156,11 @@ fn check_unique(
 pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let mut members = list(view, &applied.conf)?;
-    let mut placements = placements::placements(view)?;
+    let mut kinds = kinds::kinds(view)?;
     members.retain(|member| member.record.id != old);
-    placements.remove(&old);
+    kinds.remove(&old);
     check_room(&members, change.adds_replica())?;
-    Ok(check_one_witness(change, &placements)?)
+    Ok(check_one_witness(change, &kinds)?)
 }
 
 /// Rejects a membership change that the records do not allow. Must be called before the change is
@@ -206,23 +184,20 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
             if !known.contains(&record.id) {
                 check_room(&list(view, &conf)?, change.adds_replica())?;
             }
-            check_one_witness(change, &placements::placements(view)?)?;
+            check_one_witness(change, &kinds::kinds(view)?)?;
             check_free(view, record)
         }
         ConfChange::Promote(id) | ConfChange::Remove(id) if !known.contains(id) => {
             Err(Rejection::MemberNotFound { id: *id }.into())
         }
         ConfChange::Promote(id) if !conf.learners.contains(id) => {
-            let why = "already votes; only a learner or a spare can be promoted";
+            let why = "already votes; only a learner can be promoted";
             Err(Rejection::InvalidMemberChange { id: *id, why: why.into() }.into())
         }
         ConfChange::Remove(id) if conf.voters.as_slice() == [*id] => {
             let why = "it is the only voter; promote another member first";
             Err(Rejection::MemberRequired { id: *id, why: why.into() }.into())
         }
-        ConfChange::Promote(_)
-        | ConfChange::Remove(_)
-        | ConfChange::LeaveJoint
-        | ConfChange::Replace { .. } => Ok(()),
+        ConfChange::Promote(_) | ConfChange::Remove(_) => Ok(()),
     }
 }

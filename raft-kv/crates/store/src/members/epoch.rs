@@ -12,7 +12,7 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, ConfState, MemberRecord, NodeId, Placements, Purge, PurgeReport, Revision, SnapshotMeta,
+    CertifiedNode, ConfState, MemberKinds, MemberRecord, NodeId, Purge, PurgeReport, Revision, SnapshotMeta,
     Term,
 };
 
@@ -117,7 +117,7 @@ fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
         alarm::forget(batch, record.id)?;
         runs::forget(batch, record.id)?;
     }
-    changes::change_placements(batch, Placements::clear)?;
+    changes::change_kinds(batch, MemberKinds::clear)?;
     trust::revoke_remaining_managers(batch)
 }
 

@@ -6,10 +6,10 @@ pub mod cluster_version;
 pub(crate) mod epoch;
 pub(crate) mod genesis;
 pub(crate) mod import;
+pub(crate) mod kinds;
 pub mod newer_build;
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod next_version;
-pub(crate) mod placements;
 mod records;
 pub(crate) mod restore;
 pub(crate) mod runs;

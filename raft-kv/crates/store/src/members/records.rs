@@ -4,23 +4,18 @@ use std::collections::BTreeSet;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, kind_in,
-    witness_in,
+    ConfChange, ConfState, Member, MemberKind, MemberKinds, MemberRecord, MemberRole, NodeId, witness_in,
 };
 
-use super::placements::placements;
+use super::kinds::kinds;
 use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
 use crate::mutation;
 use crate::tables::format::{decode, load, member_key, members_end, meta};
 use crate::tables::{StateView, Table};
 
-/// The IDs of all voters and learners, including those of a joint configuration.
+/// The IDs of all voters and learners.
 pub fn ids(conf: &ConfState) -> BTreeSet<NodeId> {
-    [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next]
-        .into_iter()
-        .flatten()
-        .copied()
-        .collect()
+    conf.voters.iter().chain(&conf.learners).copied().collect()
 }
 
 /// Returns the stored records, ordered by ID.
@@ -32,19 +27,18 @@ pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure
 
 /// Returns the members of `conf`, ordered by ID.
 pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
-    let placements = placements(view)?;
-    let role = |id: NodeId| match (kind_in(&placements, id), conf.votes(id)) {
+    let kinds = kinds(view)?;
+    let role = |id: NodeId| match (kinds.get(&id).copied(), conf.votes(id)) {
         (Some(MemberKind::Witness), true) => MemberRole::Witness,
         (_, true) => MemberRole::Voter,
         (Some(MemberKind::Replica), false) => MemberRole::Replica,
-        (Some(MemberKind::Spare { .. }), false) => MemberRole::Spare,
         (Some(MemberKind::Witness | MemberKind::Learner) | None, false) => MemberRole::Learner,
     };
     let members = records(view)?;
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
 }
 
-/// The number of voters and standbys with which a new cluster begins to accept changes; `None` since it does.
+/// The number of voters and read replicas with which a new cluster begins to accept changes; `None` since it does.
 pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
     let voters = load(view, Table::Meta, meta::FORMING)?;
     Ok(voters.filter(|_| !mutation!(AcceptChangesEarly)))
@@ -69,8 +63,8 @@ pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection>
 }
 
 /// Rejects a second witness. With one, every quorum has a member with data.
-pub fn check_one_witness(change: &ConfChange, placements: &Placements) -> Result<(), Rejection> {
-    match (change, witness_in(placements)) {
+pub fn check_one_witness(change: &ConfChange, kinds: &MemberKinds) -> Result<(), Rejection> {
+    match (change, witness_in(kinds)) {
         (ConfChange::AddAs(record, MemberKind::Witness), Some(id)) if id != record.id => {
             let why = "is the witness, and a cluster can have only one; remove it first".into();
             Err(Rejection::InvalidMemberChange { id, why })

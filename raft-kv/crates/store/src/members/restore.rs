@@ -12,7 +12,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, ClusterId, ConfState, MemberRecord, NodeId, Placements, Revision, SnapshotMeta,
+    CertifiedNode, ClusterId, ConfState, MemberKinds, MemberRecord, NodeId, Revision, SnapshotMeta,
     TokenRecord,
 };
 
@@ -155,7 +155,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     for (id, _) in runs::runs(batch.view())? {
         runs::forget(batch, id)?;
     }
-    changes::change_placements(batch, Placements::clear)?;
+    changes::change_kinds(batch, MemberKinds::clear)?;
     batch.state.applied.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
     trust::restore(batch, old, plan, &gone)?;

@@ -42,8 +42,7 @@ pub fn raise(
     let newest = |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
     let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
     let conf = &batch.state.applied.conf;
-    let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
-    let other = members.into_iter().flatten().copied().find(|id| !counts(*id));
+    let other = conf.voters.iter().chain(&conf.learners).copied().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
         return Err(Rejection::InvalidMemberChange {
             id,

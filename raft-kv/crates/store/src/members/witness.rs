@@ -9,7 +9,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Effect, NodeId, Operation, StateClass, witness_in};
 
-use super::placements::placements;
+use super::kinds::kinds;
 use crate::command::Command;
 use crate::command::proposal::EntryData;
 use crate::history::compact::{CompactionProgress, NEVER};
@@ -53,5 +53,5 @@ pub fn reduce_state(view: &dyn StateView) -> Result<StateBatch, StorageFailure> 
 
 /// Whether this member is the witness.
 pub fn is_witness(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
-    Ok(witness_in(&placements(view)?) == Some(id))
+    Ok(witness_in(&kinds(view)?) == Some(id))
 }

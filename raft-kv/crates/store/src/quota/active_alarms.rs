@@ -4,7 +4,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
 
 use crate::apply::error::{StateResult, split_rejection};
-use crate::members::placements::placements;
+use crate::members::kinds::kinds;
 use crate::mutation;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
@@ -46,7 +46,7 @@ impl ActiveAlarms {
         let alarms = alarms(view)?;
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
         // A learner's disk does not matter, because nobody waits for learners. The witness stores no keys.
-        let witness = if any(AlarmKind::DiskLow) { witness_in(&placements(view)?) } else { None };
+        let witness = if any(AlarmKind::DiskLow) { witness_in(&kinds(view)?) } else { None };
         let votes = |id: &NodeId| conf.votes(*id) && Some(*id) != witness;
         Ok(Self {
             no_space: any(AlarmKind::NoSpace),

@@ -48,7 +48,7 @@ pub fn low_space_rejects_writes_that_need_space() {
 
 /// Changes the voters and learners.
 fn config(bench: &mut Bench, change: ConfChange, voters: &[NodeId], learners: &[NodeId]) {
-    let after = ConfState { voters: voters.into(), learners: learners.into(), ..ConfState::default() };
+    let after = ConfState { voters: voters.into(), learners: learners.into() };
     bench.configure(change, after);
 }
 

@@ -15,7 +15,7 @@ fn run(number: u64) -> MemberRun {
 fn two_members() -> Bench {
     let mut bench = Bench::new();
     let record = member(OTHER, "two");
-    let after = ConfState { voters: vec![VOTER], learners: vec![OTHER], ..ConfState::default() };
+    let after = ConfState { voters: vec![VOTER], learners: vec![OTHER] };
     bench.configure(ConfChange::AddLearner(record), after);
     bench.ask(Command::RecordRun { id: OTHER, run: run(3) }).unwrap();
     bench

@@ -402,11 +402,9 @@ fn a_removed_member_id_is_never_reused() {
     let mut bench = Bench::new();
     let record = |id, name: &str| member(NodeId(id), name);
     let request = Some(RequestId { member: VOTER, boot: 1, seq: 1 });
-    let conf = |voters: &[u64], learners: &[u64], outgoing: &[u64]| ConfState {
+    let conf = |voters: &[u64], learners: &[u64]| ConfState {
         voters: voters.iter().copied().map(NodeId).collect(),
         learners: learners.iter().copied().map(NodeId).collect(),
-        voters_outgoing: outgoing.iter().copied().map(NodeId).collect(),
-        ..Default::default()
     };
     let mut change = |change: ConfChange, after: ConfState| {
         let applied = bench.payload(CommittedPayload::Config { change, request, after: after.clone() });
@@ -422,12 +420,10 @@ fn a_removed_member_id_is_never_reused() {
         }
     };
     use MemberRole::{Learner, Voter};
-    let added = change(ConfChange::AddLearner(record(8, "two")), conf(&[7], &[8], &[]));
+    let added = change(ConfChange::AddLearner(record(8, "two")), conf(&[7], &[8]));
     assert_eq!(added, [(7, Voter), (8, Learner)]);
-    assert_eq!(change(ConfChange::Promote(NodeId(8)), conf(&[7, 8], &[], &[])), [(7, Voter), (8, Voter)]);
-    // During a joint configuration, a leaving member is still listed.
-    assert_eq!(change(ConfChange::Remove(VOTER), conf(&[8], &[], &[7, 8])), [(7, Voter), (8, Voter)]);
-    assert_eq!(change(ConfChange::LeaveJoint, conf(&[8], &[], &[])), [(8, Voter)]);
+    assert_eq!(change(ConfChange::Promote(NodeId(8)), conf(&[7, 8], &[])), [(7, Voter), (8, Voter)]);
+    assert_eq!(change(ConfChange::Remove(VOTER), conf(&[8], &[])), [(8, Voter)]);
     assert!(bench.view(|view| read::removed(view, VOTER)).unwrap());
     let admit = |change: ConfChange| bench.view(|view| read::admit_change(view, &change)).unwrap();
     assert!(matches!(
@@ -450,7 +446,7 @@ fn members_can_exchange_their_addresses() {
     let mut bench = Bench::new();
     let one = genesis().member;
     let two = member(NodeId(8), "two");
-    let after = ConfState { voters: vec![one.id], learners: vec![two.id], ..Default::default() };
+    let after = ConfState { voters: vec![one.id], learners: vec![two.id] };
     let change = ConfChange::AddLearner(two.clone());
     bench.configure(change, after);
     // An operator can't record an address twice, but moved members announce theirs one by one.

@@ -126,9 +126,6 @@ impl Model {
             Command::Point(_) | Command::Undo(_) => {
                 unreachable!("points and the history have models of their own")
             }
-            Command::MemberLabels { .. } => {
-                unreachable!("labels have tests of their own")
-            }
             Command::Auth(_) | Command::Alarm(_) => {
                 unreachable!("users, roles and alarms have tests of their own")
             }

@@ -81,7 +81,7 @@ pub fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     bench.ask(from(VOTER.0, put("m", "v"))).unwrap();
     let record = member(NodeId(9), "nine");
     bench.ask(issue_of(9, Role::Manager, 1, 10, false)).unwrap();
-    let learners = |learners| ConfState { voters: vec![VOTER], learners, ..ConfState::default() };
+    let learners = |learners| ConfState { voters: vec![VOTER], learners };
     bench.configure(ConfChange::AddLearner(record), learners(vec![NodeId(9)]));
     bench.ask(from(9, put("n", "v"))).unwrap();
     bench.configure(ConfChange::Remove(NodeId(9)), learners(vec![]));

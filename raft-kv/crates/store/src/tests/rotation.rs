@@ -60,7 +60,7 @@ impl RotationTest {
             let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
             bench.trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 }).unwrap();
             let record = member(id, &format!("m{number}"));
-            let after = ConfState { voters: ids.clone(), learners: vec![id], ..ConfState::default() };
+            let after = ConfState { voters: ids.clone(), learners: vec![id] };
             bench.configure(ConfChange::AddLearner(record), after);
             ids.push(id);
             let after = ConfState { voters: ids.clone(), ..ConfState::default() };

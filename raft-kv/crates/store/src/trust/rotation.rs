@@ -24,7 +24,7 @@ use crate::apply::error::ApplyError;
 use crate::limits::{
     MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS, MAX_TRUSTED_ROOTS,
 };
-use crate::members::placements::placements;
+use crate::members::kinds::kinds;
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -274,9 +274,9 @@ fn next_action(
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
     // The witness votes only for a log as new as its own, which may be that of an excluded member alone. So the
     // members that remain must be able to elect a leader without it.
-    let witness = witness_in(&placements(view)?)
-        .filter(|_| rotation.stolen && !crate::mutation!(CountWitnessAfterTheft));
-    let keeps_newest_log = conf.all_voters().all(|id| is_ready(id) || Some(id) == witness)
+    let witness =
+        witness_in(&kinds(view)?).filter(|_| rotation.stolen && !crate::mutation!(CountWitnessAfterTheft));
+    let keeps_newest_log = conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
         || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
     let quorum = conf.is_quorum(is_ready) && keeps_newest_log;
     let due = now >= to_seconds(rotation.deadline);

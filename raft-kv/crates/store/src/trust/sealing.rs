@@ -19,7 +19,7 @@ use crate::apply::error::ApplyError;
 use crate::limits::{
     DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES,
 };
-use crate::members::placements::placements;
+use crate::members::kinds::kinds;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
@@ -208,9 +208,9 @@ fn is_safely_stored(
     conf: &ConfState,
     key: &PendingDataKey,
 ) -> Result<bool, StorageFailure> {
-    let witness = witness_in(&placements(view)?);
+    let witness = witness_in(&kinds(view)?);
     let has_it = |id| key.stored.contains(&id);
-    Ok(conf.is_quorum(has_it) || conf.all_voters().all(|id| has_it(id) || Some(id) == witness))
+    Ok(conf.is_quorum(has_it) || conf.voters.iter().copied().all(|id| has_it(id) || Some(id) == witness))
 }
 
 pub(super) fn add_object_key(
@@ -378,7 +378,7 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
         let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
         let members: BTreeSet<NodeId> =
             members::records(view)?.iter().filter(|it| !it.is_announced()).map(|it| it.id).collect();
-        let witness = witness_in(&placements(view)?);
+        let witness = witness_in(&kinds(view)?);
         let is_pending = |id: &NodeId| !next.stored.contains(id) && Some(*id) != witness;
         let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();
         // A time in the future is that of another leader's clock.

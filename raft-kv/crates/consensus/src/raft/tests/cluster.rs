@@ -66,7 +66,7 @@ impl RaftCluster {
         new.confs.insert(1, (1, conf.clone()));
         let boundary = SnapshotMeta { index: 1, term: 1, conf: conf.clone() };
         let mut ids: Vec<_> = conf.voters.clone();
-        ids.extend(conf.learners.iter().chain(&conf.voters_outgoing));
+        ids.extend(&conf.learners);
         for id in ids {
             let mut disk = LogImage { boundary: boundary.clone(), ..LogImage::default() };
             disk.hard.term = 1;
@@ -347,7 +347,6 @@ fn short(change: &raft_kv_types::ConfChange) -> String {
         AddLearner(record) => format!("add learner {}", record.id.0),
         Promote(id) => format!("promote {}", id.0),
         Remove(id) => format!("remove {}", id.0),
-        LeaveJoint => "leave joint".into(),
-        AddAs(..) | Replace { .. } => format!("{change:?}"),
+        AddAs(..) => format!("{change:?}"),
     }
 }

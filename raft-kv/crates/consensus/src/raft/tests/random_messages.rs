@@ -55,7 +55,6 @@ fn raw_entry(rng: &mut SeededRng, index: u64, term: u64) -> RawEntry {
         let change = match rng.below(5) {
             0 => ConfChange::AddLearner(MemberRecord { id, ..Default::default() }),
             1 => ConfChange::Promote(id),
-            2 => ConfChange::LeaveJoint,
             _ => ConfChange::Remove(id),
         };
         entry.set_entry_type(*rng.pick(&[
@@ -74,7 +73,7 @@ fn raw_entry(rng: &mut SeededRng, index: u64, term: u64) -> RawEntry {
 
 fn raw_conf(rng: &mut SeededRng) -> RawConf {
     let mut list = |most: u64| (0..rng.below(most)).map(|_| rng.below(6)).collect::<Vec<_>>();
-    let mut lists = [list(4), list(2), list(2), list(2)];
+    let mut lists = [list(4), list(2)];
     if rng.hits(70) {
         lists[0].push(1);
         for list in &mut lists {
@@ -82,15 +81,10 @@ fn raw_conf(rng: &mut SeededRng) -> RawConf {
             list.dedup();
         }
     }
-    let [incoming, learners, outgoing, next] = lists;
+    let [incoming, learners] = lists;
     let mut conf = RawConf::default();
     conf.set_voters(incoming);
     conf.set_learners(learners);
-    conf.set_voters_outgoing(outgoing);
-    if rng.hits(30) {
-        conf.set_learners_next(next);
-    }
-    conf.set_auto_leave(rng.hits(20));
     conf
 }
 
@@ -163,12 +157,11 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
 
 /// Member 1 with a random log, configuration and applied state.
 fn some_core(rng: &mut SeededRng) -> RaftCore<MemLog> {
-    let confs: [ConfState; 6] = [
+    let confs: [ConfState; 5] = [
         voters(&[1]),
         voters(&[1, 2, 3]),
         ConfState { learners: vec![NodeId(4)], ..voters(&[1]) },
         ConfState { learners: vec![NodeId(1)], ..voters(&[2, 3]) },
-        ConfState { voters_outgoing: vec![NodeId(1), NodeId(2)], auto_leave: true, ..voters(&[1, 3]) },
         ConfState::default(),
     ];
     let conf = rng.pick(&confs).clone();
@@ -281,7 +274,7 @@ pub(super) fn send_random_messages(seed: u64, count: u64) -> ([u64; 5], u64, u64
 
 #[test]
 fn no_message_causes_a_panic() {
-    let (roles, accepted, rejected) = send_random_messages(1, 300_000);
+    let (roles, accepted, rejected) = send_random_messages(1, 400_000);
     println!("roles {roles:?}, accepted {accepted}, rejected {rejected}");
     assert!(roles.iter().all(|count| *count > 1_000), "{roles:?}");
     assert!(accepted > 50_000 && rejected > 50_000, "{accepted} {rejected}");

@@ -150,27 +150,10 @@ fn invalid_messages_are_rejected() {
 #[test]
 fn invalid_configurations_are_detected() {
     let ids = |list: &[u64]| list.iter().map(|id| NodeId(*id)).collect::<Vec<_>>();
-    let conf = |incoming: &[u64], learners: &[u64], outgoing: &[u64], next: &[u64], auto_leave| ConfState {
-        voters: ids(incoming),
-        learners: ids(learners),
-        voters_outgoing: ids(outgoing),
-        learners_next: ids(next),
-        auto_leave,
-    };
-    assert!(is_sound(&conf(&[1, 2], &[3], &[], &[], false)));
-    assert!(is_sound(&conf(&[1, 2], &[4], &[1, 3], &[3], true)));
-    for odd in [
-        conf(&[], &[3], &[], &[], false),
-        conf(&[0, 1], &[], &[], &[], false),
-        conf(&[2, 1], &[], &[], &[], false),
-        conf(&[1, 1], &[], &[], &[], false),
-        conf(&[1], &[1], &[], &[], false),
-        conf(&[1], &[2], &[2], &[], true),
-        conf(&[1], &[], &[], &[], true),
-        conf(&[1], &[], &[], &[2], false),
-        conf(&[1], &[], &[1], &[2], true),
-        conf(&[1], &[2], &[1, 2], &[2], true),
-    ] {
+    let conf = |voters: &[u64], learners: &[u64]| ConfState { voters: ids(voters), learners: ids(learners) };
+    assert!(is_sound(&conf(&[1, 2], &[3])));
+    for odd in [conf(&[], &[3]), conf(&[0, 1], &[]), conf(&[2, 1], &[]), conf(&[1, 1], &[]), conf(&[1], &[1])]
+    {
         assert!(!is_sound(&odd), "{odd:?}");
     }
 }
@@ -292,7 +275,6 @@ fn impossible_membership_changes_are_rejected() {
         ConfChange::Promote(NodeId(9)),
         ConfChange::Remove(ONE),
         ConfChange::Remove(NodeId(9)),
-        ConfChange::LeaveJoint,
     ] {
         let before = cluster.rejected_conf_change;
         cluster.step(ONE, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } });

@@ -112,13 +112,8 @@ impl Story {
     }
 
     fn create(&mut self, words: &[&str]) {
-        let conf = ConfState {
-            voters: ids(option(words, "voters")),
-            learners: ids(option(words, "learners")),
-            voters_outgoing: ids(option(words, "outgoing")),
-            learners_next: ids(option(words, "next")),
-            auto_leave: words.contains(&"auto-leave"),
-        };
+        let conf =
+            ConfState { voters: ids(option(words, "voters")), learners: ids(option(words, "learners")) };
         self.cluster = RaftCluster::new(1, &conf);
         if let [leader] = ids(option(words, "leader"))[..] {
             self.cluster.step(leader, RaftInput::Campaign);

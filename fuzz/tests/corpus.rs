@@ -149,13 +149,10 @@ fn all_seeds_can_be_decoded() {
 
 /// Mutations that the committed inputs of a target must detect. Otherwise its checks prove nothing.
 const SHOWN: &[(&str, Mutation)] = &[
-    ("consensus", mutation::SkipMessageValidation),
     ("consensus", mutation::SendBeforeDurable),
     ("consensus", mutation::ForgetVote),
     ("log_files", mutation::IgnoreMarker),
-    ("log_files", mutation::SkipSeals),
     ("keys", mutation::IgnoreVersionEnd),
-    ("certificate_chain", raft_kv_net::mutation::AcceptAnyRoot),
 ];
 
 #[test]

@@ -67,7 +67,6 @@ mod client;
 pub mod limits;
 pub mod logging;
 mod member;
-mod mutation;
 pub mod orchestration;
 mod recovery;
 mod runtime;
@@ -85,7 +84,6 @@ pub use member::start_error::StartError;
 pub use raft_kv_net::pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
 pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use raft_kv_types::{
     ClusterId, Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue,
     Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Role, Term,

@@ -9,7 +9,6 @@ use raft_kv_types::report;
 
 use super::incremental::time_text;
 use crate::limits::MAX_BACKUP_CLOCK_SKEW;
-use crate::mutation;
 
 const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
 
@@ -20,9 +19,6 @@ const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
 /// The clocks differ too much.
 pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, StorageFailure> {
     let (before, after) = own.into_inner();
-    if mutation!(TrustOwnClock) {
-        return Ok(after);
-    }
     if (before.saturating_sub(SKEW)..=after.saturating_add(SKEW)).contains(&member) {
         return Ok(after.min(member));
     }
@@ -37,7 +33,7 @@ pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, 
 /// # Errors
 /// They are, with the advice `next`.
 pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), StorageFailure> {
-    if dated <= now.saturating_add(SKEW) || mutation!(TrustOwnClock) {
+    if dated <= now.saturating_add(SKEW) {
         return Ok(());
     }
     Err(wrong_clock(format!("it shows {}, but the backups reach {}", time_text(now), time_text(dated)), next))
@@ -74,11 +70,9 @@ mod tests {
         assert_eq!(agreed_time(NOW..=NOW + DAY, NOW + 2), Ok(NOW + 2), "it jumps during the request");
         assert_eq!(check_past(NOW + SKEW, NOW, ""), Ok(()));
         assert!(misdated(7, NOW + SKEW, NOW).is_none() && misdated(7, NOW + DAY, NOW).is_some());
-        let rejected = || {
-            let own = [NOW + DAY, NOW - DAY].map(|own| agreed_time(own..=own, NOW).is_err());
-            [own[0], own[1], check_past(NOW + DAY, NOW, "").is_err()]
-        };
-        assert_eq!(rejected(), [true; 3]);
-        assert_eq!(mutation::with(Some(mutation::TrustOwnClock), rejected), [false; 3]);
+        for own in [NOW + DAY, NOW - DAY] {
+            agreed_time(own..=own, NOW).unwrap_err();
+        }
+        check_past(NOW + DAY, NOW, "").unwrap_err();
     }
 }

@@ -25,7 +25,6 @@ use time::OffsetDateTime;
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
-use crate::mutation;
 
 /// Larger revisions are not supported in incremental backups. Only rollbacks of very many keys
 /// create such revisions.
@@ -286,7 +285,7 @@ impl RestoreTo {
             Self::Revision(to) if revision < to => {
                 format!("the backups end at revision {revision}, before revision {to}")
             }
-            Self::Time(to) if at < to_millis(to) && !mutation!(RestoreBeyondEnd) => format!(
+            Self::Time(to) if at < to_millis(to) => format!(
                 "it ends at {} with revision {revision}, and lacks any changes between then and {}; choose an \
                  earlier time, or leave out --to to restore its end",
                 time_text(at),

@@ -19,7 +19,6 @@ use super::location::{Location, sync_parent};
 use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
 use crate::member::start_error::StartError;
-use crate::mutation;
 
 /// Size of a write to the disk in bytes.
 const WRITE_BYTES: usize = 256 * 1024;
@@ -59,7 +58,7 @@ impl<W: Write> Write for HashingWriter<W> {
 
 /// Rejects a backup without a key if it would leave this machine.
 pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> Result<(), StartError> {
-    if location.is_in_object_storage() && key.is_none() && !mutation!(UploadUnencrypted) {
+    if location.is_in_object_storage() && key.is_none() {
         let why = "backups in object storage must be encrypted; create a key with `raft-kv backup key`, and \
                    pass it with --key-file";
         return Err(Rejection::invalid(format!("location {location}"), why).into());

@@ -27,7 +27,7 @@ impl Ca {
         let key = &pki::request_public_key(request)?;
         // The response to an earlier request with the same key may have been lost.
         let repeated = record.key == KeyDigest::of(key);
-        if record.key != shown && !repeated && !crate::mutation!(RenewAnyKey) {
+        if record.key != shown && !repeated {
             return bad("this node has a newer certificate; use that one, or get a new one with `raft-kv \
                         cert issue` or a token");
         }

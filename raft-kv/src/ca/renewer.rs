@@ -33,7 +33,6 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::network::addresses::{client_url, hosts_of};
 use crate::member::start_error::StartError;
-use crate::mutation;
 use raft_kv_remote::certificate_response::next_credentials_from;
 use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request};
 use raft_kv_remote::renewal::due;
@@ -435,15 +434,9 @@ impl MemberRenewer {
         let news = self.ca.member.read(|view| {
             let mut news = Vec::new();
             for seen in seen.iter().filter(|seen| is_trusted(&seen.root)) {
-                // Only the newest key counts: after a crash its owner may have lost it and still
-                // use an older one. Several certificates may exist for one key, after a lost
-                // response or concurrent requests, and each of them counts.
-                let newest = |record: &CertifiedNode| {
-                    record.issuer == seen.root
-                        && record.verified != Some(seen.root)
-                        && (record.key == seen.key || mutation!(VerifyByRoot))
-                };
-                news.extend(raft_kv_store::read::node(view, seen.node)?.filter(newest));
+                news.extend(
+                    raft_kv_store::read::node(view, seen.node)?.filter(|record| verifies(seen, record)),
+                );
             }
             Ok(news)
         })?;
@@ -454,13 +447,20 @@ impl MemberRenewer {
     }
 }
 
+/// Whether a certificate shows for the first time that a node uses the one in its record.
+///
+/// Only the newest key counts: after a crash its owner may have lost it and still use an older one. Several
+/// certificates may exist for one key, after a lost response or concurrent requests, and each of them counts.
+fn verifies(seen: &SeenCertificate, record: &CertifiedNode) -> bool {
+    record.issuer == seen.root && record.verified != Some(seen.root) && record.key == seen.key
+}
+
 /// Whether a certificate is valid at this time. One that is not valid yet was issued while a clock
 /// was ahead.
 fn is_valid_now(credentials: &Credentials) -> bool {
     let now = SystemTime::now();
     let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
-    pki::certificate_validity(leaf)
-        .is_ok_and(|(from, until)| (from <= now || mutation!(KeepFutureCertificate)) && now < until)
+    pki::certificate_validity(leaf).is_ok_and(|(from, until)| from <= now && now < until)
 }
 
 /// The replaced roots whose certificates a member accepts until it knows the newest state: it may
@@ -551,4 +551,22 @@ pub(crate) async fn renew_invalid(
     keystore.save(&renewed)?;
     tracing::warn!("renewed this member's certificate, which was not valid at this time");
     Ok(renewed)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_net::pki::Sha256Digest;
+    use raft_kv_types::{KeyDigest, NodeId, Role};
+
+    use super::*;
+
+    #[test]
+    fn an_older_certificate_of_the_same_root_verifies_no_node() {
+        let (node, root) = (NodeId(2), RootDigest([1; 32]));
+        let new = CertifiedNode::new(node, Role::Worker, "worker".to_owned(), root);
+        let record = CertifiedNode { key: KeyDigest::of(b"newest"), verified: None, ..new };
+
+        assert!(verifies(&SeenCertificate { node, root, key: record.key }, &record));
+        assert!(!verifies(&SeenCertificate { node, root, key: KeyDigest::of(b"older") }, &record));
+    }
 }

@@ -138,7 +138,6 @@ impl Ca {
         };
         let why = match proof {
             Some(proof) if key.verify(session, proof) => return Ok(()),
-            _ if crate::mutation!(AdmitWithoutUnlockKey) => return Ok(()),
             Some(_) => "it is not the current one of the cluster",
             None => {
                 "autolock is on, so this token is only valid together with it; give it with --unlock-key-file or \

@@ -245,8 +245,7 @@ impl RemoteWatch {
                 return;
             }
         };
-        let next = if crate::mutation!(RepeatLastEvent) { last } else { last + 1 };
-        self.request.start_revision = self.request.start_revision.max(next);
+        self.request.start_revision = self.request.start_revision.max(last + 1);
     }
 }
 
@@ -270,7 +269,7 @@ fn remove_delivered(batch: WatchBatch, revision: Revision, duplicates: &mut usiz
             })
         }
         // A member that does not have the revision yet must not make it look complete.
-        WatchBatch::Progress(at) if at < revision && !crate::mutation!(EndPartsEarly) => None,
+        WatchBatch::Progress(at) if at < revision => None,
         WatchBatch::Progress(_) | WatchBatch::Compacted(_) => Some(batch),
     }
 }
@@ -341,7 +340,5 @@ mod tests {
         check(2, vec![Changes(vec![change(5, "ab"), change(6, "a")])], &[Changes(vec![change(6, "a")])]);
         check(2, vec![Part(change(5, "ab")), Progress(5)], &[Progress(5)]);
         check(1, vec![Progress(4), Changes(vec![change(5, "ab")])], &[Changes(vec![change(5, "b")])]);
-        let early = || remove_delivered(Progress(4), 5, &mut 1);
-        assert_eq!(crate::mutation::with(Some(crate::mutation::EndPartsEarly), early), Some(Progress(4)));
     }
 }

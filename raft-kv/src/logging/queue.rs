@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::limits::{AUDIT_QUEUE_BYTES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES};
-use crate::mutation;
 
 /// The pause after a failed write.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -75,7 +74,6 @@ impl LineQueue {
     }
 
     pub(super) fn push(&self, class: Class, line: Vec<u8>) {
-        let class = if mutation!(DropAuditLines) { Class::Ordinary } else { class };
         self.state.lock().push(Item::Line(class, line));
         self.added.notify_one();
     }
@@ -236,16 +234,12 @@ mod tests {
 
     #[test]
     fn a_flood_leaves_marked_gaps_and_all_changes() {
-        let after_flood = || {
-            let queue = LineQueue::default();
-            let flood = || (0..6).for_each(|_| queue.push(Class::Ordinary, vec![b' '; LOG_QUEUE_BYTES / 4]));
-            flood();
-            queue.push(Class::Change, "change\n".into());
-            flood();
-            drain(&queue, usize::MAX).split_off(LOG_QUEUE_BYTES)
-        };
-        assert_eq!(after_flood(), "2 lost\nchange\n6 lost\n");
-        assert_eq!(mutation::with(Some(mutation::DropAuditLines), after_flood), "9 lost\n");
+        let queue = LineQueue::default();
+        let flood = || (0..6).for_each(|_| queue.push(Class::Ordinary, vec![b' '; LOG_QUEUE_BYTES / 4]));
+        flood();
+        queue.push(Class::Change, "change\n".into());
+        flood();
+        assert_eq!(drain(&queue, usize::MAX).split_off(LOG_QUEUE_BYTES), "2 lost\nchange\n6 lost\n");
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::{Revision, Term};
 
 use crate::limits::{CLOCK_REVISIONS_PER_SECOND, RECOVERY_REVISIONS, RECOVERY_TERMS};
-use crate::mutation;
 
 /// The beginning of 2026, since 1970.
 const EPOCH: Duration = Duration::from_secs(1_767_225_600);
@@ -33,7 +32,7 @@ pub(crate) fn unused_term(known: Term, now: SystemTime) -> Term {
 fn unused(known: u64, margin: u64, now: SystemTime) -> u64 {
     let since = now.duration_since(SystemTime::UNIX_EPOCH + EPOCH).unwrap_or_default();
     let by_clock = since.as_micros() * u128::from(CLOCK_REVISIONS_PER_SECOND) / 1_000_000;
-    let is_usable = |number: &u64| *number > known && *number < CLOCK_LIMIT && !mutation!(AddFixedMargin);
+    let is_usable = |number: &u64| *number > known && *number < CLOCK_LIMIT;
     u64::try_from(by_clock).ok().filter(is_usable).unwrap_or(known.saturating_add(margin))
 }
 
@@ -55,7 +54,6 @@ mod tests {
         assert_eq!(unused_term(1 << 60, at(0)), (1 << 60) + RECOVERY_TERMS);
         let in_years = |years: i64| unused_revision(7, at(years * 365 * 24 * 3600));
         assert_eq!((in_years(60).to_string().len(), in_years(70)), (14, 7 + RECOVERY_REVISIONS));
-        let is_unused = || unused_revision(7, at(1)) > unused_revision(7, at(0));
-        assert!(is_unused() && !mutation::with(Some(mutation::AddFixedMargin), is_unused));
+        assert!(unused_revision(7, at(1)) > unused_revision(7, at(0)));
     }
 }

@@ -9,7 +9,7 @@ use raft_kv_types::CaRequest;
 
 use super::load::Load;
 use super::support::{
-    block_on, cluster, config, eventually, issued, join, open, retried, shut_down, tuning, wait_for_voters,
+    cluster, config, eventually, issued, join, open, retried, shut_down, tuning, wait_for_voters,
 };
 use crate::backups::{BackupKey, RestorePlan, restore_backup};
 use crate::certificates::{
@@ -77,6 +77,12 @@ async fn through_rotations(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewing_client_survives_root_rotations() {
     through_rotations(&["a", "b", "c"], 3, 60, false).await.unwrap();
+}
+
+/// After a theft, the old certificate is rejected at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_uses_its_renewed_certificate_at_once() {
+    through_rotations(&["a"], 1, 60, true).await.unwrap();
 }
 
 /// Regression test. Processes that shared a certificate replaced the newest one with an old one, or
@@ -223,31 +229,4 @@ async fn a_renewal_can_be_repeated_after_a_lost_response() {
     renew_once(&addresses(&nodes), &files).await.unwrap();
     assert_eq!(read_credentials_in(&files).unwrap().key, key.der());
     assert!(!files.join("next-key.pem").exists());
-}
-
-mod mutations {
-    use super::*;
-    use crate::mutation::{self, Mutation, with};
-
-    fn run<R>(bug: Mutation, test: impl Future<Output = R>) -> R {
-        with(Some(bug), || block_on(test))
-    }
-
-    #[test]
-    fn keeping_the_old_certificate_is_detected() {
-        // Only after a theft, old certificates are rejected at once.
-        let result = run(mutation::KeepOldCredentials, through_rotations(&["a"], 1, 3, true));
-        assert!(result.is_err(), "the test above would not detect it");
-    }
-
-    #[test]
-    fn a_watch_that_repeats_its_last_event_is_detected() {
-        let result = run(mutation::RepeatLastEvent, through_rotations(&["a"], 1, 60, false));
-        assert!(result.is_err(), "the test above would not detect it");
-    }
-
-    #[test]
-    fn renewing_any_certificate_is_detected() {
-        assert!(run(mutation::RenewAnyKey, an_older_certificate_is_renewed()));
-    }
 }

@@ -133,23 +133,16 @@ async fn previous_certificate_gets_nothing_that_lasts() {
 }
 
 /// A member's previous certificate is still accepted, but must not get a token.
-#[test]
-fn mutation_give_to_any_key_is_detected() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let given = || {
-        runtime.block_on(async {
-            let dir = tempfile::tempdir().unwrap();
-            let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-            let client = connect(&node, &renew_member(&node).await).await.unwrap();
-            let client = client.with_timeout(Duration::from_millis(300));
-            let given = client.unlock_key().await.map(drop);
-            end([node]).await;
-            given
-        })
-    };
+#[tokio::test]
+async fn only_the_newest_certificate_gets_the_unlock_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let client = connect(&node, &renew_member(&node).await).await.unwrap();
+    let client = client.with_timeout(Duration::from_millis(300));
+    let given = client.unlock_key().await.map(drop);
+    end([node]).await;
     // The member's newest certificate is new, so a request with another one is asked to retry.
-    assert!(matches!(given(), Err(Error::NotDone(_))));
-    crate::mutation::with(Some(crate::mutation::SkipRequesterKeyCheck), given).unwrap();
+    assert!(matches!(given, Err(Error::NotDone(_))));
 }
 
 /// Renews the certificate of a client.
@@ -237,13 +230,6 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_replace_certificates_that_are_not_valid_yet() {
     assert!(future_certificates_are_replaced(&["manager-alpha", "manager-bravo", "manager-charlie"]).await);
-}
-
-#[test]
-fn keeping_future_certificates_is_detected() {
-    let test = || block_on(future_certificates_are_replaced(&["manager-alpha"]));
-    let replaced = crate::mutation::with(Some(crate::mutation::KeepFutureCertificate), test);
-    assert!(!replaced);
 }
 
 /// The clocks were wrong while it joined. Without data, it can't replace its certificate itself.

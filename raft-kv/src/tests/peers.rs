@@ -10,7 +10,7 @@ use raft_kv_types::{MemberRole, NodeStanding};
 use super::support::{block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters};
 use crate::config::Peers;
 use crate::service::start::create_member::NewMember;
-use crate::{Config, Node, StartError, mutation};
+use crate::{Config, Node, StartError};
 
 fn with_peers(config: Config, members: &[String]) -> Config {
     let peers = Peers { members: members.to_vec(), certificates: None };
@@ -37,27 +37,20 @@ async fn three(dir: &Path) -> Vec<Node> {
     nodes
 }
 
-#[test]
-fn the_first_list_admits_each_member_once() {
-    let is_replaced = || {
-        block_on(async {
-            let dir = tempfile::tempdir().unwrap();
-            let mut nodes = three(dir.path()).await;
-            let lost = nodes.pop().unwrap();
-            let addr = lost.addr().to_owned();
-            let id = lost.id();
-            end([lost]).await;
-            let is_replaced = ask(&nodes[0], "c", &addr).await.is_ok();
-            if !is_replaced {
-                retried(async || nodes[0].client().member_remove(id, true).await).await;
-                let why = ask(&nodes[0], "c", &addr).await.unwrap_err().to_string();
-                assert!(why.contains("does not expect it"), "{why}");
-            }
-            end(nodes).await;
-            is_replaced
-        })
-    };
-    assert!(!is_replaced() && mutation::with(Some(mutation::PeerReplacesVoter), is_replaced));
+#[tokio::test]
+async fn the_first_list_admits_each_member_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = three(dir.path()).await;
+    let lost = nodes.pop().unwrap();
+    let addr = lost.addr().to_owned();
+    let id = lost.id();
+    end([lost]).await;
+    assert!(ask(&nodes[0], "c", &addr).await.is_err());
+
+    retried(async || nodes[0].client().member_remove(id, true).await).await;
+    let why = ask(&nodes[0], "c", &addr).await.unwrap_err().to_string();
+    assert!(why.contains("does not expect it"), "{why}");
+    end(nodes).await;
 }
 
 #[test]
@@ -78,28 +71,20 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
 }
 
 /// The first member of kubeadm lists only itself.
-#[test]
-fn a_member_that_lost_its_disk_serves_no_second_cluster() {
-    let stops = |time_limit| {
-        block_on(async {
-            let dir = tempfile::tempdir().unwrap();
-            let mut nodes = three(dir.path()).await;
-            let lost = nodes.remove(0);
-            let empty =
-                with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
-            end([lost]).await;
-            let second = retried(async || Node::start(empty.clone()).await).await;
-            let stops = tokio::time::timeout(time_limit, second.stopped()).await.is_ok();
-            drop(second);
-            let is_refused =
-                async || Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster");
-            until("it stays stopped", async || !stops || is_refused().await).await;
-            end(nodes).await;
-            stops
-        })
-    };
-    assert!(stops(Duration::from_secs(60)));
-    assert!(!mutation::with(Some(mutation::IgnoreCallers), || stops(crate::limits::LISTEN_BEFORE_CREATE)));
+#[tokio::test]
+async fn a_member_that_lost_its_disk_serves_no_second_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = three(dir.path()).await;
+    let lost = nodes.remove(0);
+    let empty = with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
+    end([lost]).await;
+    let second = retried(async || Node::start(empty.clone()).await).await;
+    tokio::time::timeout(Duration::from_secs(60), second.stopped()).await.expect("it stops");
+    drop(second);
+    let is_refused =
+        async || Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster");
+    until("it stays stopped", is_refused).await;
+    end(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -45,7 +45,7 @@ pub async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
     eventually(what, async || check().await.then_some(())).await;
 }
 
-/// Runs a test on this thread alone, so that a mutation affects all of its tasks.
+/// Runs a test on this thread alone.
 pub fn block_on<T>(test: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test)
 }

@@ -9,7 +9,6 @@ use crate::auth::hash_password;
 use crate::certificates::{
     ClusterToken, UnlockKey, enroll_unlocked, read_credentials_in, renew_once, write_credentials,
 };
-use crate::mutation::{self, with};
 use crate::orchestration::{KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page, SystemClock};
 use crate::{Client, Node, enroll};
 
@@ -39,7 +38,6 @@ async fn the_token_alone_enrolls() -> bool {
 #[test]
 fn with_autolock_a_token_for_members_needs_the_unlock_key() {
     assert!(!block_on(the_token_alone_enrolls()));
-    assert!(with(Some(mutation::AdmitWithoutUnlockKey), || block_on(the_token_alone_enrolls())));
 }
 
 /// The services for gRPC and JSON use a member in this way.
@@ -125,6 +123,4 @@ async fn a_secret_is_readable() -> bool {
 #[test]
 fn only_managers_read_a_secret() {
     assert!(!block_on(a_secret_is_readable()));
-    let plain = raft_kv_orchestration::mutation::StorePlainSecret;
-    assert!(with(Some(plain), || block_on(a_secret_is_readable())));
 }

@@ -5,6 +5,7 @@ mod imports;
 mod links;
 mod mutations;
 mod paths;
+mod properties;
 mod rules;
 mod source;
 mod tasks;
@@ -36,6 +37,8 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     }
     findings.extend(imports::check(&sources));
     findings.extend(mutations::undetected(&sources));
+    let page = crate::files::read(&workspace.root.join(properties::PAGE))?;
+    findings.extend(properties::missing_tests(&page, &sources));
     let worker = ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
     if output(workspace.cargo().args(worker))?.contains("rocksdb") {
         findings.push(Finding::new(

@@ -120,11 +120,7 @@ pub fn update_credentials(
     let _lock = lock_credentials(dir)?;
     let node = |credentials: &Credentials| credentials.identity().ok().map(|identity| identity.node);
     match read_credentials_in(dir) {
-        Ok(there)
-            if there.key != old.key
-                && there.key != new.key
-                && !crate::mutation!(OverwriteNewerCertificate) =>
-        {
+        Ok(there) if there.key != old.key && there.key != new.key => {
             Ok(if node(&there) == node(&new) { there } else { new })
         }
         // Another process that shares the files has already written the same credentials.
@@ -184,7 +180,7 @@ fn replacement_steps(dir: &Path, credentials: &Credentials) -> Result<Vec<LinkSt
         // a link without changing what readers see.
         let plain: Vec<_> = CERT_FILES.iter().map(|name| fs::read(dir.join(name))).collect();
         let plain: Result<Vec<_>, io::Error> = plain.into_iter().collect();
-        if let Some(plain) = plain.ok().filter(|_| !crate::mutation!(ReplaceInPlace)) {
+        if let Ok(plain) = plain {
             let old = new_set(dir)?;
             for (name, content) in CERT_FILES.iter().zip(plain) {
                 write_private(&dir.join(&old).join(name), &content)?;
@@ -272,7 +268,6 @@ mod tests {
     use raft_kv_types::{ClusterId, NodeId, Role};
 
     use super::*;
-    use crate::mutation;
     use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
 
     /// Returns a different certificate of the same node on each call.
@@ -324,14 +319,6 @@ mod tests {
     }
 
     #[test]
-    fn replacing_files_one_by_one_is_detected() {
-        let noticed = mutation::with(Some(mutation::ReplaceInPlace), || {
-            check_every_crash_leaves_a_consistent_set(plain)
-        });
-        assert!(noticed.is_err());
-    }
-
-    #[test]
     fn a_crash_between_files_written_one_by_one_leaves_a_certificate_with_its_key() {
         let (old, new) = (credentials(), credentials());
         for done in 0..=4 {
@@ -368,7 +355,6 @@ mod tests {
         let other_roots = |old: &Credentials| Credentials { roots: credentials().roots, ..old.clone() };
         for new in [|_: &Credentials| credentials(), other_roots] {
             assert!(stays(new));
-            assert!(!mutation::with(Some(mutation::OverwriteNewerCertificate), || stays(new)));
         }
     }
 

@@ -250,7 +250,7 @@ impl Endpoint {
             let connection = dial.to(self.quinn(), found[at]).await?;
             // Don't send anything to a removed member, whichever address it has.
             let removed = connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
-            if removed && !crate::mutation!(ContactRemovedMember) {
+            if removed {
                 return Err(unreachable("the member at this address was removed from the cluster"));
             }
             Ok(connection)

@@ -147,7 +147,7 @@ impl EtcdClientTls {
     /// The verifier of the client CA for a certificate that does not look like one of a node.
     pub(crate) fn verifier_for(&self, leaf: &CertificateDer<'_>) -> Option<&Arc<dyn ClientCertVerifier>> {
         let clients = self.clients.as_ref()?;
-        let is_node = Identity::from_cert(leaf).is_ok() && !crate::mutation!(TrustClientCaForNodes);
+        let is_node = Identity::from_cert(leaf).is_ok();
         (!is_node).then_some(clients)
     }
 

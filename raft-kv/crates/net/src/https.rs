@@ -298,9 +298,6 @@ fn check(
     verified.map_err(|error| failed(&error, &certificate_error(&error)))?;
     let identity = Identity::from_cert(leaf)
         .map_err(|rejection| HandshakeError::of("certificate", rejection.to_string()))?;
-    if crate::mutation!(SkipClientCertificateCheck) {
-        return Ok(());
-    }
     let is_predecessor = |cluster| live.is_predecessor(cluster);
     admit(&identity, ConnectionPurpose::Client, trust.identity.cluster, is_predecessor).map_err(
         |rejection| {

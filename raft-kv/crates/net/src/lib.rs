@@ -14,7 +14,7 @@
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
 //! | `fair_share`, `failure_limiter` | shares of resources, and limits on failed attempts |
 //! | `task_panics` | the report of a task that has panicked |
-//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//! | [`limits`] | this crate's limits |
 //!
 //! # Invariants
 //! - Listening and connecting always use TLS.
@@ -42,7 +42,6 @@ mod handshakes;
 mod https;
 pub mod limits;
 mod live_trust;
-pub mod mutation;
 mod outbox;
 mod peer_addresses;
 mod peer_proof;
@@ -79,7 +78,6 @@ pub use peer_proof::{KeyPairFiles, PeerCertificates, PeerProver};
 pub use peer_traffic::PeerTraffic;
 pub use peers::{FramePriority, PeerEvent, PeerNet};
 pub use process_probe::process_has_exited;
-pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use request::{ClientConn, JoinConn, RequestStream};
 pub use task_panics::log_panic;
 pub use tls::VerifiedPeer;

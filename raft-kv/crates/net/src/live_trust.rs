@@ -229,11 +229,7 @@ impl LiveTrust {
     pub fn standing(&self, identity: &Identity) -> NodeStanding {
         match (self.standing.load())(identity) {
             NodeStanding::Unknown if identity.role.is_member() && self.is_vouched(identity.node) => {
-                if crate::mutation!(IgnoreMemberLookup) {
-                    NodeStanding::Unknown
-                } else {
-                    NodeStanding::Known(identity.role)
-                }
+                NodeStanding::Known(identity.role)
             }
             standing => standing,
         }
@@ -297,11 +293,9 @@ impl LiveTrust {
     pub(crate) fn admitted(&self, identity: &Identity) -> Result<Option<()>, Rejection> {
         let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() });
         match self.standing(identity) {
-            NodeStanding::Removed if crate::mutation!(AdmitRemoved) => Ok(Some(())),
             NodeStanding::Removed => Err(Rejection::NodeRemoved),
             NodeStanding::Known(role) if role.covers(identity.role) => Ok(Some(())),
             NodeStanding::Known(_) => bad("this node was not given that role; request a new certificate"),
-            NodeStanding::Unknown if crate::mutation!(AdmitUnknown) => Ok(Some(())),
             NodeStanding::Unknown => Ok(None),
         }
     }
@@ -328,7 +322,7 @@ impl LiveTrust {
                 || certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
         };
         let known = record.as_ref().map_or(vouched.is_none(), accepts);
-        if known || crate::mutation!(AdmitAnyKey) {
+        if known {
             return Ok(Some(()));
         }
         if record.is_some_and(|record| record.previous_key == Some(*key)) {

@@ -118,7 +118,7 @@ impl PeerProver {
         let proof = proof.filter(|proof| proof.digest == digest(&SHA256, message).as_ref());
         let proof =
             proof.ok_or("only one of the two members has a token; give it to all of them, or to none")?;
-        let Some(keys) = self.0.as_ref().filter(|_| !crate::mutation!(SkipPeerCertificate)) else {
+        let Some(keys) = self.0.as_ref() else {
             return Ok(());
         };
         let owner = if host.is_some() { "its" } else { "the new member's" };
@@ -215,9 +215,7 @@ impl Prover for PeerProver {
     }
 
     fn verify_source(&self, from: IpAddr, proof: &Bytes) -> Result<(), String> {
-        if self.0.as_ref().is_none_or(|keys| keys.settings.allows_any_source)
-            || crate::mutation!(AdmitPeerFromAnywhere)
-        {
+        if self.0.as_ref().is_none_or(|keys| keys.settings.allows_any_source) {
             return Ok(());
         }
         let from = from.to_canonical();
@@ -293,11 +291,7 @@ mod tests {
     fn only_allowed_certificates_of_the_ca_are_accepted() {
         let own = peer(|it| it.allowed_hosts.push("peer".into()));
         assert!(accepts(&own, &own) && !accepts(&own, &PeerProver(None)));
-        let accepts_stranger = || accepts(&own, &peer(|_| ()));
-        assert!(
-            !accepts_stranger()
-                && crate::mutation::with(Some(crate::mutation::SkipPeerCertificate), accepts_stranger)
-        );
+        assert!(!accepts(&own, &peer(|_| ())));
         for strict in [
             peer(|it| it.allowed_names.push("other".into())),
             peer(|it| it.allowed_hosts.push("other".into())),
@@ -328,10 +322,6 @@ mod tests {
             assert!(accepts(hosts, false), "{hosts:?}");
         }
         assert!(accepts(&["192.0.2.1"], true));
-        let from_elsewhere = || accepts(&["192.0.2.1"], false);
-        assert!(
-            !from_elsewhere()
-                && crate::mutation::with(Some(crate::mutation::AdmitPeerFromAnywhere), from_elsewhere)
-        );
+        assert!(!accepts(&["192.0.2.1"], false));
     }
 }

@@ -530,9 +530,7 @@ impl LatestConnections {
         let sequence = latest.sequence;
         let before = std::mem::replace(&mut latest.connection, Arc::downgrade(connection));
         drop(newest);
-        if let Some(before) = before.upgrade()
-            && !crate::mutation!(DeliverStaleFrames)
-        {
+        if let Some(before) = before.upgrade() {
             before.quic.close(0u32.into(), b"replaced by a newer connection");
         }
         sequence
@@ -588,16 +586,9 @@ impl PeerReceiver {
         let mut newest = self.latest.newest.lock();
         match newest.get_mut(&self.from) {
             Some(latest) if latest.sequence == self.sequence => latest.received += frame.len() as u64,
-            _ if crate::mutation!(DeliverStaleFrames) => {}
             _ => return false,
         }
-        let mut from = self.from;
-        if crate::mutation!(TrustFrameSender)
-            && let Some(claim) = frame.first_chunk::<8>()
-        {
-            from = NodeId(u64::from_le_bytes(*claim));
-        }
-        permit.send(PeerEvent::Frame { from, role: self.role, frame });
+        permit.send(PeerEvent::Frame { from: self.from, role: self.role, frame });
         true
     }
 }

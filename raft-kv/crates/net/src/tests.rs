@@ -74,7 +74,7 @@ fn addr(endpoint: &Endpoint) -> String {
     endpoint.local_addr().to_string()
 }
 
-/// Runs `test` on a single thread, so that an active mutation affects all of it, and with a
+/// Runs `test` on a single thread, and with a
 /// timeout.
 fn run<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

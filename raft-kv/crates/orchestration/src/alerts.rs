@@ -14,7 +14,7 @@ use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnO
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
-use crate::{Fence, fence, layout, mutation};
+use crate::{Fence, fence, layout};
 
 /// Maximum number of attempts if other writers interfere.
 const MAX_ATTEMPTS: usize = 8;
@@ -111,7 +111,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         }
         for alert in open {
             let active = wanted.contains_key(&(alert.kind, alert.subject.clone()));
-            if !active && !mutation!(AlertNeverEnds) {
+            if !active {
                 self.end(alert.kind, &alert.subject).await?;
             }
         }
@@ -199,7 +199,6 @@ fn bounded(field: &str, given: &str, max: usize) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::tests::run;
     use crate::session::tests::test_store::{TestClock, TestStore};
 
     fn ring() -> (TestStore, Alerts<TestStore, TestClock>) {
@@ -245,12 +244,6 @@ mod tests {
         assert_eq!(settled(&[&["a", "b"], &["a", "b"], &["b", "c"]]).await, once(&["b", "c"]));
         assert_eq!(settled(&[&["a"], &[], &["a"]]).await, once(&["a"]));
         assert_eq!(settled(&[&["a"], &[]]).await, once(&[]));
-    }
-
-    #[test]
-    fn an_alert_that_is_never_resolved_is_detected() {
-        let open = mutation::with(Some(mutation::AlertNeverEnds), || run(settled(&[&["a"], &[]])));
-        assert_eq!(open.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -92,8 +92,7 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
     /// As for [`changed`](Self::changed).
     pub async fn catch_up(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
         let written = self.orchestrator.commits.last_revision();
-        while self.watch.is_none() || self.state.revision() < written && !crate::mutation!(DecideOnStaleCache)
-        {
+        while self.watch.is_none() || self.state.revision() < written {
             self.step().await?;
         }
         for _ in 0..MAX_WAITING_BATCHES {

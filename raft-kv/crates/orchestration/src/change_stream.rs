@@ -58,7 +58,6 @@ impl FollowTarget {
         match self {
             Self::Objects(kind) => layout::objects(kind),
             Self::Workers => layout::nodes(),
-            Self::Tasks if crate::mutation!(WatchOmitsStatus) => layout::tasks(),
             // The two prefixes are adjacent.
             Self::Tasks => {
                 let statuses = layout::statuses();

@@ -102,10 +102,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 
     /// Returns the response to a request that may have been executed. An error of a repeat says nothing about
     /// the first attempt, because it can occur before the key is looked up.
-    async fn repeat(&self, mut key: IdempotencyKey, request: Txn) -> Option<(Header, TxnResponse)> {
-        if mutation!(RepeatWithNewKey) {
-            key.client = self.clock.random();
-        }
+    async fn repeat(&self, key: IdempotencyKey, request: Txn) -> Option<(Header, TxnResponse)> {
         let deadline = self.clock.now() + UNKNOWN_OUTCOME_TIMEOUT;
         loop {
             match self.store.txn_once(key, request.clone()).await {

@@ -15,7 +15,7 @@ use crate::limits::{MAX_INDEXES, MAX_ORCHESTRATION_ATTEMPTS};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
 use crate::txn_builder::TxnBuilder;
-use crate::{ObjectBy, Orchestrator, Page, layout, mutation, object_records, page};
+use crate::{ObjectBy, Orchestrator, Page, layout, object_records, page};
 
 /// One transaction ends with this many objects, or with the one that reaches this many entries.
 const STEP_OBJECTS: usize = 64;
@@ -166,7 +166,7 @@ async fn plan_step<S: KeyValueStore>(
             entries += 1;
             if !needed.contains(&entry) {
                 txn.remove(entry);
-            } else if index.state == IndexState::Building && !mutation!(IndexOnlyNewObjects) {
+            } else if index.state == IndexState::Building {
                 txn.put(entry, Bytes::new());
             }
         }

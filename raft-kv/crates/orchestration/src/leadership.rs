@@ -13,8 +13,8 @@ use futures_util::FutureExt;
 use raft_kv_types::{Leadership, Term};
 use tokio::sync::watch;
 
+use crate::Fence;
 use crate::store::{Clock, KeyValueStore};
-use crate::{Fence, mutation};
 
 /// Delay between attempts to acquire the fence, and before the loops are restarted in the same
 /// term.
@@ -57,10 +57,7 @@ pub async fn run_while_leader<S, C, F, Fut>(
             Err(_) => return,
         };
         let over = async {
-            let ended = |now: &Leadership| {
-                let led = now.ready || mutation!(LeaderTaskOutlivesTerm);
-                !led || now.term != term && now.ready
-            };
+            let ended = |now: &Leadership| !now.ready || now.term != term;
             leadership.wait_for(ended).await.is_err()
         };
         let stopped = tokio::select! {
@@ -199,13 +196,6 @@ mod tests {
         let words =
             [says(1, false), says(2, true), says(3, false), says(4, true), says(5, true), says(5, false)];
         assert_eq!(run(running_after(&words)), [0, 1, 0, 1, 1, 0]);
-    }
-
-    #[test]
-    fn control_loops_that_outlive_their_term_are_detected() {
-        let words = [says(2, true), says(3, false)];
-        let bug = Some(mutation::LeaderTaskOutlivesTerm);
-        assert_eq!(mutation::with(bug, || run(running_after(&words))), [1, 1]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -116,11 +116,11 @@ async fn write<S: KeyValueStore>(
     check_entries(indexes, object, &specs[1])?;
     check_refs(txn, indexes, object, &specs).await?;
     for index in indexes {
-        if index.is_unique && !crate::mutation!(SkipUniqueCheck) {
+        if index.is_unique {
             check_unique(txn, index, object, &specs).await?;
         }
     }
-    let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {
+    let spec = match object.key.is_secret() {
         true if object.spec.is_empty() => before,
         true => txn.store().seal_secret(&object.key.id, object.spec.clone()).await?,
         false => object.spec.clone(),
@@ -204,10 +204,8 @@ pub async fn update<S: KeyValueStore>(
         reserve_name(txn, &object).await?;
         txn.remove(layout::object_name(&before.key.kind, &before.name));
     }
-    if !crate::mutation!(KeepStaleIndex) {
-        for key in index_keys(indexes, &before) {
-            txn.remove(key);
-        }
+    for key in index_keys(indexes, &before) {
+        txn.remove(key);
     }
     write(txn, indexes, &object, before.spec).await?;
     Ok(object)

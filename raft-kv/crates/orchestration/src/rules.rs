@@ -88,7 +88,7 @@ pub fn object_status(status: &[u8]) -> Result<(), Rejection> {
 
 /// Checks that the given version is the stored one.
 pub fn version(what: impl Fn() -> String, given: Revision, stored: Revision) -> Result<(), Rejection> {
-    if given == stored || mutation!(IgnoreVersion) {
+    if given == stored {
         return Ok(());
     }
     Err(Rejection::VersionConflict { what: what(), given, stored })
@@ -186,11 +186,11 @@ pub fn assigned(task: &Task, node: NodeId) -> Result<bool, Rejection> {
     match task.node {
         _ if node == NodeId(0) => Err(Rejection::invalid("node", "it must not be 0")),
         Some(has) if has == node => Ok(task.status.state < TaskState::Assigned),
-        Some(has) if !mutation!(ReassignTask) => {
+        Some(has) => {
             Err(task_rule(&task.id, format!("it is on node {has} and can't move; create another task")))
         }
-        _ if task.status.state.is_final() => Err(task_rule(&task.id, "it has ended; create another task")),
-        _ => Ok(true),
+        None if task.status.state.is_final() => Err(task_rule(&task.id, "it has ended; create another task")),
+        None => Ok(true),
     }
 }
 

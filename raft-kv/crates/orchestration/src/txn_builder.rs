@@ -13,11 +13,11 @@ use raft_kv_types::{
     Txn, TxnOp, TxnOpResponse,
 };
 
+use crate::layout;
 use crate::limits::{
     MAX_BATCH_COMPARES, MAX_BATCH_WRITES, MAX_ORCHESTRATION_READ_KEYS, MAX_TXN_OPS, ORCHESTRATION_NESTED_OPS,
 };
 use crate::store::KeyValueStore;
-use crate::{layout, mutation};
 
 /// Collects the reads, writes and conditions of one transaction.
 pub struct TxnBuilder<'a, S> {
@@ -209,7 +209,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
             op: CompareOp::Less,
             target: CompareTarget::Mod(next),
         });
-        let own = unchanged_keys.chain(unchanged_ranges).filter(|_| !mutation!(SkipConflictCheck));
+        let own = unchanged_keys.chain(unchanged_ranges);
         let compares: Vec<Compare> = own.chain(further).collect();
         bound("conditions", compares.len(), MAX_BATCH_COMPARES)?;
         bound("keys", self.writes.len(), MAX_BATCH_WRITES)?;

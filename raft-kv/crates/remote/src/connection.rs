@@ -201,9 +201,6 @@ impl RemoteConnection {
     /// Switches to `credentials`. Waits for a short time for requests in progress. New requests
     /// wait as well, and use the new connection.
     pub async fn switch_credentials(&self, credentials: Credentials) {
-        if crate::mutation!(KeepOldCredentials) {
-            return;
-        }
         let same_leaf = self.credentials.lock().chain == credentials.chain;
         if same_leaf {
             *self.credentials.lock() = credentials;

@@ -155,10 +155,4 @@ mod tests {
         let deceived = ask(true).unwrap_err().to_string();
         assert!(deceived.contains("not trusted"), "{deceived}");
     }
-
-    #[test]
-    fn trusting_a_man_in_the_middle_is_detected() {
-        let bug = Some(crate::mutation::TrustUnprovenServer);
-        crate::mutation::with(bug, || ask(true)).unwrap();
-    }
 }

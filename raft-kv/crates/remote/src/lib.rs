@@ -24,10 +24,7 @@ pub mod enroll;
 pub mod fake_server;
 pub mod find_cluster;
 pub mod managers;
-pub mod mutation;
 pub mod outgoing;
 mod readmission;
 pub mod renewal;
 pub mod renewal_status;
-
-pub(crate) use raft_kv_types::is_mutated as mutation;

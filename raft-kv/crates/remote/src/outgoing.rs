@@ -39,7 +39,6 @@ pub async fn send_with_proof<C: Call>(
 /// Decodes a response of a member. One that can't be decoded is never taken for a rejection, unless it says so.
 pub fn decode_response(bytes: Bytes) -> ServiceResult {
     ServiceResult::from_bytes(bytes.clone()).unwrap_or_else(|_| match &bytes[..] {
-        _ if crate::mutation!(UnreadableAsRejected) => Err(unexpected(&bytes)),
         [0, error @ ..] => Err(Error::of_newer_build(error)),
         _ => Err(Error::Unknown(Unknown::UnreadableResponse)),
     })
@@ -65,7 +64,6 @@ mod tests {
     use raft_kv_types::error::NotDone;
 
     use super::*;
-    use crate::mutation::{UnreadableAsRejected, with};
 
     const UNREADABLE: Error = Error::Unknown(Unknown::UnreadableResponse);
 
@@ -87,7 +85,6 @@ mod tests {
     fn a_write_with_an_unreadable_response_may_have_been_executed() {
         let done = Ok((Header::default(), Response::Done));
         assert_eq!(with_new_tag(done.clone()), UNREADABLE);
-        assert_ne!(with(Some(UnreadableAsRejected), || with_new_tag(done.clone())), UNREADABLE);
         assert_eq!(content_of::<PutResponse>(done), Err(UNREADABLE));
         assert_eq!(decode_response(Bytes::new()), Err(UNREADABLE));
     }

@@ -12,7 +12,7 @@ use crate::reads::{IndexWaiter, LeaseCaller};
 use crate::replica::{PendingTransfer, Replica, ReplicaOutput};
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
-use crate::{limits, mutation, request};
+use crate::{limits, request};
 
 impl<L: LogView> Replica<L> {
     pub(crate) fn admit_request(
@@ -84,9 +84,6 @@ impl<L: LogView> Replica<L> {
                 let seq = self.lease_calls.send(now, call);
                 let request = RequestId { member: self.me, boot: self.boot, seq };
                 out.frames.push((leader, PeerFrame::LeaseCall { request, id, renew }));
-            }
-            Some(_) if mutation!(SkipRenewalConfirmation) => {
-                self.deferred_renewals.push(IndexWaiter::Lease { to: LeaseCaller::Local(ticket), id, renew });
             }
             _ => self.reads.add(IndexWaiter::Lease { to: LeaseCaller::Local(ticket), id, renew }),
         }

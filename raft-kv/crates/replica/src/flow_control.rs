@@ -13,7 +13,6 @@ use std::time::Duration;
 use raft_kv_types::{Index, NodeId};
 
 use crate::health::Health;
-use crate::mutation;
 
 /// A follower lags if its entries wait this much longer than those of the leader.
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(200);
@@ -69,8 +68,7 @@ impl FlowControl {
             follower.advanced_at = now;
         }
         let stands_still = now >= follower.advanced_at + SPAN;
-        let hangs =
-            if mutation!(TakeSlowForHung) { stands_still } else { health.apply_pause > MAX_APPLY_PAUSE };
+        let hangs = health.apply_pause > MAX_APPLY_PAUSE;
         follower.works_until = if hangs { now } else { now + SPAN };
         if health.apply_delay > own_delay + MAX_EXTRA_DELAY {
             follower.lags_until = now + LAG_MEMORY;
@@ -95,6 +93,6 @@ impl FlowControl {
     pub(crate) fn limit(&self, now: Duration, successors: impl Iterator<Item = NodeId>) -> Index {
         let working = successors.filter_map(|id| self.0.get(&id)).filter(|it| now < it.works_until);
         let limits = working.map(|it| if now < it.lags_until { it.allowed } else { Index::MAX });
-        limits.max().filter(|_| !mutation!(SkipFlowControl)).unwrap_or(Index::MAX)
+        limits.max().unwrap_or(Index::MAX)
     }
 }

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use raft_kv_types::{Index, NodeId, RequestId, Term};
 
-use crate::mutation;
-
 /// The requests to close: the term, the sender's run, and the highest request number.
 pub(crate) type CloseRange = (Term, u64, u64);
 
@@ -37,6 +35,6 @@ impl ForwardRetry {
     /// Whether the request arrived after its sender had given it up.
     pub fn is_closed(&self, request: &RequestId) -> bool {
         let closed = self.closed.get(&(request.member, request.boot));
-        closed.is_some_and(|up_to| request.seq <= *up_to) && !mutation!(ProposeCancelledRequest)
+        closed.is_some_and(|up_to| request.seq <= *up_to)
     }
 }

@@ -45,7 +45,7 @@ impl<L: LogView> Replica<L> {
     /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all writes.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
         let is_fit = |health: Health| !health.is_disk_low && health.apply_delay < self.election_timeout;
-        self.health_of(now, id).is_some_and(is_fit) || mutation!(PromoteUnfitMember)
+        self.health_of(now, id).is_some_and(is_fit)
     }
 
     /// Of the voters with data whose health is `accepted`, the one that has the most of the log.
@@ -127,9 +127,7 @@ impl<L: LogView> Replica<L> {
     /// Uses the times that have arrived, as soon as it can.
     pub(crate) fn adopt_lease_times(&mut self) {
         let previous = self.leadership.term.saturating_sub(1);
-        self.lease_handover
-            .received
-            .retain(|times| times.term == previous || mutation!(AdoptStaleLeaseTimes));
+        self.lease_handover.received.retain(|times| times.term == previous);
         if !self.has_applied_own_term() {
             return;
         }

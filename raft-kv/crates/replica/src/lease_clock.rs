@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_kv_types::Index;
 
-use crate::{limits, mutation};
+use crate::limits;
 
 /// The most that the clock advances at once. A leader that runs sends heartbeats more often, so after a longer
 /// pause, renewals may wait in its inbox.
@@ -40,9 +40,7 @@ impl LeaseClock {
     pub(crate) fn advance(&mut self, now: Duration, serves: bool) {
         let passed = now.saturating_sub(self.stepped_at);
         self.stepped_at = now;
-        if mutation!(ExpireLeasesWhileStalled) {
-            self.now += passed;
-        } else if serves {
+        if serves {
             self.now += passed.min(MAX_STEP);
         }
     }

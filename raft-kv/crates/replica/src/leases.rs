@@ -158,8 +158,7 @@ impl LeaseTimers {
         let is_unchanged =
             self.granted.get(&id).is_some_and(|grant| grant.index <= known && !grant.is_renewed);
         let current = self.deadlines.as_ref().and_then(|deadlines| deadlines.due.get(&id));
-        if (is_unchanged || mutation!(AdoptStaleLeaseTimes)) && current.is_some_and(|current| due < *current)
-        {
+        if is_unchanged && current.is_some_and(|current| due < *current) {
             self.set(id, due);
         }
     }
@@ -186,7 +185,7 @@ impl LeaseTimers {
     /// Whether a lease exists, and this leader has proposed nothing that ends it.
     pub fn stays(&self, id: LeaseId) -> bool {
         self.deadlines.as_ref().is_some_and(|deadlines| {
-            let is_revoked = deadlines.revoking.contains_key(&id) && !mutation!(RenewRevokedLease);
+            let is_revoked = deadlines.revoking.contains_key(&id);
             deadlines.due.contains_key(&id) && !is_revoked
         })
     }

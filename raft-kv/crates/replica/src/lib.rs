@@ -45,7 +45,6 @@ pub mod leases;
 pub mod limits;
 mod log_retention;
 pub mod membership;
-mod mutants;
 pub mod mutation;
 mod outgoing_snapshots;
 mod peers;

@@ -12,7 +12,6 @@ use raft_kv_types::{Index, SnapshotMeta};
 
 use crate::flush_schedule::{Flush, LogRetention};
 use crate::limits::MIN_KEPT_LOG_BYTES;
-use crate::mutation;
 use crate::replica::{Replica, ReplicaOutput};
 
 /// The log keeps entries for a follower that was heard from within this time.
@@ -40,7 +39,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let is_rewritten = self.flushes.finish(now) == Some(Flush::Rewrite);
-        self.flushes.flushed = if mutation!(TruncateUnflushed) { self.applied.clone() } else { meta.clone() };
+        self.flushes.flushed = meta.clone();
         self.truncate_log(now, is_rewritten, out)
     }
 
@@ -85,9 +84,8 @@ impl<L: LogView> Replica<L> {
     fn last_unneeded(&self, now: Duration, flushed: Index) -> Index {
         let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
             self.flushes.retention;
-        let is_disk_low = self.health.is_disk_low && !mutation!(KeepLogOnFullDisk);
         // Entries are not kept for members that might return if their key is retired, or the disk is nearly full.
-        let keeps_little = self.must_erase() || is_disk_low;
+        let keeps_little = self.must_erase() || self.health.is_disk_low;
         let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
         // A member that has missed more than the quota is served as well by a snapshot. Followers that respond
@@ -103,8 +101,11 @@ impl<L: LogView> Replica<L> {
             unneeded = unneeded.min(checkpoint);
         }
         // The limits apply to everyone.
-        let max_bytes =
-            if is_disk_low { MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes) } else { keep_at_most_bytes };
+        let max_bytes = if self.health.is_disk_low {
+            MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes)
+        } else {
+            keep_at_most_bytes
+        };
         unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes))
     }
 }

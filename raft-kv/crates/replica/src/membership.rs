@@ -79,9 +79,6 @@ fn check_removal(id: NodeId, members: &[Member], status: &RaftStatus, me: NodeId
     let others: Vec<NodeId> = voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
     let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
     if !members.iter().any(has_data) {
-        if mutation!(LeaveWitnessAlone) {
-            return Ok(());
-        }
         let why = "it is the last voter with data; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }

@@ -12,7 +12,7 @@ use raft_kv_types::{ConfChange, ConfProposal, NodeId, RequestId, Txn, TxnOp};
 use crate::pending_requests::Attempt;
 use crate::replica::{Replica, ReplicaOutput};
 use crate::wire::PeerFrame;
-use crate::{limits, membership, mutation};
+use crate::{limits, membership};
 
 impl<L: LogView> Replica<L> {
     /// Batches pending requests into entries, or forwards them to the leader. They stay in the
@@ -46,7 +46,7 @@ impl<L: LogView> Replica<L> {
         let term = self.leadership.term;
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
         // Expiries wait like writes. In entries of their own, they could take all room from the clients.
-        if room > 0 || mutation!(ExpireWithoutRoom) {
+        if room > 0 {
             let ids = self.leases.expire(self.lease_clock.now());
             if !ids.is_empty() {
                 batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
@@ -60,7 +60,7 @@ impl<L: LogView> Replica<L> {
             batcher.push(proposal, 0);
         }
         let forwarded = !self.forwarded.is_empty() && room > 0;
-        let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
+        let is_cut_off = self.core.is_cut_off();
         let mut confs = Vec::new();
         let mut revoked = Vec::new();
         loop {
@@ -68,9 +68,6 @@ impl<L: LogView> Replica<L> {
             let next = if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
             match next {
                 Some((Attempt::Proposal(proposal), size)) => {
-                    if mutation!(RespondBeforeQuorum) {
-                        self.answer_before_quorum(&proposal, out);
-                    }
                     if let Command::LeaseRevoke { id } = proposal.command {
                         revoked.push(id);
                     }
@@ -108,7 +105,7 @@ impl<L: LogView> Replica<L> {
         };
         let deadline =
             *self.commit_announcer.deadline.get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
-        let awaited = self.commit_announcer.forwarded > announced && !mutation!(DelayCommitNotification);
+        let awaited = self.commit_announcer.forwarded > announced;
         if awaited || now >= deadline {
             self.commit_announcer.deadline = None;
             return self.step(now, RaftInput::AnnounceCommit, out);

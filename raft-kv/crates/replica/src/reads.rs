@@ -108,9 +108,7 @@ impl ReadIndexQueue {
         if self.round.is_some() || self.waiting.is_empty() {
             return None;
         }
-        if !(mutation!(ReuseReadContext) && self.counter > 0) {
-            self.counter += 1;
-        }
+        self.counter += 1;
         let context = ReadContext { node: self.me, boot: self.boot, counter: self.counter };
         let readers = std::mem::take(&mut self.waiting);
         self.round = Some(ReadIndexRound { context, leader, started: now, readers });

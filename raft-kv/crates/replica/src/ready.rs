@@ -62,9 +62,7 @@ impl<L: LogView> Replica<L> {
         }
         if let Some(meta) = output.install {
             out.apply.push(ApplyWork::Install(meta));
-            if !mutation!(TruncateBeforeInstall) {
-                self.held_writes.push_back(Vec::new());
-            }
+            self.held_writes.push_back(Vec::new());
         }
         match self.held_writes.back_mut() {
             Some(held_writes) => held_writes.extend(output.writes),
@@ -118,9 +116,6 @@ impl<L: LogView> Replica<L> {
         } else if !self.leads() && led {
             self.send_lease_times(term_before, out);
             self.leases.stop_leading();
-        }
-        if mutation!(RetryTooEarly) && moved {
-            self.pending.term_applied(self.leadership.term);
         }
         if self.leadership.leader.is_some() && moved {
             self.pending.wake();
@@ -262,10 +257,7 @@ impl<L: LogView> Replica<L> {
                 out.answers.push((ticket, Err(Error::Unknown(Unknown::SkippedBySnapshot))));
             }
             let held_writes = self.held_writes.pop_front();
-            assert!(
-                held_writes.is_some() || mutation!(TruncateBeforeInstall),
-                "writes are held back during each installation"
-            );
+            assert!(held_writes.is_some(), "writes are held back during each installation");
             out.writes.extend(held_writes.unwrap_or_default());
         }
         if newer_term {
@@ -340,10 +332,6 @@ impl<L: LogView> Replica<L> {
         } else if self.leadership.ready
             && let Some(context) = self.reads.start(leader, now)
         {
-            if mutation!(SkipReadConfirmation) {
-                self.confirm_without_quorum(context, out);
-                return Ok(());
-            }
             self.step(now, RaftInput::Read { context }, out)?;
         }
         Ok(())

@@ -9,9 +9,9 @@ use std::time::Duration;
 use raft_kv_consensus::raft::LogView;
 use raft_kv_types::{Index, MemberRun, NodeId, StaleDirectory, Term};
 
+use crate::limits;
 use crate::replica::{Replica, ReplicaOutput};
 use crate::wire::PeerFrame;
-use crate::{limits, mutation};
 
 /// How often a run that is not recorded yet is announced to the leader, and proposed by it.
 const ANNOUNCE_INTERVAL: Duration = limits::TICK.saturating_mul(10);
@@ -144,7 +144,7 @@ impl<L: LogView> Replica<L> {
             // A promise made after the check was over says nothing about the start of this run.
             Some(StaleDirectory::Promised { .. }) if self.directory_check.finished => {}
             // Its thief could have every member give up its data.
-            Some(_) if self.core.witness() == Some(from) && !mutation!(ObeyWitness) => {
+            Some(_) if self.core.witness() == Some(from) => {
                 let is_new = !std::mem::replace(&mut self.directory_check.witness_objects, true);
                 if is_new && !self.directory_check.finished {
                     tracing::warn!(
@@ -171,7 +171,7 @@ impl<L: LogView> Replica<L> {
         let own = self.directory_check.recorded.get(&self.me).copied().unwrap_or_default();
         let later = own.number > self.directory_check.run.number
             || (own.number == self.directory_check.run.number && own.boot != self.directory_check.run.boot);
-        if self.directory_check.run.number > 0 && later && !mutation!(IgnoreRun) {
+        if self.directory_check.run.number > 0 && later {
             self.mark_stale(StaleDirectory::Run { newest: own.number }, out);
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use raft_kv_types::{ConfState, Index, MemberRun, NodeId, StaleDirectory, Term};
 
-use crate::{limits, mutation};
+use crate::limits;
 
 /// How long to wait for the remaining responses after enough have arrived.
 const REMAINING_RESPONSES_TIMEOUT: Duration = limits::TICK.saturating_mul(10);
@@ -121,12 +121,11 @@ impl StaleDirectoryCheck {
     ) -> Option<StaleDirectory> {
         let newest = self.newest_run(from);
         let later = run.number < newest.number || (run.number == newest.number && run.boot != newest.boot);
-        if later && !mutation!(IgnoreRun) {
+        if later {
             return Some(StaleDirectory::Run { newest: newest.number });
         }
         let (term, index) = self.promises.get(&from).copied().unwrap_or_default();
-        (end.is_some_and(|end| end < (term, index)) && !mutation!(IgnoreMissingPromise))
-            .then_some(StaleDirectory::Promised { term, index })
+        end.is_some_and(|end| end < (term, index)).then_some(StaleDirectory::Promised { term, index })
     }
 
     /// Notes the configuration that another member has applied.
@@ -264,17 +263,5 @@ mod tests {
         directory_check.note_conf(conf(&[1, 2, 3]), 51, 50);
         directory_check.note_conf(conf(&[1, 9]), 51, 50);
         assert!(settle(&mut directory_check));
-    }
-
-    #[test]
-    fn mutations_are_detected() {
-        use crate::mutation::with;
-        for (bug, announced, end) in [
-            (mutation::IgnoreRun, run(6, 60), Some((9, 99))),
-            (mutation::IgnoreMissingPromise, run(8, 1), Some((3, 9))),
-        ] {
-            assert!(judged(announced, end).is_some());
-            assert_eq!(with(Some(bug), || judged(announced, end)), None, "{bug:?}");
-        }
     }
 }

@@ -21,10 +21,10 @@ use raft_kv_types::{
 
 use crate::apply::{Applier, ApplyWork};
 use crate::flush_schedule::LogRetention;
+use crate::limits;
 use crate::replica::{Replica, ReplicaIdentity, ReplicaInput, ReplicaOutput};
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
-use crate::{limits, mutation};
 
 type Responses = Vec<(Ticket, Result<NodeResponse, Error>)>;
 
@@ -465,7 +465,6 @@ fn revisions_from_a_delayed_frame() -> i64 {
 #[test]
 fn a_lost_request_is_retried_and_done_once() {
     assert_eq!(revisions_from_a_delayed_frame(), 1);
-    assert_eq!(mutation::with(Some(mutation::ProposeCancelledRequest), revisions_from_a_delayed_frame), 2);
 }
 
 /// A request at a follower, then ten at the leader, without advancing the time. Returns whether the
@@ -500,7 +499,6 @@ fn commit_announcement() -> (bool, usize) {
 #[test]
 fn a_commit_is_announced_at_once_only_if_a_client_waits_for_it() {
     assert_eq!(commit_announcement(), (true, 10));
-    assert!(!mutation::with(Some(mutation::DelayCommitNotification), commit_announcement).0);
 }
 
 #[test]
@@ -778,18 +776,15 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
 
 #[test]
 fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
-    let is_truncated = || {
-        let mut cluster = TestCluster::new(1);
-        let only = NodeId(1);
-        cluster.ask(only, put("k", 1)).unwrap();
-        cluster.members.get_mut(&only).unwrap().replica.flushes.request();
-        cluster.tick();
-        let first = |cluster: &TestCluster| cluster.members[&only].replica.core.log().first_index();
-        let before = first(&cluster);
-        cluster.process(only, vec![ReplicaInput::DiskLow(true)]);
-        first(&cluster) > before
-    };
-    assert!(is_truncated() && !mutation::with(Some(mutation::KeepLogOnFullDisk), is_truncated));
+    let mut cluster = TestCluster::new(1);
+    let only = NodeId(1);
+    cluster.ask(only, put("k", 1)).unwrap();
+    cluster.members.get_mut(&only).unwrap().replica.flushes.request();
+    cluster.tick();
+    let first = |cluster: &TestCluster| cluster.members[&only].replica.core.log().first_index();
+    let before = first(&cluster);
+    cluster.process(only, vec![ReplicaInput::DiskLow(true)]);
+    assert!(first(&cluster) > before);
 }
 
 #[test]
@@ -863,4 +858,46 @@ fn ticks_that_can_be_delayed_cause_nothing() {
     let leader = cluster.leader().unwrap();
     cluster.request(leader, vec![put("k", 1)]);
     assert_eq!(cluster.members[&leader].replica.ticks_together(), 1, "a request can time out");
+}
+
+#[test]
+fn a_leader_answers_nothing_before_a_quorum_has_responded() {
+    let (mut cluster, leader, _) = three_voters();
+    cluster.ask(leader, Command::LeaseGrant { id: 1, ttl: 60 }.into()).unwrap();
+
+    for request in [put("k", 1), NodeRequest::Barrier, NodeRequest::Lease { id: 1, renew: true }] {
+        let ticket = cluster.request(leader, vec![request.clone()])[0];
+        cluster.tick_without_delivery();
+        assert_eq!(cluster.response(leader, ticket), None, "{request:?}");
+        cluster.wait_for(leader, ticket).unwrap();
+    }
+}
+
+#[test]
+fn a_request_that_the_former_leader_has_replicated_is_done_once() {
+    let (mut cluster, leader, follower) = three_voters();
+    let before = cluster.revision(follower);
+    cluster.hold_apply(follower);
+    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
+    cluster.deliver();
+
+    let third = *cluster.members.keys().find(|id| ![leader, follower].contains(id)).unwrap();
+    cluster.ask(leader, NodeRequest::Transfer { to: Some(third) }).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    cluster.resume_apply(follower);
+
+    cluster.wait_for(follower, ticket).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.revision(follower), before + 1);
+}
+
+#[test]
+fn the_log_keeps_the_entries_that_a_flush_has_missed() {
+    let (mut cluster, only) = (TestCluster::new(1), NodeId(1));
+    let flushed = cluster.members[&only].applier.applied();
+    cluster.ask(only, put("k", 1)).unwrap();
+
+    // A full disk keeps as little as it can.
+    cluster.process(only, vec![ReplicaInput::Flushed(flushed.clone()), ReplicaInput::DiskLow(true)]);
+    assert_eq!(cluster.members[&only].replica.core.log().first_index(), flushed.index + 1);
 }

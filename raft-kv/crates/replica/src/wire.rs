@@ -163,7 +163,6 @@ impl PeerFrame {
             about == id && proposal.origin == Origin::default()
         };
         match self {
-            _ if crate::mutation!(ObeyWitness) => true,
             Self::Raft(message) => message.is_response(),
             Self::Forward { proposals, .. } => proposals.iter().all(is_about_itself),
             Self::ReadIndex { .. }

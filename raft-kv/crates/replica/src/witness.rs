@@ -7,7 +7,6 @@ use raft_kv_consensus::raft::{LogView, PeerMessage, WitnessAppend};
 use raft_kv_store::witness::reduce_entry;
 use raft_kv_types::NodeId;
 
-use crate::mutation;
 use crate::replica::{Replica, ReplicaOutput};
 use crate::wire::PeerFrame;
 
@@ -48,7 +47,7 @@ impl<L: LogView> Replica<L> {
         }
         let others: Vec<_> = self.other_leaders().map(|id| (id, self.core.matched(id))).collect();
         let mut stored = self.core.persisted();
-        if self.core.is_leaving() && !mutation!(WitnessFollowsLeavingLeader) {
+        if self.core.is_leaving() {
             stored = stored.min(others.iter().map(|(_, matched)| *matched).max().unwrap_or(0));
         }
         let released = self.witness_gate.release(now, stored, &others);

@@ -69,7 +69,7 @@ impl WitnessGate {
                 break;
             }
             let behind = || others.iter().filter(|(_, matched)| *matched < last).map(|(id, _)| id);
-            if behind().any(|id| self.in_sync.contains(id)) && !mutation!(WitnessAheadOfVoters) {
+            if behind().any(|id| self.in_sync.contains(id)) {
                 if now.saturating_sub(*since) < WITNESS_WAIT {
                     break;
                 }

@@ -7,7 +7,7 @@
 //! | `database`, `generations` | RocksDB's settings and errors, and the directories of the state |
 //! | [`checkpoint`] | complete copies of the state, and how one replaces it |
 //! | [`check`], [`scrub`] | the search for damaged files, offline and while a member runs |
-//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//! | [`limits`] | this crate's limits |
 //!
 //! # Invariants
 //! - After a crash, all tables are at the same flush. The Raft log replaces a write-ahead log.
@@ -23,10 +23,7 @@ pub mod checkpoint;
 mod database;
 mod generations;
 pub mod limits;
-pub mod mutation;
 pub mod scrub;
 mod shared_snapshot;
 pub mod state;
 mod state_version;
-
-pub(crate) use raft_kv_types::is_mutated as mutation;

@@ -13,7 +13,6 @@ use rocksdb::Snapshot;
 use self_cell::self_cell;
 
 use crate::generations::Database;
-use crate::mutation;
 
 /// Tables with few records that many requests need: applied index, alarms, permissions.
 const CACHED_TABLES: [Table; 3] = [Table::Meta, Table::Members, Table::Trust];
@@ -56,11 +55,7 @@ impl SharedSnapshot {
 
     /// A view of the same database as it is now.
     pub(crate) fn renewed(&self) -> Self {
-        let renewed = Self::new(self.database().clone());
-        if mutation!(ServeStaleRecords) {
-            renewed.records.write().clone_from(&self.records.read());
-        }
-        renewed
+        Self::new(self.database().clone())
     }
 
     /// Counts a read. Returns whether this read must also check RocksDB for background errors.

@@ -33,7 +33,6 @@ use tokio::sync::Notify;
 pub use crate::database::StateOptions;
 use crate::database::{DatabaseSetup, failed, sst_files_of, write_delay};
 use crate::generations::{Database, generation_folder, generations, install, io_failed, make_private_dir};
-use crate::mutation;
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state_version::{StateVersion, with_own_memory};
 
@@ -261,7 +260,7 @@ impl StateDb {
         let database = stored.database();
         let looked =
             if stored.checks_background() { self.shared.check(database) } else { self.shared.check_known() };
-        let broken = looked.err().filter(|_| !mutation!(ServeDamaged));
+        let broken = looked.err();
         let view = StateDbView {
             db: database.db(),
             snapshot: stored.snapshot(),
@@ -458,7 +457,6 @@ impl<'v> StateDbView<'v> {
 
     fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
-        options.set_verify_checksums(!mutation!(SkipBlockChecksums));
         if self.is_too_long.is_some() {
             options.set_read_tier(ReadTier::BlockCache);
             options.set_max_skippable_internal_keys(MAX_BRIEFLY_SKIPPED);
@@ -502,8 +500,8 @@ impl StateView for StateDbView<'_> {
         }
         let Some(version) = self.version else { return self.read(table, key) };
         match version.written(table, key) {
-            Some(value) if value.is_some() || !mutation!(ReadRemovedKeys) => Ok(value.clone()),
-            _ => version.stored.get(table, key, || self.read(table, key)),
+            Some(value) => Ok(value.clone()),
+            None => version.stored.get(table, key, || self.read(table, key)),
         }
     }
 

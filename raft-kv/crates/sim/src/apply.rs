@@ -253,7 +253,7 @@ impl Cluster {
         };
         let taker = taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
         // The receiver reads the complete snapshot before it replaces its state.
-        let damaged = store.bitrot.has_damage(&store.sound) && !crate::mutation!(InstallDamaged);
+        let damaged = store.bitrot.has_damage(&store.sound);
         self.counts.damaged_snapshots += u64::from(taker.is_some() && damaged);
         // The sender is notified of the arrival before the snapshot is verified.
         let ok = taker.is_some();

@@ -17,19 +17,11 @@ use raft_kv_types::error::StorageFailure;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::mutation;
-
 /// Number of records in a damaged block.
 const BLOCK: usize = 6;
 
-/// A record in a damaged block: the value that was written, and the value that is there now.
-#[derive(Clone, Debug)]
-struct DamagedRecord {
-    written: Bytes,
-    is: Bytes,
-}
-
-type DamagedBlocks = BTreeMap<(usize, Bytes), DamagedRecord>;
+/// The values that were written to the damaged blocks, by table and key.
+type DamagedBlocks = BTreeMap<(usize, Bytes), Bytes>;
 
 #[derive(Default)]
 struct Damage {
@@ -42,7 +34,7 @@ struct Damage {
 pub(crate) struct Bitrot(Arc<Mutex<Damage>>);
 
 impl Bitrot {
-    /// Flips a bit in a block, or removes a file with a part of a table. Returns whether there was
+    /// Damages a block, or removes a file with a part of a table. Returns whether there was
     /// any data to damage.
     pub(crate) fn damage_some(&self, store: &MemoryStore, file: bool, random: &mut ChaCha8Rng) -> bool {
         let full: Vec<Table> = store.view(|view| {
@@ -58,16 +50,9 @@ impl Bitrot {
         let most = if file { pairs.len() } else { BLOCK };
         let from = random.random_range(0..pairs.len());
         let hit = &pairs[from..pairs.len().min(from + most)];
-        let flipped = random.random_range(0..hit.len());
         let mut damage = self.0.lock();
-        for (place, (key, written)) in hit.iter().enumerate() {
-            let mut is = written.to_vec();
-            if place == flipped && !is.is_empty() {
-                let bit = random.random_range(0..is.len() * 8);
-                is[bit / 8] ^= 1 << (bit % 8);
-            }
-            let damaged = DamagedRecord { written: written.clone(), is: is.into() };
-            damage.blocks.insert((table as usize, key.clone()), damaged);
+        for (key, written) in hit {
+            damage.blocks.insert((table as usize, key.clone()), written.clone());
         }
         true
     }
@@ -82,9 +67,9 @@ impl Bitrot {
         let damage = self.0.lock();
         !damage.blocks.is_empty()
             && store.view(|view| {
-                damage.blocks.iter().any(|((table, key), damaged)| {
+                damage.blocks.iter().any(|((table, key), written)| {
                     let now = view.get(Table::ALL[*table], key).expect("the in-memory store does not fail");
-                    now.as_ref() == Some(&damaged.written)
+                    now.as_ref() == Some(written)
                 })
             })
     }
@@ -143,10 +128,7 @@ struct DamagedView<'a> {
 impl DamagedView<'_> {
     fn checked(&self, table: Table, key: &Bytes, value: Bytes) -> Result<Bytes, StorageFailure> {
         match self.blocks.get(&(table as usize, key.clone())) {
-            Some(damaged) if damaged.written == value => {
-                if mutation!(SkipBlockChecksums) {
-                    return Ok(damaged.is.clone());
-                }
+            Some(written) if *written == value => {
                 let failed = StorageFailure::damaged("state", format!("a block of {table:?} is damaged"));
                 Err(self.bitrot.0.lock().failure.get_or_insert(failed).clone())
             }
@@ -187,7 +169,7 @@ impl StateStore for SimStore {
             return self.sound.view(read);
         }
         let blocks = damage.blocks.clone();
-        let failure_before = damage.failure.clone().filter(|_| !mutation!(ServeDamaged));
+        let failure_before = damage.failure.clone();
         drop(damage);
         self.sound.view(|sound| read(&DamagedView { sound, bitrot: &self.bitrot, blocks, failure_before }))
     }
@@ -212,7 +194,6 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::mutation;
 
     fn store() -> SimStore {
         let store = SimStore { sound: MemoryStore::new(), bitrot: Bitrot::default() };
@@ -253,7 +234,6 @@ mod tests {
         assert!(get(&store, b"c").is_err() && store.flush().is_err(), "every later read fails");
         store.bitrot.restart();
         assert!(store.scrub().is_err() && store.bitrot.failure().is_some());
-        assert!(mutation::with(Some(mutation::ServeDamaged), || get(&store, b"c")).is_ok());
     }
 
     #[test]
@@ -266,15 +246,5 @@ mod tests {
         store.sound.crash(0);
         assert!(store.bitrot.has_damage(&store.sound) && get(&store, b"a").is_err());
         assert!(store.bitrot.copy().has_damage(&store.sound), "copies are damaged too");
-    }
-
-    #[test]
-    fn damage_is_served_without_checksums() {
-        let store = store();
-        damage_some(&store);
-        let both =
-            mutation::with(Some(mutation::SkipBlockChecksums), || [get(&store, b"a"), get(&store, b"b")]);
-        let both = both.map(|value| value.unwrap().unwrap());
-        assert!(both.iter().any(|value| value != "1"), "{both:?}");
     }
 }

@@ -100,7 +100,7 @@ pub use certificates::{SimCertificate, SimCredentials, TrustSettings, authority}
 pub use cluster::{COMPARE_EVERY, Cluster, ClusterCounts, ClusterEvent, ClusterOptions, WatchKey};
 pub use coverage::MEETINGS;
 pub use member::{Host, Promise, Speed, StopReason};
-pub use mutations::{FOUND_BY_SIMULATION, is_about_rotations, mutation_named, needs_all_features};
+pub use mutations::{FOUND_BY_SIMULATION, mutation_named, needs_all_features};
 pub use network::{Network, NetworkCounts, NetworkOptions};
 pub use program::{
     Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock, ProgramEnv,

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv_sim::{
-    FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, is_about_rotations, mutation_named,
-    needs_all_features, quiet_panics, run,
+    FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, mutation_named, needs_all_features, quiet_panics,
+    run,
 };
 
 const USAGE: &str =
@@ -398,9 +398,8 @@ fn mutation(arguments: &Arguments) -> bool {
     println!("| mutation | seeds | seconds | found by | replay |\n|---|---|---|---|---|");
     for mutation in FOUND_BY_SIMULATION {
         let began = Instant::now();
-        let rotate = arguments.options.rotate || is_about_rotations(*mutation);
         let together = arguments.options.together || needs_all_features(*mutation);
-        let options = RunOptions { mutation: Some(*mutation), rotate, together, ..arguments.options };
+        let options = RunOptions { mutation: Some(*mutation), together, ..arguments.options };
         let total = sweep(arguments, options, arguments.start.unwrap_or(0), seeds, false);
         let first = total.failed.iter().min_by_key(|report| report.seed);
         match first.and_then(|report| Some((report, report.failure.as_ref()?))) {

@@ -1,4 +1,4 @@
-//! The deliberate bugs of this crate and of those below it. A test must detect each of them.
+//! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
 
 pub use raft_kv_orchestration::mutation::*;
 pub use raft_kv_replica::mutation::*;

@@ -1,112 +1,40 @@
-//! The mutations that a simulated cluster can detect.
+//! The mutations that prove that the checks of a simulated cluster can fail: about one for each check.
 //!
-//! Unit tests detect the others. Those concern certificates, sockets, or messages that no member of
-//! this version sends. Some are also hidden by the rest of the code: `SkipChainCheck` needs a
-//! leftover record exactly where the chain ends.
+//! The code that verifies certificates, tokens and permissions has none. Forged histories prove those checks.
 
 use crate::mutation::{self, Mutation};
 
 /// Mutations that must be detected within 2,000 seeds.
 pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::SkipFsync,
-    mutation::RespondBeforeQuorum,
-    mutation::ReuseReadContext,
     mutation::DropEvent,
     mutation::IgnoreMarker,
-    mutation::CompareAfterWrites,
     mutation::IgnoreVersionEnd,
-    mutation::CompactNewestVersion,
-    mutation::KeepLeaseOnPut,
-    mutation::ExecuteRetries,
-    mutation::MarkerBeforeLog,
-    mutation::SkipSeals,
-    mutation::ReuseUnstampedFile,
-    mutation::SkipDirectorySync,
-    mutation::ReuseFileEarly,
-    mutation::RetrySync,
     mutation::SendBeforeDurable,
     mutation::ForgetVote,
-    mutation::SkipEvictedEvents,
-    mutation::ReportProgressEarly,
     mutation::ReadBeforeApplied,
-    mutation::SkipReadConfirmation,
-    mutation::SkipRenewalConfirmation,
-    mutation::RetryTooEarly,
     mutation::UnknownAsNotDone,
-    mutation::TruncateBeforeInstall,
-    mutation::TruncateUnflushed,
     mutation::ExpireLeasesImmediately,
     mutation::RenewAfterApply,
     mutation::StalledLeaderStays,
-    mutation::SettleEarly,
-    mutation::KeepOldRoot,
-    mutation::KeepVerified,
-    mutation::ForgetRevokedKey,
-    mutation::SkipCrossSigning,
-    mutation::StartOutdatedRotation,
-    mutation::VerifyByRoot,
-    mutation::CompactIgnoresPoints,
-    mutation::PinOffByOne,
     mutation::KeepCreatedSince,
     mutation::RollBackLeasedKeys,
-    mutation::LoseDelete,
-    mutation::ReadHalfRollback,
-    mutation::RecountRollback,
-    mutation::DropSegment,
-    mutation::DropParts,
-    mutation::IgnoreMissingPromise,
-    mutation::QuotaCountsDeletes,
     mutation::SkipQuotaOnApply,
-    mutation::QuotaForgetsSteps,
-    mutation::IgnoreDiskLow,
-    mutation::SkipBlockChecksums,
-    mutation::ServeDamaged,
-    mutation::RestoreForgetsRevocations,
-    mutation::RestoreKeepsRevision,
-    mutation::RecoverKeepsOldMembers,
     mutation::RecoverReusesRevisions,
     mutation::UseAdjustableClock,
     mutation::RaiseClusterVersionEarly,
-    mutation::SendUnsupportedCommand,
     mutation::ApplyUnsupportedVersion,
-    mutation::SkipNestedAuth,
-    mutation::SkipAuthOnApply,
-    mutation::SkipLeaseAuth,
-    mutation::RollbackByReader,
     mutation::UndoIgnoresConflicts,
     mutation::PromoteReplica,
-    mutation::WitnessGetsValues,
-    mutation::WitnessCampaigns,
     mutation::WitnessVotesForAnyLog,
-    mutation::LeaveWitnessAlone,
     mutation::WitnessAheadOfLeader,
-    mutation::WitnessAheadOfVoters,
     mutation::RollBackObservedState,
     mutation::RollBackControlState,
-    mutation::DeleteControlState,
     mutation::RestoreKeepsFences,
-    mutation::LimitEssentialKeys,
     mutation::MonitorSkipsEndedSessions,
-    mutation::ForgetRevocation,
     mutation::ArchiveOmitsSecurity,
-    mutation::JournalHidesLoss,
-    mutation::ReplayDropsLease,
     mutation::RestoreUndoesRevocations,
 ];
-
-/// Whether the mutation concerns CA rotations. Runs that concentrate on rotations detect it sooner.
-pub fn is_about_rotations(mutation: Mutation) -> bool {
-    matches!(
-        mutation,
-        mutation::SettleEarly
-            | mutation::KeepOldRoot
-            | mutation::KeepVerified
-            | mutation::ForgetRevokedKey
-            | mutation::SkipCrossSigning
-            | mutation::StartOutdatedRotation
-            | mutation::VerifyByRoot
-    )
-}
 
 /// Whether only runs with [all features together](crate::RunOptions::together) detect the mutation.
 pub fn needs_all_features(mutation: Mutation) -> bool {
@@ -114,14 +42,9 @@ pub fn needs_all_features(mutation: Mutation) -> bool {
         mutation,
         mutation::RollBackObservedState
             | mutation::RollBackControlState
-            | mutation::DeleteControlState
             | mutation::RestoreKeepsFences
-            | mutation::LimitEssentialKeys
             | mutation::MonitorSkipsEndedSessions
-            | mutation::ForgetRevocation
             | mutation::ArchiveOmitsSecurity
-            | mutation::JournalHidesLoss
-            | mutation::ReplayDropsLease
             | mutation::RestoreUndoesRevocations
     )
 }

@@ -119,7 +119,7 @@ impl Cluster {
     fn is_known_to_others(&self, stranger: HostId, asking: HostId) -> bool {
         let stranger =
             self.hosts[stranger].credentials.as_ref().map(|credentials| credentials.certificate.node);
-        let Some(stranger) = stranger.filter(|_| !crate::mutation!(IgnoreMemberLookup)) else { return false };
+        let Some(stranger) = stranger else { return false };
         // A member that has just joined has no state, so it knows no members.
         let members = |host: HostId| {
             let members = self.hosts[host].store.view(read::members);
@@ -314,8 +314,7 @@ impl Cluster {
         let news = |(id, root, serial): (NodeId, RootDigest, u64)| {
             let is_trusted = trusted.roots.iter().any(|known| known.digest == root);
             let record = self.record_of(host, id).filter(|it| it.issuer == root && it.verified != Some(root));
-            let newest =
-                |it: &CertifiedNode| it.serial == serial.to_be_bytes()[..] || crate::mutation!(VerifyByRoot);
+            let newest = |it: &CertifiedNode| it.serial == serial.to_be_bytes()[..];
             record.filter(|it| is_trusted && newest(it)).map(|it| (id, it))
         };
         let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(news).collect();
@@ -334,13 +333,7 @@ impl Cluster {
         }
         let now = self.wall(host);
         let change = match self.hosts[host].read(|view| read::rotation_action(view, now)) {
-            RotationAction::Stable | RotationAction::Wait { .. } => {
-                // With this mutation, the leader proposes to settle too early. The state machine
-                // must reject that.
-                let rotation = self.trusted(host).and_then(|trusted| trusted.rotation);
-                let Some(rotation) = rotation.filter(|_| crate::mutation!(SettleEarly)) else { return };
-                TrustChange::Settle { id: rotation.id, tokens: self.new_tokens(host), now }
-            }
+            RotationAction::Stable | RotationAction::Wait { .. } => return,
             RotationAction::Reissue { id, .. } => TrustChange::Reissue { id },
             RotationAction::Settle { id, .. } => {
                 TrustChange::Settle { id, tokens: self.new_tokens(host), now }

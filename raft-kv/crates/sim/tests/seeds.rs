@@ -37,20 +37,7 @@ fn one_seed_gives_one_trace() {
 }
 
 /// Mutations that are found within a few seeds. `sim --mutation` checks all of them.
-const QUICK: [Mutation; 12] = [
-    mutation::SkipFsync,
-    mutation::RespondBeforeQuorum,
-    mutation::DropEvent,
-    mutation::CompareAfterWrites,
-    mutation::IgnoreVersionEnd,
-    mutation::CompactNewestVersion,
-    mutation::KeepLeaseOnPut,
-    mutation::MarkerBeforeLog,
-    mutation::ReuseUnstampedFile,
-    mutation::SkipEvictedEvents,
-    mutation::ReportProgressEarly,
-    mutation::ExecuteRetries,
-];
+const QUICK: [Mutation; 3] = [mutation::SkipFsync, mutation::DropEvent, mutation::IgnoreVersionEnd];
 
 #[test]
 fn mutations_are_found() {
@@ -97,7 +84,6 @@ fn each_invariant_over_all_features_detects_a_mutation() {
         (mutation::RollBackControlState, "a fence never falls"),
         (mutation::RestoreKeepsFences, "earlier fences are invalid"),
         (mutation::MonitorSkipsEndedSessions, "a dead worker is reported in time"),
-        (mutation::ForgetRevocation, "nothing revoked returns"),
         (mutation::RestoreUndoesRevocations, "nothing revoked returns"),
         (mutation::ArchiveOmitsSecurity, "a restored cluster equals the original"),
     ] {

@@ -247,7 +247,7 @@ impl<S: StateStore> StateMachine<S> {
             journal.extend(records, state.applied.index);
         }
         self.store.write(writes)?;
-        if revoked && !crate::mutation!(SkipRevocationFlush) {
+        if revoked {
             // After a restart, a member decides by its stored state which nodes to accept until it
             // has replayed the log. It must not accept a node that it had already rejected before a
             // crash.
@@ -265,7 +265,7 @@ impl<S: StateStore> StateMachine<S> {
         all.runs_changed |= output.runs_changed;
         all.audit.extend(output.audit);
         all.forget_log |= output.forget_log;
-        let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins) && !crate::mutation!(KeepGarbage);
+        let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins);
         self.garbage |= state.compacted != self.state.compacted || points_changed;
         self.state = state;
         Ok(())

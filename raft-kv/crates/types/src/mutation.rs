@@ -1,4 +1,4 @@
-//! Mutations: deliberate bugs that are enabled one at a time, to verify that the tests detect them.
+//! Mutations: deliberate bugs that are enabled one at a time, to verify that the checkers can fail.
 //!
 //! Each crate declares its own with [`mutations!`](crate::mutations) in its `mutation.rs`, and breaks
 //! a property behind `mutation!(Name)`. Without the feature `test-hooks`, that is the constant `false`.
@@ -72,13 +72,4 @@ macro_rules! is_mutated {
     ($name:ident) => {
         $crate::mutation::active(crate::mutation::$name)
     };
-}
-
-mutations! {
-    /// Information from other members about an unknown member is ignored.
-    IgnoreMemberLookup,
-    /// A replaced certificate is accepted until it expires.
-    KeepReplacedKey,
-    /// A restored cluster accepts certificates that were replaced before the backup.
-    RestoreAcceptsAnyKey,
 }

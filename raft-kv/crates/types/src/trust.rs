@@ -968,7 +968,7 @@ impl CertifiedNode {
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         // A time in the future is that of a wrong clock.
         let distance = |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
-        let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE || crate::is_mutated!(KeepReplacedKey);
+        let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE;
         self.key == *key || self.previous_key == Some(*key) && self.replaced.is_none_or(recently)
     }
 
@@ -976,7 +976,7 @@ impl CertifiedNode {
     /// that this record is from. It may then connect with it, too.
     pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
         let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
-        self.is_restored && (is_newer || crate::is_mutated!(RestoreAcceptsAnyKey))
+        self.is_restored && is_newer
     }
 
     /// Whether this is the key that the node uses, as far as is known: the newest one, or the

@@ -18,7 +18,6 @@ use time::OffsetDateTime;
 use crate::backup::incremental::{RestoreTo, time_text};
 use crate::backup::location::Location;
 use crate::member::start_error::StartError;
-use crate::mutation;
 
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";
@@ -46,8 +45,7 @@ impl ArchiveFile {
 
     /// A new file in `folder`.
     pub(crate) fn new_in(folder: &Location, info: &BackupInfo) -> Self {
-        let tag = || if mutation!(ArchiversShareNames) { 0 } else { rand::random() };
-        Self::of(info, folder.is_in_object_storage().then(tag))
+        Self::of(info, folder.is_in_object_storage().then(rand::random))
     }
 
     pub(crate) fn is_full(self) -> bool {
@@ -56,7 +54,7 @@ impl ArchiveFile {
 
     /// The first revision after this file, with which the next file starts.
     pub(crate) fn next(self) -> Revision {
-        self.to.revision + 1 + Revision::from(mutation!(ArchiveSkipsRevision))
+        self.to.revision + 1
     }
 
     /// The file name. Names sort by revision.
@@ -215,7 +213,7 @@ impl Catalog {
     pub(crate) fn broken_after(&self, written: Position) -> Option<Revision> {
         let end = |full: ArchiveFile| self.run(full).last().unwrap_or(&full).to;
         let reached = self.newest_full().map(end).unwrap_or_default();
-        (reached < written && !mutation!(ArchiverContinuesBrokenChain)).then_some(reached.revision)
+        (reached < written).then_some(reached.revision)
     }
 
     /// The incremental backups that continue a full backup without a gap.
@@ -258,8 +256,7 @@ impl Catalog {
     /// Checks that the newest full backup and the changes after it reach the last file, and the end that
     /// the archiver has `recorded`. Otherwise returns what is missing.
     pub(crate) fn check_end(&self, recorded: Position) -> Result<(), String> {
-        let full = self.newest_full().filter(|_| !mutation!(IgnoreShortenedArchive));
-        full.and_then(|full| self.missing_after(full, recorded)).map_or(Ok(()), Err)
+        self.newest_full().and_then(|full| self.missing_after(full, recorded)).map_or(Ok(()), Err)
     }
 
     /// The file that is missing where the changes after `full` end, if a later file or the `recorded` end shows
@@ -351,7 +348,6 @@ impl Catalog {
     /// the archive then starts with. The files can be removed in the returned order: what is left
     /// can always be restored.
     pub(crate) fn obsolete(&self, since: i64) -> Option<(ArchiveFile, Vec<ArchiveFile>)> {
-        let since = if mutation!(ArchiveForgetsChain) { i64::MAX } else { since };
         let kept = self.fulls.iter().rev().find(|full| full.made <= since).copied()?;
         let fulls = self.fulls.iter().filter(|full| **full < kept);
         let changes = self.changes.iter().filter(|changes| changes.to <= kept.to);

@@ -7,7 +7,7 @@
 //! There, archivers can't harm each other instead: each backup has a unique name, and all of them agree on
 //! which files are obsolete.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +35,6 @@ use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
-use crate::mutation;
 
 /// Locked by the process that writes to the archive.
 const LOCK: &str = "archive.lock";
@@ -82,7 +81,7 @@ pub(crate) struct ArchiveFolder {
 /// know of its file, and would archive the same revisions again.
 impl Drop for ArchiveFolder {
     fn drop(&mut self) {
-        if let Some(lock) = self.lock.as_ref().filter(|_| !mutation!(ArchiveWritesAfterStop)) {
+        if let Some(lock) = &self.lock {
             *lock.lock() = None;
         }
     }
@@ -424,16 +423,9 @@ fn write_changes(
     let entry = ArchiveFile::new_in(folder, &info);
     let part = create_partial_file(folder, "changes")?.named(Catalog::file(folder, entry));
     raft_kv_types::crash_point!(ArchiveChangesBegun);
-    if mutation!(ArchiveRenamesEarly)
-        && let Location::Path(folder) = folder
-    {
-        let _ = fs::rename(folder.join("changes.part"), folder.join(entry.name()));
-    }
     let (part, backup) = part.write(info, key, blocks.into_iter().chain([Bytes::new()]))?;
     raft_kv_types::crash_point!(ArchiveChangesWritten);
-    if !mutation!(ArchiveRenamesEarly) {
-        part.finish()?;
-    }
+    part.finish()?;
     raft_kv_types::crash_point!(ArchiveChangesNamed);
     Ok((entry, backup))
 }
@@ -445,7 +437,8 @@ mod tests {
     use super::*;
 
     /// Whether an interrupted write leaves no file that looks complete.
-    fn interrupted_write_leaves_no_file() -> bool {
+    #[test]
+    fn incomplete_files_have_no_final_name() {
         let folder = tempfile::tempdir().unwrap();
         let info = report!(BackupInfo { since: 1, revision: 2 });
         let blocks = (0..2).map(|number| {
@@ -455,22 +448,12 @@ mod tests {
         let ended =
             catch_unwind(AssertUnwindSafe(|| write_changes(&folder.path().into(), info, None, blocks)));
         assert!(ended.is_err());
-        Catalog::read(&folder.path().into()).unwrap().is_empty()
-    }
-
-    #[test]
-    fn incomplete_files_have_no_final_name() {
-        assert!(interrupted_write_leaves_no_file());
-    }
-
-    #[test]
-    fn mutation_archive_renames_early_is_detected() {
-        use crate::mutation::with;
-        assert!(!with(Some(mutation::ArchiveRenamesEarly), interrupted_write_leaves_no_file));
+        assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
     }
 
     /// Whether a write that still waits for a thread is cancelled when the archiver is dropped.
-    fn dropped_archiver_writes_no_file() -> bool {
+    #[test]
+    fn a_dropped_archiver_writes_no_file() {
         let folder = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
@@ -490,18 +473,7 @@ mod tests {
             // The only thread runs its tasks in order.
             tokio::task::spawn_blocking(|| ()).await.unwrap();
         });
-        Catalog::read(&folder.path().into()).unwrap().is_empty()
-    }
-
-    #[test]
-    fn a_dropped_archiver_writes_no_file() {
-        assert!(dropped_archiver_writes_no_file());
-    }
-
-    #[test]
-    fn mutation_archive_writes_after_stop_is_detected() {
-        use crate::mutation::with;
-        assert!(!with(Some(mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
+        assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
     }
 }
 
@@ -539,12 +511,5 @@ mod object_tests {
     fn objects_are_encrypted_and_never_replaced() {
         assert!(equal_files_do_not_replace_each_other());
         assert!(nothing_is_uploaded_without_a_key());
-    }
-
-    #[test]
-    fn mutations_of_objects_are_detected() {
-        use crate::mutation::with;
-        assert!(!with(Some(mutation::ArchiversShareNames), equal_files_do_not_replace_each_other));
-        assert!(!with(Some(mutation::UploadUnencrypted), nothing_is_uploaded_without_a_key));
     }
 }

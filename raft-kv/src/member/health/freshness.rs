@@ -59,7 +59,7 @@ impl Freshness {
         sleep(MIN_STREAM_DURATION).await;
         let mut is_lagging = self.is_lagging.subscribe();
         // The sender lives as long as `self`.
-        let _ = is_lagging.wait_for(|lags| *lags && !crate::mutation!(KeepStreamsWhileLagging)).await;
+        let _ = is_lagging.wait_for(|lags| *lags).await;
         Error::NotDone(NotDone::Lagging { max_lag: self.max_stream_lag })
     }
 
@@ -96,7 +96,6 @@ impl Freshness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutation;
     use crate::tests::support::block_on;
 
     /// How long a new stream stays at a member that lags or not; `None` for good.
@@ -114,6 +113,5 @@ mod tests {
     fn streams_leave_a_member_that_lags_but_not_at_once() {
         assert_eq!(stream_duration(false), None);
         assert_eq!(stream_duration(true), Some(MIN_STREAM_DURATION.as_secs()));
-        assert_eq!(mutation::with(Some(mutation::KeepStreamsWhileLagging), || stream_duration(true)), None);
     }
 }

@@ -11,7 +11,6 @@ use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::report;
 
 use crate::limits::{MAX_TASK_ERROR_BYTES, TASK_FAILURE_TIMEOUT};
-use crate::mutation;
 use crate::text::shortened;
 
 /// Why a round of a background task has failed.
@@ -68,7 +67,7 @@ impl TaskHealth {
     }
 
     pub(crate) fn record_error(&mut self, error: &TaskError, is_ready: bool, now: Instant) {
-        if error.is_expected(is_ready) || mutation!(IgnoreTaskErrors) {
+        if error.is_expected(is_ready) {
             tracing::debug!(task = self.name, %error, "a background task has to wait");
             self.errors = None;
             return;
@@ -135,10 +134,5 @@ mod tests {
         check("qqqqnnnn", "........");
         check("tqqqt+", "......");
         check("rrrqn+", "..FFF.");
-    }
-
-    #[test]
-    fn ignored_errors_are_detected() {
-        assert_eq!(mutation::with(Some(mutation::IgnoreTaskErrors), || failing_after("rrr")), "...");
     }
 }

@@ -160,7 +160,7 @@ impl SstChecks {
 
 /// The damage in a received file, if it is an SST file.
 fn damage_in(file: &Path) -> Option<Problem> {
-    if crate::mutation!(InstallDamaged) || file.extension().is_none_or(|it| it != "sst") {
+    if file.extension().is_none_or(|it| it != "sst") {
         return None;
     }
     let found = check_files(&[file.to_owned()], &mut |_| true).unwrap_or_default();
@@ -203,15 +203,5 @@ mod tests {
         assert_eq!(found(&[current]).await, None);
         let damage = found(&[("000007.sst", &[7; 4096]), current]).await.expect("it is not a valid table");
         assert!(damage.file.ends_with("000007.sst"), "{damage}");
-    }
-
-    #[test]
-    fn mutation_install_damaged_is_detected() {
-        use crate::mutation::{self, with};
-        let folder = tempfile::tempdir().unwrap();
-        let table = folder.path().join("000007.sst");
-        std::fs::write(&table, [7; 4096]).unwrap();
-        assert!(damage_in(&table).is_some());
-        assert_eq!(with(Some(mutation::InstallDamaged), || damage_in(&table)), None);
     }
 }

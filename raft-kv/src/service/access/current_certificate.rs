@@ -30,7 +30,7 @@ pub(crate) async fn require_current_certificate(
         let why = "the cluster has no record of the client's certificate".into();
         return Err(Rejection::CertificateRejected { why }.into());
     };
-    if record.uses_key(&key) || crate::mutation!(SkipRequesterKeyCheck) {
+    if record.uses_key(&key) {
         return Ok(());
     }
     if SystemTime::now().duration_since(record.issued).unwrap_or_default() < SWITCH_PERIOD {

@@ -11,7 +11,6 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, Txn, TxnOp};
 
 use crate::limits::ORCHESTRATION_PREFIX;
-use crate::mutation;
 
 /// Rejects a command that could write some of the reserved keys, or grants the lease of one.
 pub fn check(command: &Command) -> Result<(), Rejection> {
@@ -22,7 +21,7 @@ pub fn check(command: &Command) -> Result<(), Rejection> {
         Command::SessionLeaseGrant { .. } => true,
         _ => false,
     };
-    if writes && !mutation!(OpenReservedPrefix) { Err(Rejection::ReservedPrefix) } else { Ok(()) }
+    if writes { Err(Rejection::ReservedPrefix) } else { Ok(()) }
 }
 
 fn is_reserved(key: &[u8]) -> bool {
@@ -151,11 +150,5 @@ mod tests {
         // A read-only transaction may read reserved keys.
         let reads = Txn { success: vec![elsewhere(0)], ..Default::default() };
         assert_eq!(check(&Command::Txn(reads)), Ok(()));
-    }
-
-    #[test]
-    fn mutation_open_reserved_prefix_is_detected() {
-        let found = mutation::with(Some(mutation::OpenReservedPrefix), || std::panic::catch_unwind(run));
-        assert!(found.is_err());
     }
 }

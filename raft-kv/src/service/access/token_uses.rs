@@ -48,7 +48,7 @@ impl TokenUses {
             |last: &LastUse| Arc::strong_count(last) > 1 || is_recent(last.load(Ordering::Relaxed));
         let mut users = self.users.lock();
         let tokens = users.entry(claims.user.clone()).or_default();
-        if let Some(last) = tokens.get(&claims.created).filter(|_| !crate::mutation!(ExpireTokensInUse)) {
+        if let Some(last) = tokens.get(&claims.created) {
             return is_valid(last).then(|| TokenInUse(last.clone()));
         }
         if !is_recent(claims.created) {
@@ -70,7 +70,6 @@ impl TokenUses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutation;
 
     const HOUR: i64 = 3_600_000;
 
@@ -91,7 +90,6 @@ mod tests {
     fn a_token_expires_only_when_it_is_not_used() {
         assert_eq!(accepted([11, 22, 33, 45, 46]), [true, true, true, false, false]);
         assert_eq!(accepted([12]), [false]);
-        assert_eq!(mutation::with(Some(mutation::ExpireTokensInUse), || accepted([11, 22])), [true, false]);
     }
 
     #[test]

@@ -43,9 +43,7 @@ pub(crate) fn filter_response(identity: Option<Identity>, answered: ServiceResul
         None => return answered.map(without_header),
     };
     match answered.map(without_header) {
-        Ok((_, reply)) if !may_receive(worker.node, &reply) && !crate::mutation!(LeakErrorsToWorkers) => {
-            Err(not_allowed())
-        }
+        Ok((_, reply)) if !may_receive(worker.node, &reply) => Err(not_allowed()),
         answered => answered.map_err(Error::for_worker),
     }
 }
@@ -187,10 +185,5 @@ mod tests {
             assert_eq!(filter_response(worker(), answered.clone()), expect);
             assert_eq!(filter_response(None, answered), expect, "a joining node");
         }
-    }
-
-    #[test]
-    fn mutation_tell_workers_is_detected() {
-        assert!(crate::mutation::with(Some(crate::mutation::LeakErrorsToWorkers), leaks));
     }
 }

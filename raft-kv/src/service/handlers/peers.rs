@@ -20,7 +20,6 @@ use raft_kv_types::{Member, MemberRole, NodeId};
 use crate::ca::issue::Ca;
 use crate::member::config::Peers;
 use crate::member::context::random;
-use crate::mutation;
 
 /// The new member logs the reason, and tries again.
 fn not_yet(why: impl Into<String>) -> Error {
@@ -71,8 +70,7 @@ pub(crate) async fn place_of_peer(
     let Some(Member { record, role }) = members.iter().find(|member| member.record.addr == *addr) else {
         return rejected("the cluster does not expect it; run `etcdctl member add` with its peer URL first");
     };
-    let was_interrupted =
-        record.name == *name && (*role == MemberRole::Learner || mutation!(PeerReplacesVoter));
+    let was_interrupted = record.name == *name && *role == MemberRole::Learner;
     if !record.is_announced() && !was_interrupted {
         return rejected(
             "it has joined before, but has no data now; run `etcdctl member remove` and `member add` first",

@@ -40,9 +40,6 @@ impl Announcements {
 
     /// The positions of the other members whose announcement is missing or too old.
     fn missing(&self, own: Option<usize>, now: Instant) -> Vec<usize> {
-        if crate::mutation!(CreateWithoutOthers) {
-            return Vec::new();
-        }
         let is_recent =
             |(at, _): &(Instant, bool)| now.saturating_duration_since(*at) < ANNOUNCEMENT_VALIDITY;
         let is_missing = |position: &usize| !self.0[*position].as_ref().is_some_and(is_recent);
@@ -116,11 +113,7 @@ impl FormingListener {
 
     /// The addresses of members that may have lost this one, and look for it.
     pub(crate) fn callers(&self) -> Vec<SocketAddr> {
-        if !self.members.formation.has_token() || crate::mutation!(CreateWithoutListening) {
-            Vec::new()
-        } else {
-            self.endpoint.peer_callers()
-        }
+        if !self.members.formation.has_token() { Vec::new() } else { self.endpoint.peer_callers() }
     }
 
     /// Lets the member at `addr` know that this one counts on it.
@@ -265,11 +258,5 @@ mod tests {
         let request = Request::FindCluster { proof, new_member: None }.to_bytes();
         let answered = members.answer([127, 0, 0, 1].into(), &session, request, Instant::now()).await;
         assert!(matches!(answered, Err(Error::NotDone(_))), "{answered:?}");
-    }
-
-    #[test]
-    fn creating_a_cluster_without_the_others_is_detected() {
-        let bug = Some(crate::mutation::CreateWithoutOthers);
-        assert!(crate::mutation::with(bug, || may_create(&[(1, 0)], 0)));
     }
 }

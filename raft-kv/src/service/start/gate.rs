@@ -33,7 +33,6 @@ use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::{FIRST_MINUTE_FILE, MEMBERS_FILE, SECOND_CLUSTER_FILE};
 use crate::member::disk::files::remove_file;
 use crate::member::start_error::StartError;
-use crate::mutation;
 use crate::runtime::RuntimeParts;
 use crate::service::node::Node;
 
@@ -120,7 +119,7 @@ impl Gate {
 
     /// Waits until the running member may serve.
     pub(crate) async fn pass(self, node: &mut Node) -> Result<(), StartError> {
-        if self.heeds_callers && !mutation!(IgnoreCallers) {
+        if self.heeds_callers {
             let watch = watch_callers(
                 self.rivals.clone(),
                 node.service.member.clone(),
@@ -246,7 +245,7 @@ fn called_by(addr: &str) -> String {
 
 /// A majority of a list with this many `others`.
 fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
-    if others == 0 || mutation!(ServeRestoredAlone) {
+    if others == 0 {
         return 1;
     }
     tracing::info!(

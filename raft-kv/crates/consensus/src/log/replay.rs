@@ -22,7 +22,6 @@ use super::view::{BegunSegment, EntrySlot, LogTail, detach};
 use super::{LogOptions, path, sectors};
 use crate::files::{File, Files};
 use crate::limits::MAX_RAFT_NUMBER;
-use crate::mutation;
 
 /// The content of the chain of records.
 pub struct ReplayedLog {
@@ -126,7 +125,7 @@ pub fn replay<F: Files>(
         let (at, hit) = state.follow(files, &segment, marker, reached)?;
         reached |= hit;
         stop = (sequence, at);
-        if reached && at > SEGMENT_HEADER_BYTES && !mutation!(SkipSeals) {
+        if reached && at > SEGMENT_HEADER_BYTES {
             reject_damaged_end(files, &segment, at)?;
         }
         if at == SEGMENT_HEADER_BYTES || (sequence == marker.sequence && !reached) {
@@ -244,7 +243,7 @@ impl ReplayState {
         let mut hit = false;
         while let Some(record) = take_record(&segment.bytes, at, segment.salt) {
             let first = at == SEGMENT_HEADER_BYTES;
-            if self.started && record.previous != self.chain && !mutation!(SkipChainCheck) {
+            if self.started && record.previous != self.chain {
                 break;
             }
             if let Err(why) = self.apply(&record, segment.sequence, at, first) {
@@ -263,7 +262,7 @@ impl ReplayState {
             });
             if !reached && segment.sequence == marker.sequence && at as u64 >= marker.offset && !hit {
                 hit = true;
-                if (at as u64, self.chain) != (marker.offset, marker.chain) && !mutation!(SkipChainCheck) {
+                if (at as u64, self.chain) != (marker.offset, marker.chain) {
                     let at = sectors::file_offset(at as u64);
                     let why =
                         format!("the chain of records at offset {at} differs from the acknowledged one");

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::report;
 
-use super::format::{BadHeader, LogIdentity, SEGMENT_HEADER_BYTES, SegmentHeader, VERSION, salt};
+use super::format::{BadHeader, LogIdentity, SegmentHeader, VERSION, salt};
 use super::sectors::SegmentAppender;
 use super::{LogOptions, LogShared, path, sectors};
 use crate::files::{File, Files};
-use crate::mutation;
 
 /// The name of the marker.
 pub const MARKER: &str = "marker";
@@ -107,17 +106,13 @@ impl<F: Files> SegmentPool<F> {
         };
         let salt = salt(self.identity, sequence, self.run);
         let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
-        let begin =
-            if mutation!(ReuseUnstampedFile) && recycled.is_some() { SEGMENT_HEADER_BYTES } else { 0 };
-        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), begin as u64);
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), 0);
         let mut end = end.map_err(|e| failed("reading it", &e))?;
-        end.append(&header[begin..]).map_err(|e| failed("writing its header", &e))?;
+        end.append(&header).map_err(|e| failed("writing its header", &e))?;
         end.sync().map_err(|e| failed("syncing it", &e))?;
         let name = segment_name(sequence);
         files.rename(made, &name).map_err(|e| failed("renaming it", &e))?;
-        if !mutation!(SkipDirectorySync) {
-            self.sync_folder()?;
-        }
+        self.sync_folder()?;
         Ok(OpenSegment { sequence, length, end })
     }
 

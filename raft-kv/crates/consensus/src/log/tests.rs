@@ -5,7 +5,6 @@
 //!   what was staged up to some record, never a mixture.
 //! - A crash alone never leads to an incomplete log or an error.
 //! - A flipped bit, an old file or a missing file is rejected or changes nothing.
-//! - Each mutation breaks one of these properties.
 
 mod crash;
 mod damage;

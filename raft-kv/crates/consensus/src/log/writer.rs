@@ -160,12 +160,6 @@ impl<F: Files> LogWriter<F> {
             free.extend(write.free);
             write.chunks.into_iter().for_each(|chunk| merge(&mut chunks, chunk));
         }
-        if mutation!(ReuseFileEarly) {
-            self.pool.recycle(std::mem::take(&mut free).into_iter())?;
-        }
-        if let (Some(marker), true) = (marker, mutation!(MarkerBeforeLog)) {
-            self.put_marker(marker)?;
-        }
         for chunk in &chunks {
             self.put_chunk(chunk)?;
         }
@@ -203,11 +197,7 @@ impl<F: Files> LogWriter<F> {
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
         let bytes = current.end.append(&chunk.bytes).map_err(|e| failed("writing it", &e))?;
         if !mutation!(SkipFsync) {
-            let mut synced = current.end.sync();
-            if synced.is_err() && mutation!(RetrySync) {
-                synced = current.end.sync();
-            }
-            synced.map_err(|e| failed("syncing it", &e))?;
+            current.end.sync().map_err(|e| failed("syncing it", &e))?;
         }
         self.stats.fsyncs += 1;
         self.stats.bytes += bytes as u64;

@@ -9,7 +9,6 @@ use raft_kv_types::{CommittedEntry, CommittedPayload, EntryKind, Index};
 
 use super::LogView;
 use crate::limits::{MAX_APPLY_LAG_BYTES, MAX_COMMITTED_BYTES};
-use crate::mutation;
 
 /// The committed entries that are not applied yet.
 #[derive(Debug, Default)]
@@ -25,7 +24,7 @@ pub(super) struct ApplyQueue {
 
 impl ApplyQueue {
     pub(super) fn is_full(&self) -> bool {
-        self.bytes > MAX_APPLY_LAG_BYTES && !mutation!(UnboundedApplyQueue)
+        self.bytes > MAX_APPLY_LAG_BYTES
     }
 
     /// Adds the next entry to `out`, or holds it back.

@@ -271,7 +271,7 @@ impl<L: LogView> RaftCore<L> {
     }
 
     fn is_witness(&self) -> bool {
-        self.witness == Some(NodeId(self.raw.raft.id)) && !mutation!(WitnessCampaigns)
+        self.witness == Some(NodeId(self.raw.raft.id))
     }
 
     /// The number of ticks until this member has to send heartbeats, or until it checks why the
@@ -478,9 +478,6 @@ impl<L: LogView> RaftCore<L> {
         self.leader_exited = Some(self.raw.raft.election_elapsed);
         self.election_timer.shorten(&mut self.raw, before);
         self.raw.raft.leader_id = raft::INVALID_ID;
-        if mutation!(SkipLeaderProbeConfirmation) {
-            self.raw.raft.pre_vote = false;
-        }
     }
 
     /// Raft panics in two cases: when it campaigns while the state machine is behind the log's
@@ -520,9 +517,7 @@ impl<L: LogView> RaftCore<L> {
     ) -> Result<(), StorageFailure> {
         for (sender, PeerMessage(mut message)) in messages {
             let verdict = self.validate(sender, &message);
-            if let Err(rejected) = verdict
-                && !mutation!(SkipMessageValidation)
-            {
+            if let Err(rejected) = verdict {
                 tracing::debug!(%sender, %rejected, "rejected a message from a peer");
                 out.invalid_messages.push((sender, rejected));
                 continue;
@@ -726,7 +721,7 @@ impl<L: LogView> RaftCore<L> {
             let mut promises = ready.take_persisted_messages();
             // The response to a heartbeat promises nothing about the log, so a slow disk costs no election. A member
             // whose disk hangs falls silent, so that the leader counts it as gone.
-            if self.sync_delay() < self.election_ticks() && !mutation!(HoldHeartbeatResponses) {
+            if self.sync_delay() < self.election_ticks() {
                 let responds =
                     |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
                 at_once.extend(promises.extract_if(.., responds));
@@ -778,9 +773,7 @@ impl<L: LogView> RaftCore<L> {
     /// yet.
     fn activates_conf_change(&self, committed: &[RaftEntry]) -> bool {
         let change = |entry: &RaftEntry| entry.get_entry_type() != EntryType::EntryNormal;
-        !mutation!(UseUncommittedMembership)
-            && committed.iter().any(change)
-            && self.current_hard_state() != self.hard
+        committed.iter().any(change) && self.current_hard_state() != self.hard
     }
 
     fn stage_snapshot(&mut self, meta: SnapshotMeta, out: &mut RaftOutput<L::Write>) {

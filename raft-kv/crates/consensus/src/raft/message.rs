@@ -10,7 +10,6 @@ use raft_kv_types::{Entry, Index, NodeId, SnapshotMeta, Term};
 
 use super::adapter::{entry_from_raft, entry_to_raft, snapshot_from_raft, snapshot_to_raft};
 use crate::limits::MAX_APPEND_BYTES;
-use crate::mutation;
 
 /// A message from one member to another. Its content is internal to raft.
 #[derive(Clone, PartialEq, Debug)]
@@ -144,7 +143,7 @@ impl PeerMessage {
 /// to earlier ones. Such a message must be treated as lost. Raft then sends the entries again.
 pub(super) fn is_continuous(message: &Message) -> bool {
     let first = message.get_entries().first();
-    first.is_none_or(|first| first.index == message.index + 1) || mutation!(SendMisplacedEntries)
+    first.is_none_or(|first| first.index == message.index + 1)
 }
 
 /// Splits a message so that each part fits a frame. Raft merges appends to a peer without a limit.

@@ -92,7 +92,7 @@ impl TransferDecoder {
             }
             Some(position) => {
                 let end = FileTrailer::from_bytes(frame).map_err(|error| malformed(error.what))?;
-                if end.digest != digest(&position.context) && !crate::mutation!(InstallUnverified) {
+                if end.digest != digest(&position.context) {
                     return Err(malformed("the checksum of a file does not match"));
                 }
                 self.file = None;
@@ -136,7 +136,7 @@ impl FilePosition {
             return Err(malformed("a chunk has an invalid length"));
         }
         let sum = chunk.get_u32_le();
-        if sum != checksum(number, self.offset, &chunk) && !crate::mutation!(SkipChunkChecksum) {
+        if sum != checksum(number, self.offset, &chunk) {
             return Err(malformed("the checksum of a chunk does not match"));
         }
         self.offset += chunk.len() as u64;

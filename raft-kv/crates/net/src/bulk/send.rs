@@ -124,8 +124,7 @@ async fn send_all(
 ) -> Result<(), BulkError> {
     for (number, ListedFile { path, name, len }) in (0u32..).zip(files) {
         let part = parts.remove(&name);
-        let trusting = crate::mutation!(ResumeWithoutCheck);
-        let opened = blocking(move || FileSource::open(path, len, part, trusting)).await;
+        let opened = blocking(move || FileSource::open(path, len, part)).await;
         let mut reading = opened?;
         let mut offset = reading.from;
         transfer.add_reused(offset);
@@ -161,17 +160,12 @@ struct FileSource {
 
 impl FileSource {
     /// Opens a file of `len` bytes, positioned after the `part` that the receiver already has.
-    fn open(
-        path: PathBuf,
-        len: u64,
-        part: Option<ExistingPart>,
-        trusting: bool,
-    ) -> Result<Self, StorageFailure> {
+    fn open(path: PathBuf, len: u64, part: Option<ExistingPart>) -> Result<Self, StorageFailure> {
         let mut file = File::open(&path).map_err(|error| storage_error(&path, "opening it", &error))?;
         let reading = |error| storage_error(&path, "reading it", &error);
         if let Some(part) = part.filter(|part| part.len <= len) {
             let context = hash_file(&mut file, part.len).map_err(reading)?;
-            if digest(&context) == part.digest || trusting {
+            if digest(&context) == part.digest {
                 return Ok(Self { path, file, context, from: part.len });
             }
             file.rewind().map_err(reading)?;

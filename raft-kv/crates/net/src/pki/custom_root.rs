@@ -236,7 +236,7 @@ fn check_subject(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection
 
 fn check_strength(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection> {
     let signature = cert.signature_algorithm.algorithm.to_id_string();
-    if !SIGNATURES.contains(&signature.as_str()) && !crate::mutation!(AcceptWeakRoot) {
+    if !SIGNATURES.contains(&signature.as_str()) {
         return bad(format!(
             "{name} has a weak or unknown signature algorithm ({signature}); use SHA-256 or better"
         ));
@@ -325,7 +325,7 @@ pub fn check_cross_certificate(
     }
     check_dates(&first, name, now, MIN_CROSS_VALIDITY)?;
     let latest = moment(now + CROSS_VALIDITY + CROSS_CLOCK_TOLERANCE).unix_timestamp();
-    if first.validity().not_after.timestamp() > latest && !crate::mutation!(AcceptLongCrossCertificate) {
+    if first.validity().not_after.timestamp() > latest {
         let days = CROSS_VALIDITY.as_secs() / (24 * 3600);
         return bad(format!("{name} is valid for too long; the maximum is {days} days"));
     }

@@ -168,9 +168,6 @@ pub fn check_external_leaf(
     (from, until): (SystemTime, SystemTime),
     now: SystemTime,
 ) -> Result<(), Rejection> {
-    if crate::mutation!(TrustSignerBlindly) {
-        return Ok(());
-    }
     let (rest, cert) = X509Certificate::from_der(leaf).map_err(|_| bad("it can't be read"))?;
     if !rest.is_empty() {
         return Err(bad("it has bytes after its end"));
@@ -246,9 +243,6 @@ fn floor(at: SystemTime) -> SystemTime {
 /// server's certificate: no hosts, for other nodes of the cluster; addresses, for clients that
 /// connect to one; host names, for clients that ask for one of them.
 pub fn split_hosts(hosts: &[String]) -> [Vec<String>; 3] {
-    if crate::mutation!(ShowHostNames) {
-        return [hosts.to_vec(), Vec::new(), Vec::new()];
-    }
     let mut split = [Vec::new(), Vec::new(), Vec::new()];
     for host in hosts {
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || host == "localhost";

@@ -50,7 +50,6 @@ pub fn verify_possession_proof(old: &[u8], request: &[u8], proof: &[u8]) -> Resu
     let point = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &public[HEAD..]);
     match point.verify(&signed(request), proof) {
         Ok(()) => Ok(KeyDigest::of(&public)),
-        Err(_) if crate::mutation!(SkipProof) => Ok(KeyDigest::of(&public)),
         Err(_) => Err(bad("the node does not have the key of the old certificate")),
     }
 }
@@ -99,11 +98,5 @@ mod tests {
         check(&old[..old.len() / 2], &request, &proof, None);
         assert!(!proof_without_the_key_is_accepted());
         assert!(sign_possession_proof(b"no key", &request).is_err());
-    }
-
-    #[test]
-    fn skipping_the_proof_is_detected() {
-        let bug = Some(crate::mutation::SkipProof);
-        assert!(crate::mutation::with(bug, proof_without_the_key_is_accepted));
     }
 }

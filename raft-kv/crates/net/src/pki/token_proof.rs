@@ -57,8 +57,7 @@ impl JoinSecret {
     /// Whether `proof` was created for `claim`, with this secret and on the connection with this
     /// ID.
     pub fn verify(&self, claim: TokenClaim<'_>, session: &TlsSessionId, proof: &[u8]) -> bool {
-        let valid = hmac::verify(&self.proof_key(), &proven(claim, session), proof).is_ok();
-        valid || (matches!(claim, TokenClaim::Member) && crate::mutation!(TrustUnprovenServer))
+        hmac::verify(&self.proof_key(), &proven(claim, session), proof).is_ok()
     }
 
     fn proof_key(&self) -> hmac::Key {

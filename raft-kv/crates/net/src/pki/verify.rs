@@ -76,11 +76,11 @@ pub fn admit(
     cluster: ClusterId,
     is_predecessor: impl FnOnce(ClusterId) -> bool,
 ) -> Result<(), Rejection> {
-    let kept = !identity.role.is_member() || crate::mutation!(AdmitFormerManager);
+    let kept = !identity.role.is_member();
     if identity.cluster != cluster && !(kept && is_predecessor(identity.cluster)) {
         return Err(Rejection::CertificateRejected { why: "it belongs to another cluster".into() });
     }
-    if !purpose.allows(identity.role) && !crate::mutation!(SkipRoleCheck) {
+    if !purpose.allows(identity.role) {
         return Err(Rejection::NotAllowed { role: identity.role.to_string() });
     }
     Ok(())
@@ -104,7 +104,7 @@ pub fn check_server_identity(
         return bad(format!("the server has a {} certificate", identity.role));
     }
     match node {
-        Some(node) if node != identity.node && !crate::mutation!(SkipNodeCheck) => {
+        Some(node) if node != identity.node => {
             bad(format!("the server is node {}, not {node}; check the address", identity.node))
         }
         _ => Ok(()),
@@ -126,9 +126,6 @@ pub(super) fn is_predecessor_dns_name(name: &str) -> bool {
 /// Returns the certificate in the presented chain that a join token pins. No other certificate may
 /// be trusted.
 pub fn pinned_root<'a>(mut chain: impl Iterator<Item = &'a [u8]>, digest: &RootDigest) -> Option<&'a [u8]> {
-    if crate::mutation!(AcceptAnyRoot) {
-        return chain.last();
-    }
     chain.find(|cert| RootDigest::of(cert) == *digest)
 }
 
@@ -169,14 +166,5 @@ mod tests {
                     && !let_in(PREDECESSOR, role, ConnectionPurpose::Peer)
             );
         }
-    }
-
-    #[test]
-    fn admitting_previous_members_is_detected() {
-        let bug = crate::mutation::AdmitFormerManager;
-        let found = crate::mutation::with(Some(bug), || {
-            std::panic::catch_unwind(check_previous_members_are_rejected)
-        });
-        assert!(found.is_err());
     }
 }

@@ -288,10 +288,6 @@ async fn transfer_modified(
     receive_frames(frames, into).await
 }
 
-async fn flipped(into: &Path) -> Result<(), BulkError> {
-    transfer_modified("file", |frames| flip(&mut frames[2]), into).await
-}
-
 #[test]
 fn corrupted_frames_are_detected() {
     run(async {
@@ -302,7 +298,7 @@ fn corrupted_frames_are_detected() {
             let text = transfer_modified(name, bend, &into(case)).await.unwrap_err().to_string();
             assert!(text.contains(expect), "{text:?} does not contain {expect:?}");
         };
-        check("flip", "file", |frames| flip(&mut frames[2]), "checksum").await;
+        check("flip", "file", |frames| flip(&mut frames[2]), "the checksum of a chunk").await;
         check("short", "file", |frames| drop(frames.pop()), "connection was lost").await;
         check("shorter", "file", |frames| drop(frames.drain(2..)), "connection was lost").await;
         check("empty", "file", |frames| frames[2] = "abcd".into(), "length").await;
@@ -322,25 +318,4 @@ fn flip(frame: &mut Bytes) {
     let mut bytes = frame.to_vec();
     *bytes.last_mut().unwrap() ^= 4;
     *frame = bytes.into();
-}
-
-#[test]
-fn a_missing_check_is_detected() {
-    use crate::mutation::{self, with};
-    let dir = tempfile::tempdir().unwrap();
-    // The second check detects what the first one missed.
-    let passed = with(Some(mutation::SkipChunkChecksum), || run(flipped(&dir.path().join("flip"))));
-    assert!(passed.unwrap_err().to_string().contains("the checksum of a file"));
-    let into = dir.path().join("digest");
-    with(Some(mutation::InstallUnverified), || {
-        run(transfer_modified("file", |frames| flip(&mut frames[3]), &into))
-    })
-    .unwrap();
-    // A file from another copy is assumed to be the sender's. The transfer is then rejected every
-    // time.
-    let (from, into) = (snapshot(), tempfile::tempdir().unwrap());
-    fs::write(into.path().join("CURRENT"), "MANIFEST-00").unwrap();
-    let outcome =
-        with(Some(mutation::ResumeWithoutCheck), || run(transfer(from.path(), into.path(), 10_000_000, 0)));
-    assert!(outcome.received.unwrap_err().to_string().contains("the checksum of a file"));
 }

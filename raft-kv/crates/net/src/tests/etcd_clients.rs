@@ -168,13 +168,6 @@ fn the_client_ca_can_not_certify_nodes() {
 }
 
 #[test]
-fn trusting_the_client_ca_for_nodes_is_detected() {
-    use crate::mutation;
-
-    assert!(mutation::with(Some(mutation::TrustClientCaForNodes), accepts_forged_nodes));
-}
-
-#[test]
 fn nodes_stay_nodes_if_the_client_ca_is_that_of_the_cluster() {
     let ours = TestCa::new(CLUSTER);
     let live = listener(&ours);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use raft_kv_types::{CertifiedNode, NodeStanding, RootDigest};
+use raft_kv_types::{CertifiedNode, RootDigest};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection};
 
@@ -193,28 +193,6 @@ fn hidden_addresses_are_shown_to_nobody() {
     let shown = |name| hosts_in(&live.current().key_for_host(name, true).cert[0]);
     assert!([None, Some("localhost"), Some(TLS_NAME)].map(shown).iter().all(Vec::is_empty));
     assert_eq!(shown(Some("kv.internal")), ["kv.internal", "node-1.internal"]);
-}
-
-#[test]
-fn showing_host_names_is_detected() {
-    use crate::mutation;
-
-    let shown = mutation::with(Some(mutation::ShowHostNames), || shown_names([TLS_NAME; 3]));
-    assert_eq!(shown[0].len(), 4);
-}
-
-#[test]
-fn a_listener_without_checks_is_detected() {
-    use crate::mutation;
-
-    let ours = TestCa::new(CLUSTER);
-    let live = listener(&ours);
-    live.set_standing(|_| NodeStanding::Removed);
-    let removed = ours.node(66, Role::Worker);
-    mutation::with(Some(mutation::SkipClientCertificateCheck), || {
-        assert!(handshake(&live, &removed).is_ok())
-    });
-    assert_eq!(handshake(&live, &removed).unwrap_err().reason, "removed");
 }
 
 /// Whether a client accepts the certificate of a listener, if it connects to `host`.

@@ -304,21 +304,6 @@ fn removed_peers_are_disconnected() {
     });
 }
 
-mod mutations {
-    use super::*;
-    use crate::mutation::{self, with};
-
-    #[test]
-    fn trusting_the_sender_in_a_frame_is_detected() {
-        assert_ne!(with(Some(mutation::TrustFrameSender), || run(claimed())), NodeId(1));
-    }
-
-    #[test]
-    fn delivering_stale_frames_is_detected() {
-        assert_eq!(with(Some(mutation::DeliverStaleFrames), || run(overtaken())), ["new", "old"]);
-    }
-}
-
 #[test]
 fn only_connections_for_raft_messages_use_their_runtime() {
     let ours = TestCa::new(CLUSTER);

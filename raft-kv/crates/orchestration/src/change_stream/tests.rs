@@ -178,14 +178,6 @@ proptest! {
     }
 }
 
-#[test]
-fn missing_status_changes_are_detected() {
-    use crate::mutation::{self, with};
-    let steps = [Step::Create(1), Step::Take, Step::Take, Step::Pend(1), Step::Take];
-    assert!(check(&steps));
-    assert!(!with(Some(mutation::WatchOmitsStatus), || check(&steps)));
-}
-
 #[tokio::test(start_paused = true)]
 async fn workers_are_followed() {
     use futures_util::TryStreamExt;

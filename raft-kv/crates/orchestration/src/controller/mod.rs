@@ -322,7 +322,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         // Earlier leaders have written only before the fence was acquired.
         let (_, acquired) =
             orchestrator.store().range(RangeRequest::key(crate::layout::fence(&self.name))).await?;
-        for kv in acquired.kvs.iter().filter(|_| !crate::mutation!(LeadWithStaleCache)) {
+        for kv in &acquired.kvs {
             orchestrator.commits.changed_reserved_keys(kv.mod_revision);
         }
         cache.catch_up().await?;

@@ -7,7 +7,7 @@ use super::*;
 use crate::session::tests::run;
 use crate::session::tests::test_store::{TestClock, TestStore};
 use crate::tests::Service;
-use crate::{Change, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState, mutation};
+use crate::{Change, Page, Task, TaskBy, TaskState, TaskStatus, WorkerState};
 
 type TestLeader = Leader<TestStore, TestClock>;
 
@@ -122,7 +122,6 @@ async fn tasks_with_a_slow_watch() -> usize {
 #[test]
 fn no_decision_is_made_twice() {
     assert_eq!(run(tasks_with_a_slow_watch()), 1);
-    assert!(mutation::with(Some(mutation::DecideOnStaleCache), || run(tasks_with_a_slow_watch())) > 1);
 }
 
 /// Whether a new leader with a slow watch knows the last task of the previous one.
@@ -146,7 +145,6 @@ async fn knows_the_last_task() -> bool {
 #[test]
 fn a_follower_catches_up_before_it_leads() {
     assert!(run(knows_the_last_task()));
-    assert!(!mutation::with(Some(mutation::LeadWithStaleCache), || run(knows_the_last_task())));
 }
 
 #[tokio::test(start_paused = true)]

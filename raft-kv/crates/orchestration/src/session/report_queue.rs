@@ -20,7 +20,7 @@ use crate::limits::{MAX_PIPELINED_TXNS, MAX_REPORTS_PER_TXN, MIN_REPORT_INTERVAL
 use crate::store::{Clock, KeyValueStore};
 use crate::tasks::NodeReport;
 use crate::types::TaskStatus;
-use crate::{Orchestrator, Reported, mutation, rules};
+use crate::{Orchestrator, Reported, rules};
 
 type ReportResults = Result<Vec<Reported>, Error>;
 
@@ -129,9 +129,6 @@ async fn commit<S: KeyValueStore, C: Clock>(orchestrator: &Orchestrator<S, C>, g
     let all: Vec<NodeReport> = group.iter().flat_map(|waiting| waiting.reports.iter().cloned()).collect();
     match orchestrator.report_of_many(&all).await {
         Ok(mut answers) => {
-            if mutation!(MixReportResponses) {
-                answers.reverse();
-            }
             for waiting in group {
                 let rest = answers.split_off(waiting.reports.len());
                 let _ = waiting.answer.send(Ok(std::mem::replace(&mut answers, rest)));

@@ -10,8 +10,6 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKe
 use bytes::Bytes;
 use raft_kv_types::{NodeId, Revision};
 
-use crate::mutation;
-
 /// Describes which state a worker has after an update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncPosition {
@@ -82,8 +80,7 @@ impl TokenSealer {
 
 fn about(node: NodeId) -> [u8; 24] {
     let mut about = *b"raft-kv session.........";
-    let node = if mutation!(ResumeTrustsAnyToken) { 0 } else { node.0 };
-    about[16..].copy_from_slice(&node.to_le_bytes());
+    about[16..].copy_from_slice(&node.0.to_le_bytes());
     about
 }
 
@@ -118,16 +115,5 @@ mod tests {
         }
         let position = SyncPosition { base: 4, seen: 4 };
         assert_ne!(sealer.seal(NodeId(1), position, [1, 2]), sealer.seal(NodeId(1), position, [1, 3]));
-    }
-
-    #[test]
-    fn a_token_valid_for_any_node_is_detected() {
-        let foreign = || {
-            let sealer = TokenSealer::of(&[7; 32]).unwrap();
-            let token = sealer.seal(NodeId(5), SyncPosition { base: 3, seen: 9 }, [1, 2]);
-            sealer.open(NodeId(6), &token).is_some()
-        };
-        assert!(!foreign());
-        assert!(mutation::with(Some(mutation::ResumeTrustsAnyToken), foreign));
     }
 }

@@ -237,10 +237,7 @@ async fn node_index<S: KeyValueStore>(
     store: &S,
     node: NodeId,
 ) -> Result<(Revision, BTreeMap<String, Revision>), Error> {
-    let mut range = layout::tasks_of_node(node);
-    if mutation!(SessionLeaksOthers) {
-        range = KeyRange::prefix(range.key.slice(..range.key.len() - 2));
-    }
+    let range = layout::tasks_of_node(node);
     let request = RangeRequest::new(range).keys_only();
     let (header, found) = store.range(request).await?;
     let index =

@@ -11,7 +11,6 @@ use super::invariants::read_state;
 use super::machine_store::{MachineStore, run};
 use super::{Orch, key, labels, object, orchestrator, status, task};
 use crate::limits::{MAX_LABELS, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES, TASK_ID_LEN};
-use crate::mutation::{self, with};
 use crate::stored::{node_of, object_of, task_of};
 use crate::types::{Availability, Object, Task, TaskState, WorkerState};
 use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
@@ -78,7 +77,8 @@ fn generated_ids_are_unique() {
     }
 }
 
-fn check_former_leader_changes_nothing() {
+#[test]
+fn former_leaders_are_rejected() {
     let (world, orch) = orchestrator();
     run(orch.describe_worker(NodeId(1), "n".into(), Bytes::new())).unwrap();
     let old = run(Fence::acquire(&world, "test", 3)).unwrap();
@@ -98,14 +98,6 @@ fn check_former_leader_changes_nothing() {
     run(Fence::acquire(&world, "other", 500)).unwrap();
     run(crate::acquire_store_fence(&world, 1)).unwrap();
     run(orch.fenced(new).create(object("b", "b"))).unwrap();
-}
-
-#[test]
-fn former_leaders_are_rejected() {
-    check_former_leader_changes_nothing();
-    let found =
-        with(Some(mutation::IgnoreFence), || std::panic::catch_unwind(check_former_leader_changes_nothing));
-    assert!(found.is_err(), "IgnoreFence was not detected");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use raft_kv_types::error::{Error, Rejection};
 
 use super::machine_store::{interleave, run};
 use super::{Orch, Service, key, orchestrator};
-use crate::{Index, Kind, Object, ObjectBy, Page, mutation};
+use crate::{Index, Kind, Object, ObjectBy, Page};
 
 const PORTS: std::ops::Range<u16> = 0..4;
 
@@ -102,20 +102,18 @@ proptest! {
 
 #[test]
 fn a_new_index_has_the_old_objects_and_names_their_conflicts() {
-    let is_right = || {
-        let (_, orch) = orchestrator();
-        (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
-        (10..80).for_each(|name| run(make(&orch, Call::Write(name, Vec::new()))).unwrap());
-        run(make(&orch, Call::Write(8, vec![1]))).unwrap();
-        run(make(&orch, Call::Write(9, (100..200).collect()))).unwrap();
-        run(orch.objects("service", ObjectBy::index("port", 3), Page::all())).unwrap_err();
-        let conflicts = run(orch.add_indexes("service", Service::INDEXES)).unwrap();
-        assert_eq!(conflicts[1], "port 3 is used by 0 and 1");
-        assert!(conflicts[0].contains("service 9"), "{conflicts:?}");
-        run(make(&orch, Call::Save(0, vec![3, 2]))).unwrap();
-        index_equals_scan(&orch) && run(make(&orch, Call::Write(2, vec![3]))).is_err()
-    };
-    assert!(is_right() && !mutation::with(Some(mutation::IndexOnlyNewObjects), is_right));
+    let (_, orch) = orchestrator();
+    (0..2).for_each(|name| run(make(&orch, Call::Write(name, vec![3]))).unwrap());
+    (10..80).for_each(|name| run(make(&orch, Call::Write(name, Vec::new()))).unwrap());
+    run(make(&orch, Call::Write(8, vec![1]))).unwrap();
+    run(make(&orch, Call::Write(9, (100..200).collect()))).unwrap();
+    run(orch.objects("service", ObjectBy::index("port", 3), Page::all())).unwrap_err();
+    let conflicts = run(orch.add_indexes("service", Service::INDEXES)).unwrap();
+    assert_eq!(conflicts[1], "port 3 is used by 0 and 1");
+    assert!(conflicts[0].contains("service 9"), "{conflicts:?}");
+    run(make(&orch, Call::Save(0, vec![3, 2]))).unwrap();
+    assert!(index_equals_scan(&orch));
+    run(make(&orch, Call::Write(2, vec![3]))).unwrap_err();
 }
 
 #[test]

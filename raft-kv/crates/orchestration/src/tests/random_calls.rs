@@ -15,7 +15,6 @@ use raft_kv_types::{NodeId, PointChange};
 use super::invariants::{StoredState, check_changes, read_state};
 use super::machine_store::{MachineStore, interleave, run as alone};
 use super::{Orch, key, labels, object, orchestrator, status, task};
-use crate::mutation::{self, with};
 use crate::types::{Object, ObjectKey, Task, TaskState};
 use crate::{Change, ObjectBy, Page, Reported, TaskBy};
 
@@ -449,21 +448,5 @@ fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
 fn rules_and_indexes_hold_under_concurrent_calls() {
     if let Err(error) = run(150, 2000) {
         panic!("{error}");
-    }
-}
-
-#[test]
-fn each_mutation_is_detected() {
-    for bug in [
-        mutation::StatusGoesBack,
-        mutation::ReassignTask,
-        mutation::KeepStaleIndex,
-        mutation::IgnoreVersion,
-        mutation::SkipConflictCheck,
-    ] {
-        let found = with(Some(bug), || {
-            std::panic::catch_unwind(|| run(5000, 0)).unwrap_or_else(|_| Err("it panicked".into()))
-        });
-        assert!(found.is_err(), "{bug:?} was not detected");
     }
 }

@@ -8,7 +8,6 @@ use raft_kv_types::error::{Error, Rejection, Unknown};
 
 use super::machine_store::{interleave, run};
 use super::{Orch, Service, object, orchestrator, status, task};
-use crate::mutation::{self, with};
 use crate::{
     Change, Clock, Fence, FollowTarget, KeyValueStore, ObjectBy, Orchestrator, Page, TaskBy, TaskState,
 };
@@ -45,12 +44,9 @@ async fn increment(orch: &Orch) -> Result<u8, Error> {
 
 #[test]
 fn concurrent_transactions_lose_no_update() {
-    let sums = || {
-        let sum = |_: &Orch, counts: Vec<u8>| counts.iter().sum::<u8>();
-        in_all_orders(async |_| {}, async |orch, _| increment(orch).await.unwrap(), sum)
-    };
-    assert!(sums().iter().all(|sum| *sum == 1 + 2));
-    assert!(with(Some(mutation::SkipConflictCheck), sums).contains(&2));
+    let sum = |_: &Orch, counts: Vec<u8>| counts.iter().sum::<u8>();
+    let sums = in_all_orders(async |_| {}, async |orch, _| increment(orch).await.unwrap(), sum);
+    assert!(sums.iter().all(|sum| *sum == 1 + 2));
 }
 
 #[test]
@@ -134,15 +130,12 @@ fn a_former_leader_cannot_write_plain_keys() {
 
 #[test]
 fn a_transaction_whose_response_is_lost_takes_effect_once() {
-    let counts = || {
-        let (world, orch) = orchestrator();
-        [0, 3, 0].map(|lost| {
-            *world.lost_responses.lock() = lost;
-            run(increment(&orch)).unwrap()
-        })
-    };
-    assert_eq!(counts(), [1, 2, 3]);
-    assert_eq!(with(Some(mutation::RepeatWithNewKey), counts), [1, 3, 4]);
+    let (world, orch) = orchestrator();
+    let counts = [0, 3, 0].map(|lost| {
+        *world.lost_responses.lock() = lost;
+        run(increment(&orch)).unwrap()
+    });
+    assert_eq!(counts, [1, 2, 3]);
 
     let (world, orch) = orchestrator();
     *world.lost_responses.lock() = usize::MAX;
@@ -151,13 +144,9 @@ fn a_transaction_whose_response_is_lost_takes_effect_once() {
 
 #[test]
 fn one_object_gets_a_unique_value() {
-    let winners = || {
-        let save =
-            async |orch: &Orch, number: usize| orch.save(&number.to_string(), &service("a", &[80])).await;
-        in_all_orders(async |_| {}, save, |_, saved| saved.iter().flatten().count())
-    };
-    assert_eq!(winners(), [1; 256]);
-    assert!(with(Some(mutation::SkipUniqueCheck), winners).contains(&2));
+    let save = async |orch: &Orch, number: usize| orch.save(&number.to_string(), &service("a", &[80])).await;
+    let winners = in_all_orders(async |_| {}, save, |_, saved| saved.iter().flatten().count());
+    assert_eq!(winners, [1; 256]);
 }
 
 #[test]

@@ -26,32 +26,26 @@ fn renew_now(cluster: &mut TestCluster, at: NodeId) -> Option<Result<NodeRespons
 
 #[test]
 fn renewals_are_answered_while_nothing_is_applied() {
-    let are_answered = || {
-        let mut cluster = stalled(3);
-        let leader = cluster.leader().unwrap();
-        cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
-        cluster.deliver();
-        assert!(cluster.members[&leader].replica.core.is_apply_queue_full());
-        [leader, cluster.follower()].map(|at| matches!(renew_now(&mut cluster, at), Some(Ok(_))))
-    };
-    assert_eq!(are_answered(), [true; 2]);
-    assert_eq!(mutation::with(Some(mutation::RenewAfterApply), are_answered), [false; 2]);
+    let mut cluster = stalled(3);
+    let leader = cluster.leader().unwrap();
+    cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
+    cluster.deliver();
+    assert!(cluster.members[&leader].replica.core.is_apply_queue_full());
+    for member in [leader, cluster.follower()] {
+        assert!(matches!(renew_now(&mut cluster, member), Some(Ok(_))));
+    }
 }
 
 #[test]
 fn a_lease_is_not_renewed_after_another_member_has_reported_its_revocation() {
-    let is_renewed = || {
-        let mut cluster = stalled(3);
-        let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
-        cluster.resume_apply(follower);
-        cluster.ask(follower, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
-        let ticket = cluster.request(follower, vec![RENEWAL])[0];
-        cluster.deliver();
-        cluster.resume_apply(leader);
-        cluster.wait_for(follower, ticket).is_ok()
-    };
-    assert!(!is_renewed());
-    assert!(mutation::with(Some(mutation::RenewRevokedLease), is_renewed));
+    let mut cluster = stalled(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    cluster.resume_apply(follower);
+    cluster.ask(follower, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
+    let ticket = cluster.request(follower, vec![RENEWAL])[0];
+    cluster.deliver();
+    cluster.resume_apply(leader);
+    cluster.wait_for(follower, ticket).unwrap_err();
 }
 
 #[test]
@@ -78,13 +72,9 @@ fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
 
 #[test]
 fn the_time_of_a_lease_stands_still_during_a_stall() {
-    let all = || {
-        let applies_nothing = survives(3, |cluster| cluster.run_for(3 * TTL));
-        let waits_for_its_disk = survives(1, |cluster| cluster.now += 3 * TTL);
-        [applies_nothing, waits_for_its_disk]
-    };
-    assert_eq!(all(), [true; 2]);
-    assert_eq!(mutation::with(Some(mutation::ExpireLeasesWhileStalled), all), [false; 2]);
+    let applies_nothing = survives(3, |cluster| cluster.run_for(3 * TTL));
+    let waits_for_its_disk = survives(1, |cluster| cluster.now += 3 * TTL);
+    assert_eq!([applies_nothing, waits_for_its_disk], [true; 2]);
 }
 
 /// Something that happens to a cluster, given its first leader and a follower.
@@ -142,7 +132,5 @@ fn times_that_arrive_late_shorten_no_lease_that_has_begun_again() {
         cluster.ask(old, RENEWAL).unwrap();
         move_leader(cluster, old, new);
     };
-    let all = || [renewal, new_grant, other_leader].map(late_after);
-    assert_eq!(all(), [60; 3]);
-    assert_eq!(mutation::with(Some(mutation::AdoptStaleLeaseTimes), all), [40; 3]);
+    assert_eq!([renewal, new_grant, other_leader].map(late_after), [60; 3]);
 }

@@ -47,7 +47,6 @@ fn with_slow_disks() -> (u64, usize) {
 #[test]
 fn a_longer_election_timeout_suits_slow_disks() {
     assert_eq!(with_slow_disks(), (0, 20));
-    assert!(mutation::with(Some(mutation::HoldHeartbeatResponses), with_slow_disks).1 < 20);
 }
 
 type Fault = fn(&mut TestCluster, NodeId);
@@ -69,9 +68,8 @@ fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), faul
 
 #[test]
 fn a_stalled_leader_hands_over() {
-    let all = || FAULTS.map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
-    assert_eq!(all(), [[true; 2]; 3]);
-    assert_eq!(mutation::with(Some(mutation::StalledLeaderStays), all), [[false; 2]; 3]);
+    let all = FAULTS.map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
+    assert_eq!(all, [[true; 2]; 3]);
 }
 
 #[test]
@@ -198,7 +196,6 @@ fn with_slow_follower((mut cluster, leader, slow): (TestCluster, NodeId, NodeId)
 fn writers_slow_down_only_while_every_successor_lags() {
     let (fewest, backlog) = with_slow_follower(with_witness());
     assert!(fewest >= 45 && backlog <= 120, "{fewest} writes in a second, and a backlog of {backlog}");
-    assert!(mutation::with(Some(mutation::SkipFlowControl), || with_slow_follower(with_witness())).1 > 1000);
     assert_eq!(with_slow_follower(three_voters()).0, 400);
 }
 
@@ -263,8 +260,7 @@ fn writes_between_expiries() -> usize {
 #[test]
 fn expiries_leave_room_for_writes_while_the_only_successor_lags() {
     let writes = writes_between_expiries();
-    let starved = mutation::with(Some(mutation::ExpireWithoutRoom), writes_between_expiries);
-    assert!(writes >= 30 && starved < 10, "{writes} writes, and {starved} with the mutation");
+    assert!(writes >= 30, "{writes} writes");
 }
 
 /// The writes in the 15th second for which the only successor has worked on one entry, or has hung.
@@ -284,7 +280,6 @@ fn writes_during_one_entry(works: bool) -> usize {
 fn a_slow_successor_is_not_taken_for_hung() {
     assert!((5..20).contains(&writes_during_one_entry(true)));
     assert_eq!(writes_during_one_entry(false), 100);
-    assert_eq!(mutation::with(Some(mutation::TakeSlowForHung), || writes_during_one_entry(true)), 100);
 }
 
 #[test]
@@ -326,7 +321,6 @@ fn bytes_in_apply_queue() -> usize {
 fn the_apply_queue_is_bounded() {
     let most = limits::MAX_APPLY_LAG_BYTES + limits::MAX_ENTRY_BYTES;
     assert!(bytes_in_apply_queue() <= most);
-    assert!(mutation::with(Some(mutation::UnboundedApplyQueue), bytes_in_apply_queue) > most);
 }
 
 #[test]

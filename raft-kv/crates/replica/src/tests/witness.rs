@@ -1,5 +1,5 @@
 //! Two members and a witness, which is member 3. There is a test for each clause of the rule in
-//! docs/src/internals/witness.md, and a mutation that it detects.
+//! docs/src/internals/witness.md.
 
 use raft_kv_types::codec::Wire;
 
@@ -165,18 +165,6 @@ fn each_clause_of_the_rule_holds() {
     assert!(removed_member_takes_no_entries_along());
 }
 
-#[test]
-fn mutations_are_detected() {
-    use crate::mutation::with;
-    assert!(!with(Some(mutation::WitnessGetsValues), witness_gets_no_values));
-    assert!(!with(Some(mutation::WitnessCampaigns), witness_never_leads));
-    assert!(!with(Some(mutation::WitnessVotesForAnyLog), member_without_the_newest_writes_waits));
-    assert!(!with(Some(mutation::WitnessAheadOfVoters), follower_in_sync_takes_over));
-    assert!(!with(Some(mutation::WitnessAheadOfLeader), leader_returns_after_a_crash));
-    assert!(!with(Some(mutation::WitnessFollowsLeavingLeader), removed_member_takes_no_entries_along));
-    assert!(!with(Some(mutation::LeaveWitnessAlone), last_member_with_data_stays));
-}
-
 /// A change of a key, of another member, or of trust.
 fn frames_of_a_thief() -> Vec<crate::wire::PeerFrame> {
     use raft_kv_types::{ConfProposal, MemberRecord, PutRequest, TrustChange};
@@ -202,22 +190,15 @@ fn frames_of_a_thief() -> Vec<crate::wire::PeerFrame> {
 
 #[test]
 fn a_witness_can_neither_lead_nor_propose() {
-    let is_any_accepted =
-        || frames_of_a_thief().iter().any(|frame| frame.may_come_from_witness(raft_kv_types::NodeId(3)));
-    assert!(!is_any_accepted());
-    assert!(crate::mutation::with(Some(crate::mutation::ObeyWitness), is_any_accepted));
+    assert!(!frames_of_a_thief().iter().any(|frame| frame.may_come_from_witness(WITNESS)));
 }
 
 #[test]
 fn a_witness_cannot_declare_a_directory_stale() {
-    let is_trusted = || {
-        let (mut cluster, leader, _) = with_witness();
-        let replica = &mut cluster.members.get_mut(&leader).unwrap().replica;
-        let verdict =
-            (replica.directory_check.run(), Some(raft_kv_types::StaleDirectory::Run { newest: 999 }), false);
-        replica.handle_run_reply(cluster.now, WITNESS, verdict, &mut ReplicaOutput::default());
-        replica.directory_check.is_passive()
-    };
-    assert!(!is_trusted());
-    assert!(crate::mutation::with(Some(mutation::ObeyWitness), is_trusted));
+    let (mut cluster, leader, _) = with_witness();
+    let replica = &mut cluster.members.get_mut(&leader).unwrap().replica;
+    let verdict =
+        (replica.directory_check.run(), Some(raft_kv_types::StaleDirectory::Run { newest: 999 }), false);
+    replica.handle_run_reply(cluster.now, WITNESS, verdict, &mut ReplicaOutput::default());
+    assert!(!replica.directory_check.is_passive());
 }

@@ -12,7 +12,6 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::check::check_files;
-use crate::mutation;
 
 pub(crate) fn small() -> StateOptions {
     StateOptions { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 20, ..StateOptions::default() }
@@ -291,8 +290,6 @@ fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
 #[test]
 fn a_changed_block_is_never_served() {
     assert!(read_a_changed_value().is_err());
-    let served = mutation::with(Some(mutation::SkipBlockChecksums), read_a_changed_value);
-    assert_ne!(served.unwrap().unwrap(), "a value that nothing compresses");
 }
 
 #[test]
@@ -300,29 +297,21 @@ fn nothing_is_read_from_a_failed_state() {
     let (_dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     state.mark_failed(StorageFailure::damaged("a table", "it has rotted"));
-    let read = || state.view(|read| read.get(Table::Live, b"a"));
-    assert!(read().unwrap_err().is_damage);
+    assert!(state.view(|read| read.get(Table::Live, b"a")).unwrap_err().is_damage);
     assert!(state.view(|read| read.scan(Table::Live, b"", None).next().unwrap()).is_err());
     assert!(state.write(StateBatch { writes: vec![put(Table::Live, "b", "1")] }).is_err());
-    assert!(mutation::with(Some(mutation::ServeDamaged), read).is_ok(), "with the bug it is");
 }
 
 /// A record that every request needs is read from disk only once after each flush.
 #[test]
 fn a_cached_record_is_always_the_newest() {
-    let read_again = || {
-        let (_dir, state) = new_state();
-        let read = || state.view(|read| read.get(Table::Meta, b"a")).unwrap();
-        let before = read();
-        write(&state, vec![put(Table::Meta, "a", "1")]);
-        let then = read();
-        state.flush().unwrap();
-        [before, then, read()]
-    };
-    let written = Some(Bytes::from("1"));
-    assert_eq!(read_again(), [None, written.clone(), written.clone()]);
-    let served = mutation::with(Some(mutation::ServeStaleRecords), read_again);
-    assert_eq!(served, [None, written, None], "with the bug");
+    let (_dir, state) = new_state();
+    let read = || state.view(|read| read.get(Table::Meta, b"a")).unwrap();
+    assert_eq!(read(), None);
+    write(&state, vec![put(Table::Meta, "a", "1")]);
+    assert_eq!(read().unwrap(), "1");
+    state.flush().unwrap();
+    assert_eq!(read().unwrap(), "1");
 }
 
 #[test]
@@ -331,9 +320,7 @@ fn a_removed_key_is_gone_before_the_flush() {
     write(&state, vec![put(Table::Live, "a", "1")]);
     state.flush().unwrap();
     write(&state, vec![remove(Table::Live, "a")]);
-    let read = || get(&state, Table::Live, "a");
-    assert_eq!(read(), None);
-    assert_eq!(mutation::with(Some(mutation::ReadRemovedKeys), read), Some("1".into()), "with the bug");
+    assert_eq!(get(&state, Table::Live, "a"), None);
     let skipped = state.view(|read| {
         let before = read.skipped();
         assert_eq!(read.scan(Table::Live, b"", None).count(), 0);

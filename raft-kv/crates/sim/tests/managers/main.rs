@@ -326,11 +326,7 @@ fn a_former_leader_changes_nothing() {
 /// Each mutation must be detected within a number of seeds. The search starts at one that detects it.
 #[test]
 fn mutations_are_detected() {
-    for (bug, from, within) in [
-        (mutation::SessionSkipsChange, 0, 20),
-        (mutation::LeaderTaskOutlivesTerm, 0, 20),
-        (mutation::StatusGoesBack, 6, 20),
-    ] {
+    for (bug, from, within) in [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 6, 20)] {
         let seen = |seed| mutation::with(Some(bug), || check(seed)).err().map(|why| (seed, why));
         let (seed, why) =
             (from..from + within).find_map(seen).unwrap_or_else(|| panic!("{bug:?} was not detected"));

@@ -21,6 +21,7 @@ use crate::command::proposal::ProposalResult;
 use crate::history::authors::EntryAuthors;
 use crate::history::points;
 use crate::history::retention_record::RetentionRecord;
+use crate::lease;
 use crate::lease::LeaseChange;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
@@ -29,7 +30,6 @@ use crate::tables::format::{
     log_key, meta, past_key, value_key,
 };
 use crate::tables::{StateBatch, StateView, Table};
-use crate::{lease, mutation};
 
 /// The number of changes after which the revisions of one log entry continue in another record. A
 /// read of one revision decodes all changes of its record.
@@ -335,7 +335,7 @@ impl<'a> ApplyBatch<'a> {
         let history_before = self.used_before.history;
         self.state.used.settle();
         self.used_before = self.state.used;
-        let events = self.open.take_events();
+        let events = std::mem::take(&mut self.open.events);
         if events.is_empty() {
             return;
         }
@@ -375,7 +375,7 @@ impl<'a> ApplyBatch<'a> {
     /// rollback makes. Returns the number of events; if there are none, no record is written. With
     /// `of_many`, the events are not kept in memory, and watchers read them from the store.
     pub fn seal_part(&mut self, part: u32, of_many: bool) -> u64 {
-        let events = self.open.take_events();
+        let events = std::mem::take(&mut self.open.events);
         if events.is_empty() {
             return 0;
         }
@@ -446,23 +446,5 @@ impl<'a> ApplyBatch<'a> {
     /// The current state, including pending writes.
     pub fn view(&self) -> &dyn StateView {
         &self.overlay
-    }
-}
-
-impl OpenRevision {
-    fn take_events(&mut self) -> Vec<Event> {
-        if mutation!(LoseDelete) {
-            self.lose_delete();
-        }
-        std::mem::take(&mut self.events)
-    }
-
-    fn lose_delete(&mut self) {
-        if self.events.len() > 1
-            && let Some(at) = self.events.iter().position(|event| event.kind == EventKind::Delete)
-        {
-            self.events.remove(at);
-            self.changes.remove(at);
-        }
     }
 }

@@ -15,7 +15,6 @@ use super::batch::ApplyBatch;
 use super::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
-use crate::mutation;
 use crate::tables::format::{load, meta, tagged};
 use crate::tables::{StateView, Table};
 
@@ -62,9 +61,7 @@ pub fn repeated(
         Some(stored) if stored.owner != owner => {
             Some((batch.state.revision, Err(Rejection::Auth(AuthRejection::Denied))))
         }
-        Some(stored) if stored.seq == key.seq && !mutation!(ExecuteRetries) => {
-            Some((stored.revision, stored.result))
-        }
+        Some(stored) if stored.seq == key.seq => Some((stored.revision, stored.result)),
         Some(stored) if stored.seq > key.seq => {
             let overtaken = Rejection::RequestSuperseded { seq: key.seq, newest: stored.seq };
             Some((batch.state.revision, Err(overtaken)))

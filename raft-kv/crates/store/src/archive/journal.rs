@@ -11,7 +11,6 @@ use raft_kv_types::Index;
 
 use super::records::{RECORD_BYTES, RecordChanges};
 use crate::limits::MAX_JOURNAL_BYTES;
-use crate::mutation;
 
 /// About what an entry needs in memory besides its records.
 const ENTRY_BYTES: usize = 1024;
@@ -63,7 +62,7 @@ impl Journal {
         }
         let entries = self.0.lock();
         let is_known = entries.after <= since && since < now && now <= entries.to;
-        if !is_known && !mutation!(JournalHidesLoss) {
+        if !is_known {
             return None;
         }
         let after = |index: Index| entries.changes.partition_point(|it| it.position.index <= index);

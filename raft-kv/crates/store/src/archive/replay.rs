@@ -17,7 +17,7 @@ use crate::limits::MIN_LEASE_TTL;
 use crate::machine::PreparedBatch;
 use crate::tables::format::{LeaseRecord, decode, from_lease_key, lease_key};
 use crate::tables::{STORE, StateStore, Table};
-use crate::{ApplyOutput, StateMachine, lease, mutation, trust};
+use crate::{ApplyOutput, StateMachine, lease, trust};
 
 /// A state to which archived changes are applied. Nothing is flushed.
 #[derive(Debug)]
@@ -155,12 +155,9 @@ fn replay_event(
         let before = before.ok_or_else(|| unusable("a deleted key does not exist"))?;
         return batch.delete(kv.key.clone(), before).map(drop);
     }
-    let mut lease = kv.lease;
+    let lease = kv.lease;
     if lease != 0 && !lease::exists(batch.view(), lease)? {
-        match mutation!(ReplayDropsLease) {
-            true => lease = 0,
-            false => assume_lease(batch, assumed, lease)?,
-        }
+        assume_lease(batch, assumed, lease)?;
     }
     batch.put(kv.key.clone(), kv.value.clone(), lease, before)?;
     let made = batch.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));

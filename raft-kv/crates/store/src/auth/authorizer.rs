@@ -18,9 +18,9 @@ use super::reserved_keys::{holds_reserved, removes_reserved};
 use crate::apply::error::ApplyError;
 use crate::command::Command;
 use crate::history::points;
+use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;
-use crate::{lease, mutation};
 
 /// An operation that requires a permission.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -119,7 +119,7 @@ impl Authorizer {
         let access = match caller {
             Caller::Internal | Caller::Administrator => Access::Unchecked,
             Caller::Orchestrator if !status.enabled => Access::Orchestrator,
-            Caller::EtcdClient if !status.enabled || mutation!(KeepEtcdRights) => Access::Root,
+            Caller::EtcdClient if !status.enabled => Access::Root,
             _ if !status.enabled => Access::Disabled,
             Caller::Anonymous | Caller::Orchestrator | Caller::EtcdClient => Access::NoUser,
             // Tokens are resolved when a request is received, so none should arrive here.
@@ -140,9 +140,7 @@ impl Authorizer {
     /// Whether [`MAX_CLIENT_CHANGED_KEYS`](crate::limits::MAX_CLIENT_CHANGED_KEYS) applies to all requests of
     /// the caller: authentication is enabled, and it is not an administrator.
     pub fn is_limited(&self) -> bool {
-        !self.is_administrator()
-            && !matches!(self.access, Access::Disabled | Access::Orchestrator)
-            && !mutation!(SkipClientKeyLimit)
+        !self.is_administrator() && !matches!(self.access, Access::Disabled | Access::Orchestrator)
     }
 
     /// Whether permissions are checked, and belong to another revision than `revision`.
@@ -156,9 +154,7 @@ impl Authorizer {
         let may = match &self.access {
             _ if *operation == AccessRequest::Open => return Ok(()),
             Access::Orchestrator if *operation == AccessRequest::Orchestration => return Ok(()),
-            Access::Disabled | Access::Orchestrator
-                if operation.is_privileged() && !mutation!(AdministerAsClient) =>
-            {
+            Access::Disabled | Access::Orchestrator if operation.is_privileged() => {
                 return Err(Rejection::Auth(match operation {
                     AccessRequest::Orchestration => AuthRejection::NotOrchestrator,
                     _ => AuthRejection::NotAdministrator,
@@ -170,9 +166,7 @@ impl Authorizer {
                 let covers_reserved = match operation {
                     AccessRequest::Command(command) => removes_reserved(view, command)?,
                     // It would keep a dead worker ready.
-                    AccessRequest::LeaseRenewal(id) => {
-                        holds_reserved(view, *id)? && !mutation!(RenewAnyLease)
-                    }
+                    AccessRequest::LeaseRenewal(id) => holds_reserved(view, *id)?,
                     _ => false,
                 };
                 if covers_reserved {
@@ -244,7 +238,6 @@ impl UserAccess<'_> {
             AccessRequest::Range(range) | AccessRequest::Watch(range) => self.read.cover(range),
             AccessRequest::ReadTxn(request) => self.txn(request)?,
             AccessRequest::LeaseKeys(id) => self.leased(*id, self.read)?,
-            AccessRequest::LeaseRenewal(_) if mutation!(RenewAnyLease) => true,
             AccessRequest::LeaseRenewal(id) => self.leased(*id, self.write)?,
             AccessRequest::Leases => self.all_leases()?,
             AccessRequest::User(name) => *name == self.name,
@@ -260,14 +253,12 @@ impl UserAccess<'_> {
             Command::Compact { .. } => self.everything(),
             Command::Point(PointChange::Rollback { prefix, .. }) => {
                 let range = point_range(prefix.as_ref());
-                self.read.cover(&range) && (self.write.cover(&range) || mutation!(RollbackByReader))
+                self.read.cover(&range) && self.write.cover(&range)
             }
             // Keeping history affects all users, as compaction does.
             Command::Point(_) => self.everything(),
             // This must not depend on the keys of the revision, or a rejection would reveal them.
-            Command::Undo(UndoRequest { range, .. }) => {
-                self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
-            }
+            Command::Undo(UndoRequest { range, .. }) => self.read.cover(range) && self.write.cover(range),
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,
             _ => false,
@@ -289,7 +280,6 @@ impl UserAccess<'_> {
                 TxnOp::Range(request) => self.read.cover(&request.range),
                 TxnOp::Put(request) => self.put(request)?,
                 TxnOp::Delete(request) => self.delete(request),
-                TxnOp::Txn(_) if mutation!(SkipNestedAuth) => true,
                 TxnOp::Txn(nested) => self.txn(nested)?,
             };
             if !may {
@@ -306,10 +296,7 @@ impl UserAccess<'_> {
         if !self.write.cover(&key) || (request.prev_kv && !self.read.cover(&key)) {
             return Ok(false);
         }
-        if request.lease == 0
-            || mutation!(SkipLeaseAuth)
-            || self.writable_leases.borrow().contains(&request.lease)
-        {
+        if request.lease == 0 || self.writable_leases.borrow().contains(&request.lease) {
             return Ok(true);
         }
         let may = self.leased(request.lease, self.write)?;

@@ -10,7 +10,6 @@ use super::records::{UserRecord, status, user};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::command::Command;
-use crate::mutation;
 use crate::tables::StateView;
 
 /// Checks whether `caller` may perform `operation`, according to the users and roles in `view`.
@@ -48,7 +47,7 @@ pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, Storag
 /// is anonymous if this user was deleted, even if another one has the name now.
 pub fn certificate_user(view: &dyn StateView, name: &str, created: u64) -> Result<Caller, StorageFailure> {
     let status = status(view)?;
-    let is_same = |user: UserRecord| user.created == created || mutation!(ActAsNamesake);
+    let is_same = |user: UserRecord| user.created == created;
     if status.enabled && user(view, name)?.is_some_and(is_same) {
         return Ok(Caller::User { name: name.to_owned(), revision: status.revision });
     }
@@ -60,7 +59,7 @@ pub fn certificate_user(view: &dyn StateView, name: &str, created: u64) -> Resul
 pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFailure> {
     let status = status(view)?;
     let is_root = user(view, name)?.is_some_and(|user| user.is_root());
-    if !status.enabled || name.is_empty() || (is_root && !mutation!(AdministerByCommonName)) {
+    if !status.enabled || name.is_empty() || is_root {
         return Ok(Caller::Anonymous);
     }
     Ok(Caller::User { name: name.to_owned(), revision: status.revision })
@@ -90,7 +89,7 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
 /// `is_limited`.
 pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
     batch.command.is_limited = false;
-    if caller.is_unrestricted() || mutation!(SkipAuthOnApply) {
+    if caller.is_unrestricted() {
         return Ok(());
     }
     let (name, checked) = match caller {

@@ -17,7 +17,6 @@ use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
     MAX_USERS,
 };
-use crate::mutation;
 use crate::tables::Table;
 use crate::trust::check_key;
 
@@ -72,7 +71,6 @@ fn check_sealed(field: &str, secret: &SealedSecret) -> Result<(), Rejection> {
 fn check_password(hash: &PasswordHash) -> Result<(), Rejection> {
     match hash {
         PasswordHash::Sealed(hash) => check_sealed("password's hash", hash),
-        PasswordHash::Clear(_) if mutation!(LogUnsealedSecret) => Ok(()),
         PasswordHash::Clear(_) => check_sealed("password's hash", &SealedSecret::default()),
     }
 }
@@ -142,11 +140,9 @@ pub(crate) fn purge(batch: &mut ApplyBatch, report: &PurgeReport) -> Result<(), 
         let record = existing_user(batch, name)?.without_password();
         batch.overlay.put(Table::Trust, user_key(name), &record);
     }
-    if !mutation!(PurgeKeepsLogins) {
-        // A new key would have to be sealed with a data key that the thief has.
-        status.token_key = SealedSecret::default();
-        status.purged = status.revision + 1;
-    }
+    // A new key would have to be sealed with a data key that the thief has.
+    status.token_key = SealedSecret::default();
+    status.purged = status.revision + 1;
     advance(batch, status);
     Ok(())
 }

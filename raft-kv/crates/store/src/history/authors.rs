@@ -8,7 +8,6 @@ use raft_kv_types::{Attribution, Author, AuthorKind, CertifiedNode, NodeId, Revi
 
 use crate::command::Command;
 use crate::command::proposal::Proposal;
-use crate::mutation;
 use crate::tables::format::{LogRecord, RecordAuthors, log_key};
 use crate::tables::{StateView, Table};
 
@@ -66,7 +65,7 @@ impl EntryAuthors {
         let is_same = |known: &Author| {
             (known.member, known.node) == (member, node)
                 && (node.is_some() || known.name == common_name)
-                && (known.user == user || mutation!(ConfuseAuthors))
+                && known.user == user
                 && known.reason == reason
                 && known.on_behalf_of == on_behalf_of
         };

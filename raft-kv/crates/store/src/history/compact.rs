@@ -17,7 +17,6 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::mutation;
 use crate::tables::format::{LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key};
 use crate::tables::{StateBatch, StateView, Table};
 
@@ -127,12 +126,6 @@ fn collect_revisions(
             }
             if !pins.is_empty() && change.kind == EventKind::Delete {
                 forget_delete(view, pins, &change.key, *changed, &mut writes)?;
-            }
-            if mutation!(CollectLiveValue) {
-                writes.push((Table::Values, value_key(&change.key, *changed), None));
-            }
-            if mutation!(CompactNewestVersion) {
-                writes.push((Table::Past, past_key(&change.key, *changed), None));
             }
         }
         if at < due {

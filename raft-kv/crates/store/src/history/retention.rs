@@ -20,10 +20,10 @@ use super::retention_record::RetentionRecord;
 use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, RetentionChange};
+use crate::members;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{LogRecord, load, load_meta, log_key, meta};
 use crate::tables::{StateView, Table};
-use crate::{members, mutation};
 
 /// The size is checked whenever the history has grown by this fraction of its limit.
 const SIZE_STEPS: u64 = 16;
@@ -60,8 +60,7 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
             }
         }
         // Another leader may have reported the same time.
-        RetentionChange::Enforce { term: measured, .. }
-            if *measured != batch.entry.term && !mutation!(CountTimeTwice) => {}
+        RetentionChange::Enforce { term: measured, .. } if *measured != batch.entry.term => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
         RetentionChange::DiskShare(bytes) => record.disk_share = *bytes,
     }
@@ -93,7 +92,7 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
 pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
     let Some(max_bytes) = History::of(batch).max_bytes else { return Ok(()) };
     let step = max_bytes / SIZE_STEPS;
-    if before / step == batch.state.used.history / step || mutation!(IgnoreHistorySize) {
+    if before / step == batch.state.used.history / step {
         return Ok(());
     }
     let target = History::of(batch).oldest_within(max_bytes)?;

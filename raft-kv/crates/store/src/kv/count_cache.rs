@@ -8,7 +8,6 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
 
 use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
-use crate::mutation;
 use crate::tables::format::{log_key, logged_changes};
 use crate::tables::{StateView, Table};
 
@@ -158,7 +157,7 @@ pub fn update_count(
                 continue;
             }
             match change.kind {
-                EventKind::Put if change.superseded == 0 || mutation!(CountOverwrites) => added += 1,
+                EventKind::Put if change.superseded == 0 => added += 1,
                 EventKind::Put => {}
                 EventKind::Delete => added -= 1,
             }

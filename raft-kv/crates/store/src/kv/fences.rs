@@ -46,9 +46,7 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         return Err(Rejection::invalid("term", why).into());
     }
     match batch.live(&request.key)?.map(|version| held(batch.view(), &request.key, &version)).transpose()? {
-        Some(old) if old.term >= new.term && !mutation!(LowerFence) => {
-            Err(Rejection::Fenced { term: new.term, held: old.term }.into())
-        }
+        Some(old) if old.term >= new.term => Err(Rejection::Fenced { term: new.term, held: old.term }.into()),
         _ => Ok(()),
     }
 }

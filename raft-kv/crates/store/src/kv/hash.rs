@@ -8,7 +8,6 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Revision, SnapshotMeta};
 
 use crate::history::points::{pinned, pins};
-use crate::mutation;
 use crate::tables::format::{
     StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key, split_past,
     unescape,
@@ -87,7 +86,7 @@ pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Re
         };
         let Some(first) = first else { return Ok(sum.total()) };
         let (key, end, stored) = first?;
-        let gone = end != 0 && end <= compacted && !mutation!(HashRemovedVersions);
+        let gone = end != 0 && end <= compacted;
         if gone || stored.mod_revision > revision {
             continue;
         }

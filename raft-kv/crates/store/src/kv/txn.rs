@@ -21,8 +21,8 @@ use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::apply::request_budget::RequestBudget;
 use crate::command::CommandResponse;
+use crate::kv;
 use crate::tables::StateView;
-use crate::{kv, mutation};
 
 /// The selected path through a transaction.
 struct TxnPlan<'t> {
@@ -32,7 +32,7 @@ struct TxnPlan<'t> {
 
 enum PlanStep<'t> {
     Op(&'t TxnOp),
-    Txn(TxnPlan<'t>, &'t Txn),
+    Txn(TxnPlan<'t>),
 }
 
 /// Executes a validated transaction.
@@ -119,7 +119,7 @@ fn plan<'t>(view: &dyn StateView, request: &'t Txn, at: Option<Revision>) -> Res
     let mut steps = Vec::with_capacity(ops.len());
     for op in ops {
         steps.push(match op {
-            TxnOp::Txn(nested) => PlanStep::Txn(plan(view, nested, at)?, nested),
+            TxnOp::Txn(nested) => PlanStep::Txn(plan(view, nested, at)?),
             op => PlanStep::Op(op),
         });
     }
@@ -169,11 +169,6 @@ fn check(batch: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
     on_path(plan, &mut |op| match op {
         TxnOp::Put(request) => kv::check_put(batch, request),
         // A member that does not read the range must reject it too: see etcd #18667.
-        TxnOp::Range(_)
-            if mutation!(CheckOnlyNeededReads) && batch.command.read_results == ReadResults::Ignored =>
-        {
-            Ok(())
-        }
         TxnOp::Range(request) => {
             check_txn_revision(batch.view(), request, batch.state.revision, batch.state.compacted)
         }
@@ -188,7 +183,7 @@ fn on_path(
 ) -> Result<(), ApplyError> {
     for step in &plan.steps {
         match step {
-            PlanStep::Txn(nested, _) => on_path(nested, check)?,
+            PlanStep::Txn(nested) => on_path(nested, check)?,
             PlanStep::Op(op) => check(op)?,
         }
     }
@@ -232,11 +227,7 @@ fn run(
                 TxnOpResponse::Delete(kv::delete(batch, request, budget)?)
             }
             PlanStep::Op(TxnOp::Txn(_)) => unreachable!("a nested transaction has a plan of its own"),
-            PlanStep::Txn(_, request) if mutation!(CompareAfterWrites) => {
-                let pending = plan(batch.view(), request, None)?;
-                TxnOpResponse::Txn(run(batch, &pending, budget)?)
-            }
-            PlanStep::Txn(nested, _) => TxnOpResponse::Txn(run(batch, nested, budget)?),
+            PlanStep::Txn(nested) => TxnOpResponse::Txn(run(batch, nested, budget)?),
         });
     }
     Ok(TxnResponse { succeeded: planned.succeeded, responses })

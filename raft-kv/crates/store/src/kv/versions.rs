@@ -234,5 +234,4 @@ impl Iterator for PastVersions<'_> {
 pub fn is_deleted(range: &KeyRange, key: &[u8], version: &VersionRecord) -> bool {
     range.is_single()
         || StateClass::of_key(key, version.lease).effect(Operation::DeleteRange) == Effect::Deleted
-        || mutation!(DeleteControlState)
 }

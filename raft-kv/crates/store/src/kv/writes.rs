@@ -11,9 +11,9 @@ use super::versions::{is_deleted, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::RequestBudget;
+use crate::lease;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
-use crate::{lease, mutation};
 
 /// Rejects a put whose lease or key does not exist, or that would damage a fence.
 pub fn check_put(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
@@ -49,7 +49,7 @@ pub fn put(
             budget.take_replaced(before.value_len())?;
             value = before.value(batch.view(), &request.key)?;
         }
-        if request.ignore_lease || (mutation!(KeepLeaseOnPut) && lease == 0) {
+        if request.ignore_lease {
             lease = before.lease;
         }
     }

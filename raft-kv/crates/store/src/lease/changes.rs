@@ -12,7 +12,6 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::lease::{LeaseChange, exists, keys};
 use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
-use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{LeaseRecord, damaged, lease_key, load};
 
@@ -41,7 +40,7 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
 /// once, but at least one; the leader proposes the others again.
 pub fn expire(batch: &mut ApplyBatch, ids: &[LeaseId], decided: Term) -> Result<CommandResponse, ApplyError> {
     let applied = batch.entry.term;
-    if decided != applied && !mutation!(AcceptStaleExpiry) {
+    if decided != applied {
         return Err(Rejection::StaleLeader { decided, applied }.into());
     }
     let mut left = MAX_DELETE_BYTES as u64;

@@ -108,9 +108,6 @@ impl<S: StateStore> StateMachine<S> {
 /// joining.
 fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     batch.output.members_changed = true;
-    if mutation!(RecoverKeepsOldMembers) {
-        return Ok(());
-    }
     for record in members::records(batch.view())? {
         batch.overlay.remove(Table::Members, member_key(record.id));
         trust::revoke_member(batch, record.id, &record.name)?;

@@ -9,7 +9,6 @@ use raft_kv_types::{
 
 use super::kinds::kinds;
 use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
-use crate::mutation;
 use crate::tables::format::{decode, load, member_key, members_end, meta};
 use crate::tables::{StateView, Table};
 
@@ -40,8 +39,7 @@ pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, Stora
 
 /// The number of voters and read replicas with which a new cluster begins to accept changes; `None` since it does.
 pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
-    let voters = load(view, Table::Meta, meta::FORMING)?;
-    Ok(voters.filter(|_| !mutation!(AcceptChangesEarly)))
+    load(view, Table::Meta, meta::FORMING)
 }
 
 /// Whether the node is a member.

@@ -27,7 +27,7 @@ use crate::machine::PreparedBatch;
 use crate::quota::{active_alarms, alarm};
 use crate::tables::format::{load_meta, member_key, members_end, meta};
 use crate::tables::{STORE, StateBatch, StateStore, Table};
-use crate::{StateMachine, auth, mutation, read, trust};
+use crate::{StateMachine, auth, read, trust};
 
 /// How many changes of users and roles the original cluster may have made after the copy.
 const AUTH_CHANGES: u64 = 1 << 20;
@@ -105,10 +105,8 @@ impl<S: StateStore> StateMachine<S> {
                 check_raise(before, plan.raise)?;
                 let mut batch = machine.new_batch(view);
                 replace_cluster(&mut batch, plan)?;
-                if !mutation!(RestoreKeepsRevision) {
-                    fences::close_all(&mut batch, before + plan.raise)?;
-                    raise_revision::raise(&mut batch, before + plan.raise, to_millis(plan.node.issued))?;
-                }
+                fences::close_all(&mut batch, before + plan.raise)?;
+                raise_revision::raise(&mut batch, before + plan.raise, to_millis(plan.node.issued))?;
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let term = term + plan.raise_term;
                 let restored = RestoreResult {

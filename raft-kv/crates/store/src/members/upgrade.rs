@@ -16,7 +16,7 @@ use crate::tables::format::meta;
 /// yet has version 0 and accepts commands that every version supports.
 pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Result<(), Rejection> {
     let needed = command.rules().since;
-    if needed <= cluster_version.max(OLDEST) || mutation!(SendUnsupportedCommand) {
+    if needed <= cluster_version.max(OLDEST) {
         return Ok(());
     }
     let why = format!(

@@ -13,14 +13,13 @@ use super::kinds::kinds;
 use crate::command::Command;
 use crate::command::proposal::EntryData;
 use crate::history::compact::{CompactionProgress, NEVER};
-use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{class_of, class_of_table, meta};
 use crate::tables::{StateBatch, StateView, Table};
 
 /// Whether a witness applies this command.
 pub fn applies(command: &Command) -> bool {
-    command.rules().is_for_witness || (mutation!(WitnessGetsValues) && matches!(command, Command::Put(_)))
+    command.rules().is_for_witness
 }
 
 /// The data of a log entry with only the proposals that a witness applies; empty if there are none.

@@ -5,7 +5,6 @@ use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
 
 use crate::apply::error::{StateResult, split_rejection};
 use crate::members::kinds::kinds;
-use crate::mutation;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -57,9 +56,9 @@ impl ActiveAlarms {
 
     /// The alarm that forbids commands that need space, if any.
     pub fn space_alarm(&self) -> Option<AlarmKind> {
-        if self.no_space && !mutation!(IgnoreNoSpace) {
+        if self.no_space {
             return Some(AlarmKind::NoSpace);
         }
-        (self.disk_low && !mutation!(IgnoreDiskLow)).then_some(AlarmKind::DiskLow)
+        self.disk_low.then_some(AlarmKind::DiskLow)
     }
 }

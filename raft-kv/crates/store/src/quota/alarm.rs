@@ -15,7 +15,6 @@ use super::active_alarms::{ActiveAlarms, KEY, alarms};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
-use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{load, member_key};
 
@@ -93,7 +92,7 @@ pub fn needs_space(command: &Command) -> bool {
 }
 
 fn is_ordinary(request: &PutRequest) -> bool {
-    !KeyFamily::of(&request.key).is_some_and(|family| family.is_essential() && !mutation!(LimitEssentialKeys))
+    !KeyFamily::of(&request.key).is_some_and(|family| family.is_essential())
 }
 
 /// Whether the transaction contains a put of an ordinary key in any branch.

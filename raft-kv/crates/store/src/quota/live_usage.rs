@@ -8,7 +8,6 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Usage, report, wire_struct};
 
 use crate::limits::HISTORY_CHANGE_BYTES;
-use crate::mutation;
 use crate::tables::format::{VersionRecord, damaged, decode, load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -48,9 +47,6 @@ impl LiveUsage {
 
     /// Counts the deletion of `key`. `value` is the size of its value.
     pub fn delete(&mut self, key: &[u8], value: usize) -> Result<(), StorageFailure> {
-        if mutation!(QuotaCountsDeletes) {
-            return Ok(());
-        }
         self.keys = less(self.keys, 1)?;
         self.bytes = less(self.bytes, key.len() + value)?;
         Ok(())

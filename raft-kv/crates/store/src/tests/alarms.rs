@@ -17,7 +17,7 @@ fn nested_put() -> Command {
 }
 
 #[test]
-pub fn low_space_rejects_writes_that_need_space() {
+fn low_space_rejects_writes_that_need_space() {
     let mut bench = Bench::new();
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.put("k", "v").unwrap();
@@ -53,7 +53,7 @@ fn config(bench: &mut Bench, change: ConfChange, voters: &[NodeId], learners: &[
 }
 
 #[test]
-pub fn a_voters_low_disk_rejects_only_writes_that_need_space() {
+fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     let mut bench = Bench::new();
     let other = NodeId(8);
     let record = member(other, "two");

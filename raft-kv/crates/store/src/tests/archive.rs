@@ -112,7 +112,7 @@ pub fn replayed(
 
 /// From any full backup to any later entry, with the journal and after a restart has emptied it.
 #[test]
-pub fn a_restored_state_equals_the_original_class_by_class() {
+fn a_restored_state_equals_the_original_class_by_class() {
     for seed in 0..8 {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut bench, journal) = journaled();
@@ -180,7 +180,7 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
 
 /// Between two complete sets of records, it is not known when a lease was granted.
 #[test]
-pub fn a_key_keeps_a_lease_that_the_archive_does_not_know() {
+fn a_key_keeps_a_lease_that_the_archive_does_not_know() {
     let mut bench = Bench::new();
     let (full, mut events) = (copy(&bench), Vec::new());
     for id in [1, 2] {
@@ -223,7 +223,7 @@ fn the_journal_is_bounded_and_ignores_keys() {
 }
 
 #[test]
-pub fn later_revocations_are_named_and_kept() {
+fn later_revocations_are_named_and_kept() {
     let (mut bench, journal) = journaled();
     let (range, password) = (KeyRange::prefix("a"), || Some(PasswordHash::Sealed(sealed("hash"))));
     bench.auth_ok([

@@ -69,3 +69,10 @@ fn the_cluster_version_never_decreases_or_exceeds_the_build() {
 fn a_member_without_a_state_accepts_commands_of_all_versions() {
     assert_eq!(upgrade::check_command(&Command::Noop, 0), Ok(()));
 }
+
+#[test]
+fn a_new_command_waits_for_its_cluster_version() {
+    let command = Command::FutureCommand { mark: crate::FutureValue(1) };
+    upgrade::check_command(&command, NEWEST).unwrap_err();
+    upgrade::check_command(&command, NEXT).unwrap();
+}

@@ -8,7 +8,6 @@ use super::*;
 use crate::limits::{
     MAX_CLIENT_CHANGED_KEYS, MAX_CLIENT_LEASE_BYTES, MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES,
 };
-use crate::mutation;
 use crate::tables::Pairs;
 
 /// More keys than one transaction may read.
@@ -292,7 +291,6 @@ fn one_request_of_a_user_changes_few_keys() {
     let halves = [first(6000), KeyRange::span(key(6000), key(KEYS))];
     assert_rejected(bench, txn(halves.map(|range| TxnOp::Delete(DeleteRequest::new(range))).into()));
     assert!(cost(bench, &user, &delete(first(MAX_CLIENT_CHANGED_KEYS))).is_ok());
-    assert!(mutation::with(Some(mutation::SkipClientKeyLimit), || cost(bench, &user, &all)).is_ok());
 
     bench.ask(all).unwrap();
     let undo = UndoRequest::new(bench.machine.revision());

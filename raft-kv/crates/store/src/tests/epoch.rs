@@ -46,7 +46,7 @@ pub fn new_epoch(bench: &Bench, last_committed: Revision) -> NewEpoch {
 
 /// All managers of the previous epoch are revoked; other nodes are unchanged.
 #[test]
-pub fn a_new_epoch_has_one_member_and_rejects_all_others() {
+fn a_new_epoch_has_one_member_and_rejects_all_others() {
     let mut bench = before();
     let applied = bench.machine.applied();
     let new = new_epoch(&bench, bench.machine.revision());
@@ -74,7 +74,7 @@ pub fn a_new_epoch_has_one_member_and_rejects_all_others() {
 
 /// No revision that may have been used before is used again or readable, and the keys are kept.
 #[test]
-pub fn a_new_epoch_reuses_no_revision() {
+fn a_new_epoch_reuses_no_revision() {
     let mut bench = Bench::new();
     bench.put("a", "1").unwrap();
     bench.put("a", "2").unwrap();
@@ -120,7 +120,7 @@ fn each_recovery_increases_the_epoch() {
 
 /// A new cluster accepts changes with enough voters, or after a recovery.
 #[test]
-pub fn a_new_cluster_accepts_changes_when_enough_members_vote() {
+fn a_new_cluster_accepts_changes_when_enough_members_vote() {
     let new_cluster = || {
         let store = MemoryStore::new();
         StateMachine::create(&store, &Genesis { voters: 3, ..genesis() }).unwrap();

@@ -368,17 +368,6 @@ fn a_retried_request_is_not_executed_again() {
 }
 
 #[test]
-fn a_repeated_execution_is_detected() {
-    let ask = || {
-        let mut bench = Bench::new();
-        let command = Command::Put(PutRequest { key: bytes("k"), prev_kv: true, ..Default::default() });
-        bench.ask_with_key(9, 1, command.clone()) == bench.ask_with_key(9, 1, command)
-    };
-    assert!(ask());
-    assert!(!crate::mutation::with(Some(crate::mutation::ExecuteRetries), ask));
-}
-
-#[test]
 fn the_least_recently_used_client_is_evicted() {
     let mut bench = Bench::new();
     let named = |client| with_key(IdempotencyKey { client, seq: 1 }, put("k", ""));

@@ -175,7 +175,8 @@ fn undo_key(revision: Revision, key: &'static str) -> Command {
 }
 
 /// Whether an undo is denied for a range that the user may not write, whichever keys the revision changed.
-fn undo_needs_write_permission() -> bool {
+#[test]
+fn an_undo_needs_permission_for_its_range() {
     let mut bench = with_user();
     let undos =
         [undo_key(2, "a"), undo_key(3, "b"), undo_key(2, "b"), undo(2)].map(|undo| by(&bench, "u", undo));
@@ -183,12 +184,9 @@ fn undo_needs_write_permission() -> bool {
         apply(&mut bench, [put("a", "1"), put("b", "1")].map(Proposal::from).into_iter().chain(undos))
             .outcomes;
     assert_eq!(outcomes[2].result, Ok(CommandResponse::Undone { keys: 1 }));
-    outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
-}
-
-#[test]
-fn an_undo_needs_permission_for_its_range() {
-    assert!(undo_needs_write_permission());
+    assert!(
+        outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
+    );
 }
 
 #[test]
@@ -503,21 +501,4 @@ proptest! {
     fn history_differences_and_undo_match_the_model(entries in entries()) {
         run(&entries);
     }
-}
-
-#[test]
-fn mutations_are_detected() {
-    use proptest::strategy::ValueTree;
-    use proptest::test_runner::TestRunner;
-
-    use crate::mutation::{self, with};
-    for mutation in [mutation::ConfuseAuthors, mutation::CompactKeptAuthors, mutation::UndoIgnoresConflicts] {
-        let mut runner = TestRunner::deterministic();
-        let fails = |_| {
-            let entries = entries().new_tree(&mut runner).unwrap().current();
-            with(Some(mutation), || std::panic::catch_unwind(|| run(&entries)).is_err())
-        };
-        assert!((0..300).any(fails), "{mutation:?}");
-    }
-    assert!(!with(Some(mutation::UndoByReader), undo_needs_write_permission));
 }

@@ -1,4 +1,4 @@
-//! Tests of the state machine: a simple reference model, the special cases of etcd, and mutations.
+//! Tests of the state machine: a simple reference model, and the special cases of etcd.
 
 mod alarms;
 mod archive;
@@ -10,7 +10,6 @@ mod import;
 mod key_history;
 mod limits;
 mod model;
-mod mutations;
 mod nodes;
 mod points;
 mod points_rules;

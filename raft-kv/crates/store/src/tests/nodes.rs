@@ -34,7 +34,7 @@ fn rejected(result: Result<CommandResponse, Rejection>, part: &str) {
 
 /// A removed node is revoked until its certificate expires, and unknown afterwards.
 #[test]
-pub fn a_revocation_is_kept_until_the_certificate_ends() {
+fn a_revocation_is_kept_until_the_certificate_ends() {
     let mut bench = Bench::new();
     assert_eq!(bench.standing(2), NodeStanding::Unknown);
     bench.ask(issue(2, 10)).unwrap();
@@ -55,7 +55,7 @@ pub fn a_revocation_is_kept_until_the_certificate_ends() {
 
 /// A removal survives a crash right afterwards.
 #[test]
-pub fn a_removal_survives_a_crash_right_after_it() {
+fn a_removal_survives_a_crash_right_after_it() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(remove(2, 20)).unwrap();
@@ -67,7 +67,7 @@ pub fn a_removal_survives_a_crash_right_after_it() {
 /// A command that was received before its node was removed is rejected when it is applied
 /// afterwards.
 #[test]
-pub fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
+fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(issue(3, 10)).unwrap();

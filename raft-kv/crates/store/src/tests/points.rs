@@ -592,7 +592,7 @@ pub fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
 /// Versions that only one point kept are removed together with it, even if all others were removed
 /// long before.
 #[test]
-pub fn a_removed_point_leaves_no_versions() {
+fn a_removed_point_leaves_no_versions() {
     let mut bench = Bench::new();
     bench.put("k", "old").unwrap();
     bench.ask(create("p", None, 0)).unwrap();

@@ -390,7 +390,8 @@ fn pinned_versions_are_removed_in_steps() {
     assert_eq!((past(bench), changed(bench)), (0, 0));
 }
 
-fn churn_under_points() {
+#[test]
+fn keys_that_come_and_go_leave_nothing_at_a_point() {
     let bench = &mut Bench::new();
     check(bench, named("kept"), Ok(()));
     for round in 0..20 {
@@ -414,12 +415,6 @@ fn churn_under_points() {
     bench.ask(Command::Compact { revision }).unwrap();
     bench.collect_all();
     assert_eq!((bench.records(Table::Past), bench.records(Table::Changed)), (0, 0));
-}
-
-#[test]
-fn keys_that_come_and_go_leave_nothing_at_a_point() {
-    churn_under_points();
-    super::mutations::check(crate::mutation::KeepDeadKeys, churn_under_points);
 }
 
 #[test]

@@ -8,7 +8,6 @@ use super::sealing::{activation, with_key};
 use super::trust::three_voters;
 use super::users::sealed;
 use super::*;
-use crate::mutation;
 
 /// The member whose disk was stolen.
 const STOLEN: NodeId = NodeId(9);
@@ -104,9 +103,8 @@ fn until_the_root_is_replaced_nodes_only_renew() {
     let (mut bench, purge) = after_a_theft();
     bench.purge(&purge).unwrap();
     bench.trust(certificate(24, IssuedFor::Anyone, true)).unwrap();
-    let mut add = || bench.trust(certificate(31, IssuedFor::Anyone, false));
-    assert!(add().unwrap_err().to_string().contains("stolen root"));
-    mutation::with(Some(mutation::AddNodesAfterTheft), add).unwrap();
+    let added = bench.trust(certificate(31, IssuedFor::Anyone, false));
+    assert!(added.unwrap_err().to_string().contains("stolen root"));
 }
 
 #[test]
@@ -174,21 +172,4 @@ fn a_stolen_member_leaves_no_other_member_or_key_behind() {
     let node = CertifiedNode { key: KeyDigest([6; 32]), ..bench.node(VOTER.0).unwrap() };
     bench.proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 }).unwrap();
     assert!(plan(&bench).unwrap_err().to_string().contains("the thief may have its key"));
-}
-
-#[test]
-fn each_mutation_of_the_purge_is_detected() {
-    for bug in [
-        mutation::PurgeKeepsNewNodes,
-        mutation::PurgeTrustsRenewals,
-        mutation::PurgeKeepsTokens,
-        mutation::PurgeKeepsLogins,
-        mutation::ObeyRemovedMember,
-    ] {
-        mutations::check(bug, a_purge_leaves_the_thief_no_credential);
-    }
-    mutations::check(
-        mutation::SealWithStolenKey,
-        new_secrets_wait_for_a_data_key_that_the_thief_does_not_have,
-    );
 }

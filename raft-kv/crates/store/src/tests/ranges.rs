@@ -11,7 +11,6 @@ use super::*;
 use crate::history::compact;
 use crate::kv::count_cache;
 use crate::kv::count_cache::CountCache;
-use crate::mutation::{self, with};
 
 /// A view that counts the reads through it: lookups by key, and pairs returned by scans.
 #[derive(Default)]
@@ -323,11 +322,6 @@ fn cached_counts_equal_those_of_a_scan() {
 }
 
 #[test]
-fn a_count_that_includes_overwrites_is_detected() {
-    assert!(with(Some(mutation::CountOverwrites), || run_counts(random::CASES, 0)).is_err());
-}
-
-#[test]
 fn the_count_cache_is_bounded() {
     let mut counts = CountCache::default();
     let of = |number: usize| RangeRequest::prefix(format!("{number}/"));
@@ -410,11 +404,6 @@ fn checksums_do_not_depend_on_removed_versions() {
     let hash = |revision| bench.view(|view| read::hash_kv(view, revision)).unwrap();
     assert_eq!(hash(8), Err(Rejection::Compacted { requested: 8, compacted: 9 }));
     assert!(hash(9).is_ok());
-}
-
-#[test]
-fn a_checksum_of_removed_versions_is_detected() {
-    assert!(!with(Some(mutation::HashRemovedVersions), || members_agree(true)));
 }
 
 #[test]

@@ -56,7 +56,7 @@ pub fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
 /// Nodes that the copy had revoked stay revoked. Members of the original cluster and nodes that
 /// were removed later are revoked as well.
 #[test]
-pub fn revoked_nodes_stay_revoked() {
+fn revoked_nodes_stay_revoked() {
     let (bench, _) = restored(before(), &plan(false));
     for (id, expect) in [
         (NodeId(2), NodeStanding::Known(Role::Client)),
@@ -98,7 +98,7 @@ fn accepted(bench: &Bench) -> Vec<u8> {
 }
 
 #[test]
-pub fn replaced_certificates_stay_rejected() {
+fn replaced_certificates_stay_rejected() {
     let mut bench = before();
     (1..=3).for_each(|number| renew(&mut bench, number));
     let (backup, archive) = (bench.machine.store().snapshot(), bench.machine.store().snapshot());
@@ -132,7 +132,7 @@ fn newer_certificates_are_rejected_once_the_recorded_key_was_used() {
 
 /// The revision and the term are raised, and no earlier revision is readable.
 #[test]
-pub fn the_revision_goes_up_and_history_is_gone() {
+fn the_revision_goes_up_and_history_is_gone() {
     let (mut bench, restored) = restored(before(), &plan(false));
     let revision = restored.before + 1000;
     assert_eq!(

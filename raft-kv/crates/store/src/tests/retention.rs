@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::mutations::check;
 use super::*;
 use crate::limits::MIN_HISTORY_BYTES;
 
@@ -215,10 +214,4 @@ fn small_limits_are_rejected_and_others_work_during_an_alarm() {
     assert_eq!(bench.machine.compacted(), -1);
     bench.ask(set(all.revisions(1))).unwrap();
     assert_eq!(bench.machine.compacted(), 3);
-}
-
-#[test]
-fn each_mutation_of_retention_is_detected() {
-    check(crate::mutation::IgnoreHistorySize, one_key_under_a_small_quota_has_a_small_history);
-    check(crate::mutation::CountTimeTwice, the_age_adds_up_over_leaders_and_restarts);
 }

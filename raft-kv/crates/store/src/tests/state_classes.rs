@@ -6,7 +6,6 @@ use super::points::{create, rollback};
 use super::users::user_add;
 use super::*;
 use crate::archive::RecordChanges;
-use crate::mutation;
 use raft_kv_types::report;
 
 const FENCE: &str = "_rk/f/manager";
@@ -282,20 +281,4 @@ fn a_full_cluster_still_records_fences_workers_and_alerts() {
         bench.ask(Command::SessionLeaseGrant { id: 1, ttl: 60 }).unwrap();
         bench.ask(put_leased("_rk/a/7", 1)).unwrap();
     }
-}
-
-#[test]
-fn mutations_are_detected() {
-    for bug in [
-        mutation::RollBackLeasedKeys,
-        mutation::RollBackObservedState,
-        mutation::RollBackControlState,
-        mutation::DeleteControlState,
-        mutation::RestoreKeepsFences,
-        mutation::ArchiveOmitsSecurity,
-    ] {
-        mutations::check(bug, every_operation_does_what_the_table_says);
-    }
-    mutations::check(mutation::LowerFence, no_writer_lowers_or_deletes_a_fence);
-    mutations::check(mutation::LimitEssentialKeys, a_full_cluster_still_records_fences_workers_and_alerts);
 }

@@ -42,7 +42,7 @@ fn check(bench: &mut Bench, command: Command, expect: Result<(), &str>) {
 
 /// Each use is counted, and none is accepted after the last one.
 #[test]
-pub fn the_uses_of_a_token_are_limited() {
+fn the_uses_of_a_token_are_limited() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, 100, Some(2), 1), Ok(()));
     // A rejected request does not use the token.
@@ -75,7 +75,7 @@ fn a_restore_treats_a_token_that_was_used_up_as_revoked() {
 
 /// Only the secret changes.
 #[test]
-pub fn a_rotated_token_has_another_secret() {
+fn a_rotated_token_has_another_secret() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, 100, Some(2), 1), Ok(()));
     let before = stored(&bench, "t").unwrap();
@@ -104,7 +104,7 @@ fn rotate_root(bench: &mut Bench, stolen: bool, token: &str) {
 /// A node that was excluded by a CA rotation, because the key of its root was stolen, can return
 /// only if an operator readmits it.
 #[test]
-pub fn an_excluded_node_must_be_readmitted() {
+fn an_excluded_node_must_be_readmitted() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, i64::MAX, None, 1), Ok(()));
     check(&mut bench, enroll(2, Role::Worker, "t", 2), Ok(()));

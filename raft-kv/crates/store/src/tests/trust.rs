@@ -437,7 +437,7 @@ fn check(dice: &[RandomStep]) -> Result<(), TestCaseError> {
 
 /// Runs the same random sequences each time. Panics if the state machine and the model differ.
 #[test]
-pub fn random_changes_match_the_model() {
+fn random_changes_match_the_model() {
     let dice = prop::collection::vec(any::<RandomStep>(), 1..LONGEST);
     run_cases(CASES, Config::default().max_shrink_iters, &dice, |dice| check(&dice)).unwrap();
 }
@@ -518,7 +518,8 @@ fn settles(moved: &[u64], stolen: bool, now: i64, expect: bool) {
     assert_eq!(result.is_ok(), expect, "{moved:?} moved, stolen: {stolen}, at {now}: {result:?}");
 }
 
-fn theft_waits_for_the_members_with_data() {
+#[test]
+fn a_witness_does_not_count_after_a_theft() {
     let mut bench = three_voters();
     let mut conf = bench.machine.applied().conf;
     let [first, missing, witness] = conf.voters[..] else { panic!("{conf:?}") };
@@ -532,12 +533,6 @@ fn theft_waits_for_the_members_with_data() {
     conf.voters.retain(|id| *id != missing);
     bench.configure(ConfChange::Remove(missing), conf);
     assert!(matches!(bench.rotation_action(30), RotationAction::Settle { .. }));
-}
-
-#[test]
-fn a_witness_does_not_count_after_a_theft() {
-    theft_waits_for_the_members_with_data();
-    super::mutations::check(crate::mutation::CountWitnessAfterTheft, theft_waits_for_the_members_with_data);
 }
 
 #[test]
@@ -577,7 +572,7 @@ fn after_missed_rotation(stolen: bool) -> (bool, bool, bool) {
 }
 
 #[test]
-pub fn only_a_stolen_key_excludes_nodes() {
+fn only_a_stolen_key_excludes_nodes() {
     assert_eq!(after_missed_rotation(false), (true, true, true));
     assert_eq!(after_missed_rotation(true), (false, false, false));
 }
@@ -659,7 +654,7 @@ fn pending_nodes_are_reported() {
 /// third certificate. It may have lost that one in a crash, and the second one is rejected after
 /// the rotation settles.
 #[test]
-pub fn a_node_is_verified_again_after_an_abort() {
+fn a_node_is_verified_again_after_an_abort() {
     let mut bench = three_voters();
     // All members were verified with the first root, as after an earlier rotation.
     [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 1));

@@ -170,7 +170,7 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
 }
 
 #[test]
-pub fn a_password_is_a_hash_and_a_user_without_one_stays_so() {
+fn a_password_is_a_hash_and_a_user_without_one_stays_so() {
     let mut bench = Bench::new();
     let long = "x".repeat(MAX_AUTH_NAME_BYTES + 1);
     let clear = PasswordHash::Clear(HASH.to_owned());
@@ -210,7 +210,7 @@ fn unknown_users_have_no_permissions() {
 /// While authentication is disabled, a client's certificate allows everything with keys, leases and
 /// watches, but does not make an administrator.
 #[test]
-pub fn clients_are_no_administrators() {
+fn clients_are_no_administrators() {
     let mut bench = Bench::new();
     bench.put("k", "1").unwrap();
     bench.auth_ok([user_add("root"), user_grant("root", "root")]);
@@ -299,7 +299,7 @@ fn clients_cannot_remove_tasks_and_state() {
 
 /// A certificate acts as the user that it was issued for, and as no other one with the same name.
 #[test]
-pub fn a_certificate_acts_only_as_its_own_user() {
+fn a_certificate_acts_only_as_its_own_user() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
     let issue =
         |bench: &Bench, name: &str| bench.view(|view| auth::issued_for(view, IssuedFor::user(name))).unwrap();
@@ -322,7 +322,7 @@ pub fn a_certificate_acts_only_as_its_own_user() {
 
 /// A certificate of the client CA acts as the user that it names, but never as an administrator.
 #[test]
-pub fn a_certificate_of_the_client_ca_never_administers() {
+fn a_certificate_of_the_client_ca_never_administers() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
     let caller = |bench: &Bench, name: &str| bench.view(|view| auth::named_user(view, name)).unwrap();
     assert_eq!(caller(&bench, "user"), bench.user("user"));
@@ -336,7 +336,7 @@ pub fn a_certificate_of_the_client_ca_never_administers() {
 
 /// A member that has not applied `auth enable` yet still proposes its commands.
 #[test]
-pub fn the_rights_of_etcd_end_when_authentication_is_enabled() {
+fn the_rights_of_etcd_end_when_authentication_is_enabled() {
     let mut bench = Bench::with_permissions(&[]);
     let administer = |bench: &mut Bench| {
         let callers = [Caller::EtcdClient, Caller::Anonymous];
@@ -432,7 +432,7 @@ fn a_transaction_checks_the_keys_of_a_lease_once() {
 /// A rollback requires read and write permission for all keys that it may change. Other changes of
 /// points affect all users.
 #[test]
-pub fn a_rollback_requires_read_and_write_permission() {
+fn a_rollback_requires_read_and_write_permission() {
     let read_write = (PermissionKind::ReadWrite, KeyRange::prefix("mine/"));
     let mut bench = Bench::with_permissions(&[read_write, (PermissionKind::Read, KeyRange::prefix("ours/"))]);
     bench.put("mine/k", "1").unwrap();

@@ -24,7 +24,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             | TrustChange::TokenCreate { .. }
             | TrustChange::NodeRole { role: Role::Manager, .. }
     );
-    if gives_access && trusted(batch.view())?.trusts_stolen_root() && !crate::mutation!(AddNodesAfterTheft) {
+    if gives_access && trusted(batch.view())?.trusts_stolen_root() {
         let why = "no node or token is added while a stolen root is being replaced; wait for that with `raft-kv ca \
                    status --watch`, and try again";
         return Err(Rejection::invalid("request", why).into());

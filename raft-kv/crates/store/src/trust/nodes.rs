@@ -123,8 +123,8 @@ pub(super) fn issue(
     // Verifications with another root do not count for the new certificate. After a crash the node
     // may have lost the new one and present the previous one again.
     let verified = known.as_ref().and_then(|known| match known.issuer == new.issuer {
-        false if !crate::mutation!(KeepVerified) => Some(known.issuer),
-        _ => known.verified,
+        false => Some(known.issuer),
+        true => known.verified,
     });
     // A node that returns is no longer excluded.
     let verified = verified.filter(|root| returning.is_none() || trusted.accepts(*root));
@@ -168,7 +168,6 @@ fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> R
     let trusted = trusted(view)?;
     if known.has_accepted_root(|root| trusted.accepts(root))
         || known.readmit.is_some_and(|until| to_seconds(until) > now)
-        || crate::mutation!(SkipReadmission)
     {
         return Ok(());
     }
@@ -254,9 +253,6 @@ pub(super) fn revoke(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(
     batch.revoked = true;
     let revoked =
         Revocation { until: to_seconds_or_max(record.expires), role: record.role, name: record.name.clone() };
-    if crate::mutation!(ForgetRevocation) {
-        return Ok(());
-    }
     batch.overlay.put(Table::Trust, revoked_key(record.id), &revoked);
     batch.overlay.put(Table::Trust, ends_key(revoked.until, record.id), &());
     Ok(())
@@ -264,9 +260,6 @@ pub(super) fn revoke(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(
 
 /// Rejects a command whose node is not accepted at this position in the log.
 pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
-    if crate::mutation!(SkipNodeCheckOnApply) {
-        return Ok(());
-    }
     let known = match batch.cache.node_checks.get(&id) {
         Some(known) => known.clone(),
         None => {
@@ -280,7 +273,7 @@ pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
 
 /// Rejects a command of a member that was removed after it had proposed the command.
 pub fn admit_proposer(batch: &ApplyBatch) -> Result<(), ApplyError> {
-    if revocation(batch.view(), batch.command.proposer)?.is_some() && !crate::mutation!(ObeyRemovedMember) {
+    if revocation(batch.view(), batch.command.proposer)?.is_some() {
         let why = "the member that has received this request was removed from the cluster".into();
         return Err(Rejection::CertificateRejected { why }.into());
     }

@@ -24,7 +24,7 @@ use crate::history::key_history::{Revisions, revision_at};
 use crate::kv::versions::versions;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_PURGE_NAMES};
 use crate::tables::{StateView, Table};
-use crate::{auth, members, mutation};
+use crate::{auth, members};
 
 /// The number of tasks that a report names.
 const MAX_LISTED: u64 = 10_000;
@@ -73,7 +73,7 @@ pub(crate) fn purge(
     for record in nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored) {
         certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
     }
-    for id in report.tokens.iter().filter(|_| !mutation!(PurgeKeepsTokens)) {
+    for id in &report.tokens {
         batch.overlay.remove(Table::Trust, token_key(id));
     }
     auth::purge(batch, &report)?;
@@ -292,7 +292,7 @@ impl<'a> Suspects<'a> {
             IssuedFor::User { name, .. } => self.purge.keep_users.contains(name),
             IssuedFor::Anyone | IssuedFor::Administrator | IssuedFor::Orchestrator => false,
         };
-        Ok(if is_since(self.purge, to_millis(record.enrolled)) && !mutation!(PurgeKeepsNewNodes) {
+        Ok(if is_since(self.purge, to_millis(record.enrolled)) {
             Some("joined since the theft")
         } else if record.role.is_member() != members::is_member(self.view, record.id)? {
             Some("has not joined in the regular way")
@@ -310,7 +310,7 @@ impl<'a> Suspects<'a> {
         for (member, at) in &record.renewed_by {
             let is_gone = self.removed.contains_key(member) || node(self.view, *member)?.is_none();
             if is_gone && !self.trusted.contains(member) && is_since(self.purge, *at) {
-                return Ok(!mutation!(PurgeTrustsRenewals));
+                return Ok(true);
             }
         }
         Ok(false)

@@ -11,14 +11,14 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{CertifiedNode, ClusterId, NodeId, TrustState};
 
-use super::records::{REVOKED, node, prefix_end, put_trusted, token_key, tokens, trusted};
+use super::records::{node, put_trusted, token_key, tokens, trusted};
 use super::{nodes, sealing};
 use crate::apply::batch::ApplyBatch;
+use crate::auth;
 use crate::limits::MAX_PREDECESSORS;
 use crate::members::genesis::RestoreOptions;
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
-use crate::{auth, mutation};
 
 const PREDECESSORS: &[u8] = b"predecessors";
 
@@ -111,16 +111,5 @@ fn reject(
     for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {
         nodes::revoke_member(batch, *id, "")?;
     }
-    if mutation!(RestoreForgetsRevocations) {
-        forget_revocations(batch)?;
-    }
-    Ok(())
-}
-
-/// Only for the mutation `RestoreForgetsRevocations`.
-fn forget_revocations(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
-    let all: Vec<(Bytes, Bytes)> =
-        batch.view().scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED))).collect::<Result<_, _>>()?;
-    all.into_iter().for_each(|(key, _)| batch.overlay.remove(Table::Trust, key));
     Ok(())
 }

@@ -115,12 +115,11 @@ pub(super) fn rotate(
     // The number is derived from the trust revision that the leader read. If the trust state has
     // changed since, the new root may be cross-signed by a root that is no longer active. Nodes
     // that trust only the active root would then reject its certificates.
-    let overtaken = id <= trusted.trust_revision && !crate::mutation!(StartOutdatedRotation);
+    let overtaken = id <= trusted.trust_revision;
     if overtaken || authority.cross.is_none() {
         return Err(reject("another rotation was started in the meantime; check its status and try again"));
     }
-    let cross = authority.cross.clone().filter(|_| !crate::mutation!(SkipCrossSigning));
-    trusted.roots.push(CertificateAuthority { cross, ..authority.clone() });
+    trusted.roots.push(authority.clone());
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
     let stolen =
         stolen || is_after_purge || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
@@ -183,22 +182,19 @@ pub(super) fn settle(
     };
     match next_action(batch.view(), &trusted, &batch.state.applied.conf, now)? {
         RotationAction::Settle { .. } => {}
-        _ if crate::mutation!(SettleEarly) => {}
         _ => return Err(reject("some nodes are still pending")),
     }
     let (kept, replaced): (Vec<_>, Vec<_>) =
         std::mem::take(&mut trusted.roots).into_iter().partition(|root| root.digest == target);
-    trusted.roots = if crate::mutation!(KeepOldRoot) { [kept, replaced.clone()].concat() } else { kept };
+    trusted.roots = kept;
     trusted.rotation = None;
     trusted.revoked_keys.retain(|(_, until)| *until > now);
     // An introduced root is cross-signed by the root that remains. Its key must not lead to that
     // root any more.
     let crossed =
         replaced.iter().filter(|_| aborting).map(|root| (root.signer, now + MAX_REMAINING_VALIDITY));
-    if !crate::mutation!(ForgetRevokedKey) {
-        trusted.revoked_keys.extend(crossed);
-    }
-    if stolen && !crate::mutation!(AcceptStolenRoot) {
+    trusted.revoked_keys.extend(crossed);
+    if stolen {
         // Nothing that the stolen key has signed may lead to a trusted root or admit a node.
         trusted.replaced.clear();
         trusted.stolen_cross.splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
@@ -274,8 +270,7 @@ fn next_action(
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
     // The witness votes only for a log as new as its own, which may be that of an excluded member alone. So the
     // members that remain must be able to elect a leader without it.
-    let witness =
-        witness_in(&kinds(view)?).filter(|_| rotation.stolen && !crate::mutation!(CountWitnessAfterTheft));
+    let witness = witness_in(&kinds(view)?).filter(|_| rotation.stolen);
     let keeps_newest_log = conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
         || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
     let quorum = conf.is_quorum(is_ready) && keeps_newest_log;

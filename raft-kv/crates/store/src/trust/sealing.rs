@@ -22,7 +22,7 @@ use crate::limits::{
 use crate::members::kinds::kinds;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
-use crate::{auth, members, mutation};
+use crate::{auth, members};
 
 /// The key of the record with the numbers of the data keys.
 pub const SEALING: &[u8] = b"sealing";
@@ -66,7 +66,7 @@ fn reject(why: &str) -> ApplyError {
 /// Rejects a new secret that is sealed with a key which is no longer in use, or which a thief may know.
 pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
     let stolen = sealing(batch.view())?.stolen;
-    if secret.key().is_some_and(|key| key <= stolen) && !mutation!(SealWithStolenKey) {
+    if secret.key().is_some_and(|key| key <= stolen) {
         return Err(reject("it was stolen, and is being replaced; try again in a few seconds"));
     }
     check_key_in_use(batch, secret)
@@ -184,7 +184,7 @@ pub(super) fn activate(
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !is_safely_stored(batch.view(), &batch.state.applied.conf, &next)? && !mutation!(SealWithUnsavedKey) {
+    if !is_safely_stored(batch.view(), &batch.state.applied.conf, &next)? {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     if token_key.key() != Some(id) {
@@ -307,7 +307,7 @@ pub(super) fn settle(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyE
     if sealing.active != id || sealing.old.is_none() {
         return Err(reject("there is no rotation to settle"));
     }
-    if !outdated(batch.view(), id)?.is_empty() && !mutation!(DropUsedKey) {
+    if !outdated(batch.view(), id)?.is_empty() {
         return Err(reject("some secrets are still sealed with the previous one"));
     }
     sealing.old = None;

@@ -74,8 +74,7 @@ pub(super) fn rotate(
     now: i64,
 ) -> Result<(), ApplyError> {
     let record = token(batch.view(), id)?.ok_or_else(|| not_found(id))?;
-    let secret = if crate::mutation!(KeepOldSecret) { record.secret.clone() } else { secret.clone() };
-    let record = TokenRecord { secret, created: from_seconds(now), ..record };
+    let record = TokenRecord { secret: secret.clone(), created: from_seconds(now), ..record };
     batch.overlay.put(Table::Trust, token_key(id), &record);
     Ok(())
 }
@@ -105,8 +104,7 @@ pub(super) fn take(batch: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Re
         None => {}
         Some(0) => return Err(bad("it has no uses left; request a new one")),
         Some(left) => {
-            let left = if crate::mutation!(IgnoreTokenUse) { left } else { left - 1 };
-            let record = TokenRecord { uses: Some(left), ..record };
+            let record = TokenRecord { uses: Some(left - 1), ..record };
             batch.overlay.put(Table::Trust, token_key(id), &record);
         }
     }

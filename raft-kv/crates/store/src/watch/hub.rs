@@ -303,11 +303,8 @@ impl WatchHub {
             watcher.state = WatcherState::Cancelled;
             return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
         }
-        let WatcherState::Unsynced { mut next, .. } = watcher.state else { return WatchPoll::Idle };
+        let WatcherState::Unsynced { next, .. } = watcher.state else { return WatchPoll::Idle };
         let floor = self.ring.floor().max(if watcher.request.prev_kv { self.lacks_previous } else { 0 });
-        if next <= floor && mutation!(SkipEvictedEvents) {
-            next = floor + 1;
-        }
         if next <= floor || watcher.part > 0 {
             if next < self.compacted {
                 watcher.state = WatcherState::Cancelled;
@@ -416,7 +413,7 @@ impl WatchHub {
         let skip = changes.partition_point(|change| change.revision < next);
         let wanted = changes[skip..].iter().take_while(|change| change.revision <= to);
         let mut picked: Vec<RevisionEvents> = wanted.filter_map(|change| watcher.pick(change)).collect();
-        if let Some(rest) = history.rest.filter(|_| !mutation!(DropParts)) {
+        if let Some(rest) = history.rest {
             watcher.part = rest;
             // The read may have begun with a revision that has no events.
             watcher.state = WatcherState::Unsynced { next: to, reading: false };
@@ -441,7 +438,7 @@ impl WatchHub {
     /// watcher is behind, has ended, or starts in the future.
     pub fn progress(&self, id: WatcherId) -> Option<Revision> {
         let watcher = self.watchers.get(&id)?;
-        let is_current = watcher.state == WatcherState::Synced || mutation!(ReportProgressEarly);
+        let is_current = watcher.state == WatcherState::Synced;
         (is_current && self.head() >= watcher.no_progress_before).then(|| self.head())
     }
 }

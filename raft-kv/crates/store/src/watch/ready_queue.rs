@@ -3,8 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::mutation;
-
 /// The queued watchers of one stream, by their IDs in that stream.
 ///
 /// A watcher that still has events after its turn is added to the end again, so a busy watcher
@@ -19,7 +17,7 @@ pub struct ReadyQueue {
 impl ReadyQueue {
     /// Adds a watcher to the end of the queue, unless it is already queued.
     pub fn wake(&mut self, id: i64) {
-        if self.waiting.contains_key(&id) || (!self.waiting.is_empty() && mutation!(LoseWakeups)) {
+        if self.waiting.contains_key(&id) {
             return;
         }
         self.waiting.insert(id, self.next);

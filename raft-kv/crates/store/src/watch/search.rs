@@ -13,8 +13,8 @@ use super::history::{HistoryRange, Matches};
 use super::watcher_index::WatcherIndex;
 use crate::history::{Place, records};
 use crate::kv::versions::last_change;
+use crate::read;
 use crate::tables::StateView;
-use crate::{mutation, read};
 
 /// The place after all history.
 const END: Place = (i64::MAX, 0);
@@ -94,7 +94,7 @@ impl<T> HistorySearch<T> {
         }
         if let Some(start) = self.next_start() {
             let end = self.scan(view, start, changes)?;
-            let has_taken_part = |next: Place| start <= next || mutation!(JoinSearchAhead);
+            let has_taken_part = |next: Place| start <= next;
             for search in self.searches.values_mut().filter(|search| has_taken_part(search.next)) {
                 search.next = search.next.max(end);
             }

@@ -136,11 +136,8 @@ fn a_time_after_the_end_is_rejected() -> bool {
 }
 
 #[test]
-fn the_end_of_an_archive_is_checked_and_its_mutations_are_detected() {
-    use crate::mutation::{self, with};
+fn the_end_of_an_archive_is_checked() {
     assert!(removed_files_are_noticed() && a_time_after_the_end_is_rejected());
-    assert!(!with(Some(mutation::IgnoreShortenedArchive), removed_files_are_noticed));
-    assert!(!with(Some(mutation::RestoreBeyondEnd), a_time_after_the_end_is_rejected));
 }
 
 fn a_broken_chain_is_noticed() -> bool {
@@ -156,10 +153,8 @@ fn a_broken_chain_is_noticed() -> bool {
 }
 
 #[test]
-fn a_broken_chain_is_noticed_and_its_mutation_is_detected() {
-    use crate::mutation::{self, with};
+fn an_archiver_does_not_continue_a_broken_chain() {
     assert!(a_broken_chain_is_noticed());
-    assert!(!with(Some(mutation::ArchiverContinuesBrokenChain), a_broken_chain_is_noticed));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -332,17 +327,5 @@ proptest! {
     #[test]
     fn every_archived_revision_and_time_is_restorable(steps in prop::collection::vec(step(), 1..60)) {
         run(&steps).map_err(TestCaseError::fail)?;
-    }
-}
-
-#[test]
-fn mutations_are_detected_by_the_model() {
-    use ModelStep::{Close, Commit, Full, Prune};
-
-    use crate::mutation::{self, with};
-    let steps = [Full, Commit(3), Close, Commit(2), Close, Full, Commit(1), Close, Prune(30, 9), Close];
-    assert_eq!(run(&steps), Ok(()));
-    for bug in [mutation::ArchiveSkipsRevision, mutation::ArchiveForgetsChain] {
-        assert!(with(Some(bug), || run(&steps)).is_err(), "{bug:?}");
     }
 }

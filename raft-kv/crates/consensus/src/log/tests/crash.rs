@@ -1,12 +1,10 @@
-//! Crashes at every operation, random runs against the model, and the mutations that these must
-//! detect.
+//! Crashes at every operation, and random runs against the model.
 
 use proptest::prelude::*;
 use proptest::test_runner::{TestCaseError, TestRunner};
 
 use super::super::*;
 use super::model::*;
-use crate::mutation;
 
 /// A run that covers everything: several segments, oversized records, cuts and a snapshot.
 fn script() -> Vec<Op> {
@@ -136,20 +134,4 @@ fn chance(cases: u32) -> Result<(), String> {
 #[test]
 fn random_runs_equal_the_model() {
     chance(1000).unwrap_or_else(|why| panic!("{why}"));
-}
-
-#[test]
-fn crashes_detect_the_mutations() {
-    for bug in [
-        mutation::SkipFsync,
-        mutation::MarkerBeforeLog,
-        mutation::ReuseUnstampedFile,
-        mutation::SkipDirectorySync,
-        mutation::ReuseFileEarly,
-    ] {
-        let found = mutation::with(Some(bug), || {
-            std::panic::catch_unwind(|| all_crash_points(2)).map_or(true, |result| result.is_err())
-        });
-        assert!(found, "{bug:?} is not found");
-    }
 }

@@ -5,7 +5,6 @@ use super::super::*;
 use super::model::*;
 use crate::files::sim_disk::SimDisk;
 use crate::files::{File, Files};
-use crate::mutation;
 
 /// A small log in two segments with one spare, cut once.
 fn small() -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
@@ -139,7 +138,6 @@ fn swapped() -> bool {
 #[test]
 fn a_record_in_the_place_of_another_is_rejected() {
     assert!(!swapped());
-    assert!(mutation::with(Some(mutation::SkipChainCheck), swapped), "without the chain it is not detected");
 }
 
 /// Found by the fuzz target `log_records`: counting on from there ended the process.

@@ -7,7 +7,6 @@ use super::super::*;
 use super::model::*;
 use crate::files::File;
 use crate::files::sim_disk::SimDisk;
-use crate::mutation;
 use crate::raft::{DurabilityProof, LogView};
 
 fn entry(index: Index, term: Term, size: usize) -> Entry {
@@ -103,10 +102,6 @@ fn a_log_that_ends_before_its_marker_is_incomplete() {
         }
         OpenedLog::Ready { .. } => panic!("must not"),
     }
-    // Mutation: the marker is ignored, and entry 6 is lost.
-    mutation::with(Some(mutation::IgnoreMarker), || {
-        assert!(matches!(open(&incomplete_log(), Some(boundary(1, 1))), Ok(OpenedLog::Ready { .. })));
-    });
 }
 
 /// Found by the fuzz target `log_files`: the operator was told that the log ends with the entry
@@ -197,7 +192,7 @@ fn after_one_failure_the_writer_rejects_everything() {
 }
 
 #[test]
-fn a_repeated_sync_is_detected() {
+fn a_failed_sync_is_not_retried() {
     let lost = |seed| {
         let mut runner = Runner::new(disk(seed)).expect("a healthy disk");
         runner.run_all([Op::Append(vec![10])]);
@@ -206,7 +201,6 @@ fn a_repeated_sync_is_detected() {
         !matches!(runner.crash(), Ok(Ok(()))) && written
     };
     assert!(!(0..20).any(lost));
-    assert!(mutation::with(Some(mutation::RetrySync), || (0..20).any(lost)));
 }
 
 #[test]
@@ -390,16 +384,9 @@ fn after_the_end_a_sector_must_be_old_or_new() {
 /// The last acknowledged record is damaged before the marker covers it.
 #[test]
 fn damage_after_the_marker_is_not_mistaken_for_an_interrupted_write() {
-    let rotten = || {
-        let (disk, name, last) = with_end(false);
-        disk.flip_at(&name, (last * SECTOR + 3) * 8);
-        disk
-    };
-    check(&rotten(), Some(boundary(1, 1)), Answer::Damaged("at the end of the log"));
-    mutation::with(Some(mutation::SkipSeals), || {
-        let opened = open(&rotten(), Some(boundary(1, 1)));
-        assert!(matches!(opened, Ok(OpenedLog::Ready { log, .. }) if log.last_index() < 6));
-    });
+    let (disk, name, last) = with_end(false);
+    disk.flip_at(&name, (last * SECTOR + 3) * 8);
+    check(&disk, Some(boundary(1, 1)), Answer::Damaged("at the end of the log"));
 }
 
 /// The same, when the record that says which run writes the log is in a segment that is gone.

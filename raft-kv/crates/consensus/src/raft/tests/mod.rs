@@ -2,7 +2,7 @@
 //! network, protocol stories in text files, and random messages.
 
 mod cluster;
-mod mutations;
+mod promises;
 mod random_faults;
 mod random_messages;
 mod rules;

@@ -287,16 +287,6 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
     // A root with the name of the old one, but another key.
     let twin = CertificateAuthority { root: root(|_| {}).der, ..CertificateAuthority::default() };
     check(&cross(&old, &|_| {}), &twin, Err("signature"));
-    crate::mutation::with(Some(crate::mutation::AcceptLongCrossCertificate), || {
-        let long = cross(&old, &|it| it.not_after = moment(now() + days(366)));
-        assert!(check_cross_certificate(&long, &new.der, &plain, now()).is_ok());
-    });
-}
-
-#[test]
-fn accepting_a_weak_root_is_detected() {
-    let weak = custom_root_from_pem(WEAK[0].0, None, None).unwrap();
-    crate::mutation::with(Some(crate::mutation::AcceptWeakRoot), || check(&weak, Ok(())));
 }
 
 #[test]

@@ -310,9 +310,6 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
         let leaf = signed_elsewhere(Role::Manager, &key, change);
         let rejection = check_answer(&leaf, Role::Manager, &key).unwrap_err().to_string();
         assert!(rejection.contains(part), "{part}: {rejection}");
-        crate::mutation::with(Some(crate::mutation::TrustSignerBlindly), || {
-            check_answer(&leaf, Role::Manager, &key).unwrap();
-        });
     }
     let renamed = signed_elsewhere(Role::Client, &key, |it| {
         it.distinguished_name.remove(CN);

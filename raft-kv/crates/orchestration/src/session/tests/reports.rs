@@ -94,12 +94,6 @@ fn each_session_gets_its_own_response() {
     assert_eq!(run(mixed()), Ok(()));
 }
 
-#[test]
-fn mixed_up_responses_are_detected() {
-    let mixes = crate::mutation::MixReportResponses;
-    assert!(crate::mutation::with(Some(mixes), || run(mixed())).is_err(), "the mutation was not detected");
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_dropped_session_does_not_affect_other_reports() {
     let (_, orch, opened) = sessions(20).await;

@@ -12,7 +12,6 @@ use raft_kv_types::{Attribution, Revision, wire_struct};
 use super::records::{Pins, period};
 use crate::kv::versions::superseded_at;
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::mutation;
 use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
@@ -46,7 +45,7 @@ pub fn keep(
 ) -> Result<(), StorageFailure> {
     let period = period(pins, change.revision);
     let is_short_lived = change.is_delete && (period == 0 || superseded_at(view, key, period)?.is_none());
-    let is_needed = !is_short_lived && !mutation!(CompactKeptAuthors);
+    let is_needed = !is_short_lived;
     writes.push((Table::Changed, kept_key(key, period), is_needed.then(|| change.to_bytes())));
     Ok(())
 }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, KeptCounts, wire_struct};
 
-use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{load, meta};
 use crate::tables::{StateView, Table};
@@ -38,8 +37,5 @@ pub fn partial_entry(view: &dyn StateView) -> Result<Option<PartialEntry>, Stora
 /// Whether the store may contain versions that are not current yet. The newest state must then be
 /// read at the current revision.
 pub fn has_partial_entry(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    if mutation!(ReadHalfRollback) {
-        return Ok(false);
-    }
     Ok(view.get(Table::Meta, meta::PARTIAL_ENTRY)?.is_some())
 }

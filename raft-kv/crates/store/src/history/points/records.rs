@@ -6,7 +6,6 @@ use raft_kv_types::{KeyRange, PointOrigin, Revision, RollbackPoint, ScheduleStat
 
 use crate::apply::error::ApplyError;
 use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
-use crate::mutation;
 use crate::tables::format::{SCHEDULES, damaged, decode, from_ordered, load, ordered};
 use crate::tables::{StateView, Table};
 
@@ -134,14 +133,7 @@ pub fn pin_exists(
 /// Whether a version that was created at `made` and ended at `end` is visible at one of `pins`.
 /// Compaction then keeps it.
 pub fn pinned(pins: &[Revision], made: Revision, end: Revision) -> bool {
-    if mutation!(CompactIgnoresPoints) {
-        return false;
-    }
-    let after = if mutation!(PinOffByOne) {
-        pins.partition_point(|pin| *pin <= made)
-    } else {
-        pins.partition_point(|pin| *pin < made)
-    };
+    let after = pins.partition_point(|pin| *pin < made);
     pins.get(after).is_some_and(|pin| *pin < end)
 }
 

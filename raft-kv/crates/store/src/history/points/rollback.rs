@@ -46,12 +46,7 @@ pub fn step(
     let first = partial_entry.is_none();
     let mut partial_entry =
         partial_entry.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
-    if !mutation!(QuotaForgetsSteps) {
-        batch.state.used = partial_entry.used;
-    }
-    if mutation!(RecountRollback) {
-        partial_entry.parts = 0;
-    }
+    batch.state.used = partial_entry.used;
     let reply = match change {
         PointChange::Rollback { point, .. } => {
             let point = known(batch.view(), point)?;

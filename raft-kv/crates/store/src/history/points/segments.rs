@@ -28,7 +28,6 @@ use super::records::{Pins, period, pinned};
 use crate::apply::overlay::Overlay;
 use crate::kv::versions::{last_change, superseded_at};
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::mutation;
 use crate::tables::format::{
     StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered, value_key,
 };
@@ -60,7 +59,7 @@ pub fn note_delete(
     before: &VersionRecord,
     deleted: Revision,
 ) -> Result<(), StorageFailure> {
-    if before.create_revision > pin && superseded_at(state, key, pin)?.is_none() && !mutation!(KeepDeadKeys) {
+    if before.create_revision > pin && superseded_at(state, key, pin)?.is_none() {
         state.remove(Table::Changed, changed_key(pin, key));
         state.put(Table::Changed, record_key(SHORT_LIVED, pin, key), &deleted);
     }
@@ -252,7 +251,7 @@ fn sweep_key(
         writes.push((Table::Past, past, None));
     }
     let previous = period(pins, segment);
-    if previous > 0 && !mutation!(DropSegment) {
+    if previous > 0 {
         let is_needed = rewritten(view, key, previous, None)?.is_some();
         writes.push((Table::Changed, changed_key(previous, key), is_needed.then(|| ().to_bytes())));
         if !is_needed

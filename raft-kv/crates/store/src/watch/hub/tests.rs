@@ -450,7 +450,7 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
 }
 
 #[test]
-pub fn a_large_revision_is_delivered_in_parts() {
+fn a_large_revision_is_delivered_in_parts() {
     let all = KeyRange::all;
     assert_eq!(in_parts(all(), 7), ["2:abcdefg", "3:a"]);
     assert_eq!(in_parts(all(), 3), ["part 2:abc", "part 2:def", "2:g", "3:a"]);
@@ -497,12 +497,4 @@ fn a_large_revision_notifies_only_matching_watchers() {
     world.drain(other, EVERYTHING, 1);
     assert_eq!(world.hub.publish_large(4), [other, new]);
     assert!(world.publish(change(5, "x")).is_empty());
-}
-
-#[test]
-fn a_lost_part_is_detected() {
-    let found = crate::mutation::with(Some(crate::mutation::DropParts), || {
-        std::panic::catch_unwind(a_large_revision_is_delivered_in_parts)
-    });
-    assert!(found.is_err(), "DropParts was not found");
 }

@@ -112,12 +112,6 @@ fn every_stream_serves_all_its_watchers() {
 }
 
 #[test]
-fn lost_wakeups_are_detected() {
-    use crate::mutation::{self, with};
-    assert!(with(Some(mutation::LoseWakeups), || search(100)).is_err());
-}
-
-#[test]
 fn watchers_are_served_in_order() {
     let mut ready = ReadyQueue::default();
     for id in [3, 1, 2, 3, 1] {

@@ -83,7 +83,6 @@ fn a_search_does_not_skip_to_one_that_is_ahead() {
     let bench = thousand_puts();
     let queries = [2, 900].map(|from| query(KeyRange::prefix("k50"), from, 1001));
     assert!(is_complete(&bench, &queries));
-    assert!(!mutation::with(Some(mutation::JoinSearchAhead), || is_complete(&bench, &queries)));
 }
 
 #[test]

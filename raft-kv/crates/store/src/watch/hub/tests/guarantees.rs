@@ -306,12 +306,3 @@ fn every_watcher_receives_all_matching_events() {
     // The test is only meaningful if enough of everything happened.
     assert!(counts.into_iter().all(|count| count > 200), "{counts:?}");
 }
-
-#[test]
-fn mutations_are_detected() {
-    use crate::mutation::{self, with};
-    for bug in [mutation::DropEvent, mutation::SkipEvictedEvents, mutation::ReportProgressEarly] {
-        let found = with(Some(bug), || search(300));
-        assert!(found.is_err(), "{bug:?} was not found");
-    }
-}

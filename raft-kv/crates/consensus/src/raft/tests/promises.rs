@@ -1,23 +1,13 @@
-//! Mutation tests: the check that guards against each mutation must detect it.
-
-use std::panic::{AssertUnwindSafe, catch_unwind};
+//! What a member may send, and when.
 
 use raft::eraftpb::{Message, MessageType};
 use raft_kv_types::{HardState, NodeId};
 
 use super::cluster::RaftCluster;
-use super::{random_messages, stories, voters};
-use crate::mutation;
-use crate::mutation::Mutation;
+use super::voters;
 use crate::raft::{PeerMessage, RaftInput};
 
 const ONE: NodeId = NodeId(1);
-
-fn detects(bug: Mutation, check: impl Fn()) {
-    check();
-    let detected = mutation::with(Some(bug), || catch_unwind(AssertUnwindSafe(&check))).is_err();
-    assert!(detected, "{bug:?} was not detected");
-}
 
 fn vote_request(from: u64, term: u64) -> (NodeId, PeerMessage) {
     let mut message = Message::default();
@@ -33,6 +23,7 @@ fn vote_request(from: u64, term: u64) -> (NodeId, PeerMessage) {
 }
 
 /// A vote is sent only after it is on disk.
+#[test]
 fn a_vote_waits_for_the_disk() {
     let mut cluster = RaftCluster::new(1, &voters(&[1, 2, 3]));
     cluster.step(ONE, RaftInput::Messages(vec![vote_request(2, 7)]));
@@ -43,6 +34,7 @@ fn a_vote_waits_for_the_disk() {
 }
 
 /// A member votes only once in a term, even if it crashes in between.
+#[test]
 fn a_vote_survives_a_crash() {
     let mut cluster = RaftCluster::new(1, &voters(&[1, 2, 3]));
     cluster.step(ONE, RaftInput::Messages(vec![vote_request(2, 7)]));
@@ -56,34 +48,8 @@ fn a_vote_survives_a_crash() {
     assert!(cluster.in_flight.iter().all(|envelope| envelope.message.0.get_reject()));
 }
 
-#[test]
-fn a_promise_sent_before_the_sync_is_detected() {
-    detects(mutation::SendBeforeDurable, a_vote_waits_for_the_disk);
-}
-
-#[test]
-fn a_forgotten_vote_is_detected() {
-    detects(mutation::ForgetVote, a_vote_survives_a_crash);
-}
-
-#[test]
-fn an_unsynced_membership_change_is_detected() {
-    detects(mutation::UseUncommittedMembership, || stories::check("promotion_and_power_failure.txt"));
-}
-
-#[test]
-fn an_election_without_pre_vote_is_detected() {
-    detects(mutation::SkipLeaderProbeConfirmation, || stories::check("false_process_exit.txt"));
-}
-
-#[test]
-fn missing_validation_is_detected() {
-    detects(mutation::SkipMessageValidation, || {
-        random_messages::send_random_messages(11, 2_000);
-    });
-}
-
 /// In one step, a leader first has nothing new for a follower, and then learns that it lacks entries.
+#[test]
 fn entries_follow_the_index_of_their_append() {
     let (mut cluster, behind) = (RaftCluster::new(1, &voters(&[1, 2, 3])), NodeId(3));
     cluster.step(ONE, RaftInput::Campaign);
@@ -100,9 +66,4 @@ fn entries_follow_the_index_of_their_append() {
     cluster.step(ONE, RaftInput::Messages(vec![(behind, PeerMessage(response)), (behind, rejection)]));
     cluster.ticks(10, &|_| false);
     assert_eq!(cluster.members[&behind].applied, cluster.members[&ONE].applied);
-}
-
-#[test]
-fn misplaced_entries_are_detected() {
-    detects(mutation::SendMisplacedEntries, entries_follow_the_index_of_their_append);
 }

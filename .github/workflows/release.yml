@@ -15,7 +15,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the test of the upgrade builds an earlier commit
-      - run: git config --global safe.directory "$PWD" && rustup component add clippy llvm-tools
+      - run: git config --global safe.directory "$PWD" && rustup component add clippy
       - run: cargo xtask package --out packages
       - name: Test the packaged binary
         run: |

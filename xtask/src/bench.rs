@@ -4,8 +4,8 @@
 use std::process::Command;
 
 use crate::builds::{self, BENCHES};
+use crate::setup;
 use crate::workspace::{Workspace, run};
-use crate::{server, setup};
 
 /// The subcommands that start processes of the server.
 const WITH_SERVER: [&str; 6] = ["compare", "fleet", "kubernetes", "resume", "scale", "slow-member"];
@@ -13,14 +13,11 @@ const WITH_SERVER: [&str; 6] = ["compare", "fleet", "kubernetes", "resume", "sca
 const WITH_ETCD: [&str; 4] = ["compare", "kubernetes", "resume", "slow-member"];
 
 /// Builds what a benchmark needs, and returns its command. The program gets all of `words` except
-/// `--profile P` and `--noise`.
+/// `--noise`.
 pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Command, String> {
     let mut words: Vec<&str> = words.iter().flat_map(|word| word.as_ref().splitn(2, '=')).collect();
-    let mut take = |name: &str, count: usize| {
-        let at = words.windows(count).position(|option| option[0] == name)?;
-        words.drain(at..at + count).next_back()
-    };
-    let (profile, noise) = (take("--profile", 2).unwrap_or("dist"), take("--noise", 1).is_some());
+    let noise = words.contains(&"--noise");
+    words.retain(|word| *word != "--noise");
     let Some(&name) = words.first() else {
         return Err("no benchmark given; see `cargo xtask help`".to_owned());
     };
@@ -34,10 +31,10 @@ pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Comma
     if name == "slow-member" && !is_help {
         setup::install(&[&setup::STRACE])?;
     }
-    let mut command = Command::new(builds::optimized(workspace, "release", BENCHES, "bench")?);
+    let mut command = Command::new(builds::optimized(workspace, BENCHES, "bench")?);
     command.args(&words);
     if WITH_SERVER.contains(&name) && !(is_help || noise || words.contains(&"--bin")) {
-        command.arg("--bin").arg(server::build(workspace, profile)?);
+        command.arg("--bin").arg(builds::release(workspace)?);
     }
     if !(is_help || words.contains(&"--dir")) {
         command.arg("--dir").arg(workspace.cache.join("bench"));
@@ -49,7 +46,7 @@ pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Comma
 /// RocksDB and of the allocator, so both are those of a release.
 fn counts(workspace: &Workspace, words: &[&str]) -> Result<Command, String> {
     setup::install(&[&setup::VALGRIND])?;
-    let mut cargo = builds::optimizing(workspace, "release", BENCHES, "bench")?;
+    let mut cargo = builds::optimizing(workspace, BENCHES, "bench")?;
     builds::build(cargo.args(["--no-default-features", "--features", "jemalloc"]))?;
     let mut command = Command::new(workspace.target.join("release/bench"));
     command.args(words).arg("--file").arg(workspace.root.join("benches/counts.txt"));

@@ -210,28 +210,25 @@ pub fn reject_test_hooks(program: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Builds a program of `package` for measurements. Returns its path.
-pub fn optimized(
-    workspace: &Workspace,
-    profile: &str,
-    package: &str,
-    program: &str,
-) -> Result<PathBuf, String> {
-    build(&mut optimizing(workspace, profile, package, program)?)?;
-    Ok(workspace.target.join(profile).join(program))
+/// Builds the optimized `raft-kv`, which is measured, tested and packaged. Returns its path.
+pub fn release(workspace: &Workspace) -> Result<PathBuf, String> {
+    let program = optimized(workspace, CLI, "raft-kv")?;
+    reject_test_hooks(&program)?;
+    Ok(program)
+}
+
+/// Builds a program of `package` with optimization. Returns its path.
+pub fn optimized(workspace: &Workspace, package: &str, program: &str) -> Result<PathBuf, String> {
+    build(&mut optimizing(workspace, package, program)?)?;
+    Ok(workspace.target.join("release").join(program))
 }
 
 /// Builds RocksDB if necessary, and returns the command that [`optimized`] runs.
-pub fn optimizing(
-    workspace: &Workspace,
-    profile: &str,
-    package: &str,
-    program: &str,
-) -> Result<Command, String> {
+pub fn optimizing(workspace: &Workspace, package: &str, program: &str) -> Result<Command, String> {
     prepare(workspace, Optimize::Fully)?;
     let mut command = workspace.cargo();
     command.envs(workspace.rocksdb_variables(Optimize::Fully));
-    command.args(["build", "--profile", profile, "-p", package, "--bin", program]);
+    command.args(["build", "--release", "-p", package, "--bin", program]);
     Ok(command)
 }
 

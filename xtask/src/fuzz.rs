@@ -12,8 +12,8 @@ use std::{iter, thread};
 
 use crate::arguments::Arguments;
 use crate::summary::TestSummary;
-use crate::workspace::{Workspace, run_or};
-use crate::{files, server, setup};
+use crate::workspace::{Workspace, run, run_or};
+use crate::{files, setup};
 
 /// Memory limit of a target in megabytes.
 const MEMORY: u32 = 512;
@@ -132,7 +132,7 @@ impl Fuzzer {
     /// Builds the program.
     pub fn build(workspace: &Workspace) -> Result<Self, String> {
         setup::install(&[&setup::COMPILER])?;
-        let host = server::compiler_field("host")?;
+        let host = run(Command::new("rustc").args(["--print", "host-tuple"]))?;
         // With an explicit target, cargo does not apply the flags to build scripts and macros.
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");
         let mut command = workspace.cargo();

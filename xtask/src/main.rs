@@ -13,7 +13,6 @@ mod package;
 mod pool;
 mod progress;
 mod rocksdb;
-mod server;
 mod setup;
 mod sim;
 mod soak;
@@ -75,15 +74,11 @@ Benchmarks
                            save them there
   bench NAME               any other benchmark; `bench --help` lists them, `bench NAME --help` their options
      --dir DIR             directory for the data and the report
-     --profile P           the build of raft-kv: dist (default), pgo, release or dev
 
 Other
-  build [--profile P]      build an optimized raft-kv with all features, and print its path; release (default)
-                           compiles faster, dist and pgo run faster
+  build                    build the optimized raft-kv that is measured and packaged, and print its path
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
                            inventory of libraries
-     [--profile P]         pgo (default) compiles twice, and optimizes for what a test run has
-                           executed; dist, release or dev compile faster
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
   setup                    install the C++ compiler and libclang, and build RocksDB
@@ -142,10 +137,8 @@ fn run(words: Vec<String>) -> Result<(), String> {
         "soak" => soak::soak(&workspace, rest),
         "bench" => run_attached(&mut bench::command(&workspace, rest)?),
         "build" => {
-            let arguments = Arguments::parse(rest, &[], &["--profile"])?;
-            let profile = arguments.value("--profile").unwrap_or("release");
-            let program = progress::showing("building", || server::build(&workspace, profile))?;
-            builds::reject_test_hooks(&program)?;
+            Arguments::parse(rest, &[], &[])?;
+            let program = progress::showing("building", || builds::release(&workspace))?;
             println!("{}", program.display());
             Ok(())
         }

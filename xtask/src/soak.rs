@@ -50,8 +50,7 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         .value("--dir")
         .map_or_else(|| workspace.cache.join("soak").join(now().to_string()), PathBuf::from);
     files::create(&dir)?;
-    let suites =
-        Suites::build(workspace, crate::tiers::Tier::Ci, crate::server::build(workspace, "release")?)?;
+    let suites = Suites::build(workspace, crate::tiers::Tier::Ci, crate::builds::release(workspace)?)?;
     let targets = fuzz::targets(&workspace.root)?;
     let fuzzer = Fuzzer::build(workspace)?;
     let mut soak = Soak { workspace, dir, began: Instant::now(), totals: BTreeMap::new(), round: 0 };

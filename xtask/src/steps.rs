@@ -167,7 +167,7 @@ const ALL: &[Step] = &[
         counted(&mut bench::command(run.workspace, &["counts"])?)
     }),
     Step("memory with four million keys", &[], |run| {
-        let words = ["scale", "--profile=release", "--keys=4000000", "--scattered", "--max-memory=512"];
+        let words = ["scale", "--keys=4000000", "--scattered", "--max-memory=512"];
         counted(&mut bench::command(run.workspace, &words)?)
     }),
     // This is the last step, because the tour catches Ctrl-C.

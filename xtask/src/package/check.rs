@@ -54,7 +54,9 @@ const PACKAGES: &[(&str, &str, &str, &str)] = &[
 pub fn check(workspace: &Workspace) -> Result<(), String> {
     let scratch = workspace.target.join(format!("package-test-{}", std::process::id()));
     let packages = scratch.join("packages");
-    let tested = build(workspace, "dev", &packages).and_then(|names| check_packages(&names, &scratch));
+    let unoptimized = |workspace: &Workspace| builds::shipped(workspace, builds::Integrations::With);
+    let tested =
+        build(workspace, unoptimized, 1, &packages).and_then(|names| check_packages(&names, &scratch));
     tested.and(files::remove(&scratch))
 }
 

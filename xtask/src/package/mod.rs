@@ -18,17 +18,17 @@ use release::Release;
 use crate::arguments::Arguments;
 use crate::files::{self, create, write};
 use crate::workspace::{Workspace, run};
-use crate::{builds, server, setup};
+use crate::{builds, setup};
 
 /// The list of the packages' checksums, in the format of `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
 
 /// Builds all packages and lists them.
 pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &[], &["--out", "--profile"])?;
+    let arguments = Arguments::parse(words, &[], &["--out"])?;
     let out = arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
     let out = files::absolute(out)?;
-    let names = build(workspace, arguments.value("--profile").unwrap_or("pgo"), &out)?;
+    let names = build(workspace, builds::release, 9, &out)?;
     for name in names {
         let path = out.join(name);
         let size = fs::metadata(&path).map_or(0, |file| file.len());
@@ -37,15 +37,20 @@ pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-/// Builds all packages in `out`. Returns their names.
-fn build(workspace: &Workspace, profile: &str, out: &Path) -> Result<Vec<String>, String> {
+/// Builds all packages in `out`, with a `compression` from 1 to 9. Returns their names.
+fn build(
+    workspace: &Workspace,
+    build_program: fn(&Workspace) -> Result<PathBuf, String>,
+    compression: u8,
+    out: &Path,
+) -> Result<Vec<String>, String> {
     if workspace.given_rocksdb().is_some() {
         return Err("packages must not depend on a library of this machine; unset ROCKSDB_LIB_DIR".to_owned());
     }
     setup::install(&[&setup::PACKAGERS])?;
-    let program = server::build(workspace, profile)?;
+    let program = build_program(workspace)?;
     builds::reject_test_hooks(&program)?;
-    let release = Release::new(workspace, &program, if ["dist", "pgo"].contains(&profile) { 9 } else { 1 })?;
+    let release = Release::new(workspace, &program, compression)?;
     let scratch = workspace.target.join(format!("packaging-{}", std::process::id()));
     create(&scratch)?;
     create(out)?;

@@ -415,10 +415,6 @@ async fn serve(
 /// Acknowledged data is already on disk.
 pub fn exit_immediately(code: i32) -> ! {
     raft_kv::logging::flush();
-    // The first build of a profile-guided optimization writes its counts in an exit function.
-    if option_env!("PGO_COUNTERS").is_some() {
-        std::process::exit(code);
-    }
     signal_hook::low_level::exit(code)
 }
 

@@ -73,8 +73,11 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         // Another member may respond later.
         return Error::NotDone(NotDone::Witness);
     }
-    if let Some(rejection) = verifier.rejection().or_else(|| alert_in(error)) {
+    if let Some(rejection) = verifier.rejection() {
         return unverified(rejection);
+    }
+    if let Some(Rejection::CertificateRejected { why }) = alert_in(error) {
+        return Rejection::HandshakeFailed { why: format!("an unverified server says: {why}") }.into();
     }
     match error {
         ConnectionError::TimedOut => no_response(),

@@ -361,10 +361,13 @@ impl RemoteConnection {
     }
 
     /// The witness is asked only for its status. It would reject the rest, but a hostile one would have read it.
+    /// Nor are its root certificates used: an operator would install them.
     fn check_server(&self, dialer: &Arc<MemberConnection>, call: &Request) -> Result<(), Error> {
-        let concerns_keys =
-            || call.policy().needs_keys || matches!(call, Request::Range(_) | Request::ReadTxn(_));
-        if dialer.is_witness() && concerns_keys() {
+        let needs_manager = || {
+            call.policy().needs_keys
+                || matches!(call, Request::Range(_) | Request::ReadTxn(_) | Request::Trust(_))
+        };
+        if dialer.is_witness() && needs_manager() {
             self.discard(dialer);
             return Err(Error::NotDone(NotDone::Witness));
         }

@@ -156,7 +156,8 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
     request.revision =
         given_revision(&client, args.get.rev.as_ref(), request.range.clone()).await?.unwrap_or(0);
     let is_missing_key = |response: &RangeResponse| request.range.is_single() && response.count == 0;
-    let (header, response) = client.range(request.clone()).await.map_err(range_failure)?;
+    let (header, response) =
+        client.range(request.clone()).await.map_err(|error| range_failure(error, &request))?;
     if args.raw {
         for kv in &response.kvs {
             output.write_bytes(&kv.value)?;
@@ -180,10 +181,10 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
 }
 
 /// Extends the error for a missing leader: with what they have, members can respond without one.
-fn range_failure(error: Error) -> Failure {
+fn range_failure(error: Error, request: &RangeRequest) -> Failure {
     let has_no_leader = error == Error::NotDone(NotDone::NoLeader);
     let mut failure = Failure::from(error);
-    if has_no_leader {
+    if has_no_leader && !request.serializable {
         failure.message.push_str("; --serializable reads the state of one member, which may be outdated");
     }
     failure

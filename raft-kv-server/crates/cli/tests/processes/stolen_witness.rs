@@ -98,6 +98,7 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     let out = folder.join("admin");
     for words in [
         &["get", "payroll"][..],
+        &["ca", "show"],
         &["cert", "issue", "x", "--admin", "--out", path_str(&out)],
         &["member", "rm", "two", "--force"],
     ] {

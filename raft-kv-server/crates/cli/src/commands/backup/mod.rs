@@ -160,7 +160,7 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     }));
     lines.push(String::from(if made.kept_root {
         "the cluster keeps the root of that time: the certificates and join tokens that clients and workers had \
-         then stay valid, but not those of members"
+         then stay valid, but not those of members. If any was stolen since, restore again with --new-secrets"
     } else {
         "no secret of the old cluster was restored: the root is new, every node needs a new certificate, and autolock is off"
     }));

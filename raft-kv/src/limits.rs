@@ -58,7 +58,7 @@ pub const MAX_RANGE_CHUNK_KEYS: usize = 10_240;
 
 // Members, nodes and certificates
 
-/// How long a member with a cluster token listens for members of an existing cluster before it creates one.
+/// How long a member with a cluster token listens for members of an existing cluster before it helps to create one.
 pub const LISTEN_BEFORE_CREATE: Duration = Duration::from_secs(5);
 /// How long a join token is valid if no other time was requested.
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(24 * 3600);

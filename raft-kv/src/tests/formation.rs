@@ -102,6 +102,29 @@ async fn the_first_member_returns_with_an_empty_disk() {
     shut_down([a, b, c]).await;
 }
 
+/// The cluster calls only the second address of the list, because the first member was removed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
+    let dir = tempfile::tempdir().unwrap();
+    let listed = configs(dir.path(), &["a", "b"]);
+    let unlisted = ["c", "d"].map(|name| Config { join: listed[0].join.clone(), ..config(dir.path(), name) });
+    let (a, b) = tokio::join!(started(&listed[0]), started(&listed[1]));
+    let (c, d) = tokio::join!(started(&unlisted[0]), started(&unlisted[1]));
+    have_joined(&[&a, &b, &c, &d]).await;
+
+    let removed = a.id();
+    a.shutdown().await.unwrap();
+    retried(async || c.client().member_remove(removed, true).await).await;
+    b.shutdown().await.unwrap();
+    listed.iter().for_each(|config| fs::remove_dir_all(&config.data_dir).unwrap());
+
+    let listening =
+        listed[1].clone().tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE));
+    let (a, b) = tokio::join!(started(&listed[0]), started(&listening));
+    assert_eq!([a.cluster(), b.cluster()], [c.cluster(); 2]);
+    end([a, b, c, d]).await;
+}
+
 /// Whether a member that is alone in its list finds its cluster again, of which only others have the data.
 async fn finds_members_that_are_not_listed() -> bool {
     let dir = tempfile::tempdir().unwrap();
@@ -188,7 +211,7 @@ async fn announce_on(
     let proof = secret.prove(TokenClaim::Node, &session);
     let request = Request::FindCluster {
         proof,
-        new_member: Some(WaitingMember { endpoints, position, can_create: true }),
+        new_member: Some(WaitingMember { endpoints, position, can_create: true, is_searching: false }),
     };
     let answered = connection.call(request.to_bytes()).await?;
     Ok(ServiceResult::from_bytes(answered).unwrap()?.1)

@@ -43,6 +43,8 @@ pub struct Announcement<'a> {
     pub position: usize,
     /// Whether it may create the cluster.
     pub can_create: bool,
+    /// See [`WaitingMember::is_searching`].
+    pub is_searching: bool,
 }
 
 /// Asks the server at `endpoint` whether its cluster knows `secret`. A member without data says so
@@ -61,11 +63,13 @@ pub async fn find_cluster(
     let asked = async {
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
-        let new_member = new_member.map(|Announcement { endpoints, position, can_create }| WaitingMember {
-            endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
-            position: position as u64,
-            can_create,
-        });
+        let new_member =
+            new_member.map(|Announcement { endpoints, position, can_create, is_searching }| WaitingMember {
+                endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
+                position: position as u64,
+                can_create,
+                is_searching,
+            });
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;
         let verify = |proof| {

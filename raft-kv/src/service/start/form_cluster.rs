@@ -10,8 +10,9 @@
 //! `gate.rs`.
 //!
 //! A cluster may also live on in members that are not in the list, such as replacements. These keep reconnecting
-//! to the listed addresses. Cluster creation therefore waits for incoming connections, and queries their source
-//! addresses. This does not detect members that are down or partitioned; only `Config::no_create` covers those.
+//! to those listed addresses that still belong to members. So every member first waits for incoming connections, and
+//! queries their source addresses. Only if it finds no cluster there does its announcement count.
+//! This does not detect members that are down or partitioned; only `Config::no_create` covers those.
 //!
 //! What happens after a fault:
 //!
@@ -30,6 +31,7 @@
 //! - **A server responds that does not know the token:** it is not trusted. `pki/token_proof.rs` says
 //!   how the members notice.
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -106,10 +108,12 @@ async fn ask(
     formation: Arc<Formation>,
     (position, endpoint): (usize, String),
     pause: Duration,
+    is_searching: bool,
 ) -> (usize, Result<FoundServer, Error>) {
     tokio::time::sleep(pause).await;
     let Formation { prover, endpoints, own, can_create, .. } = &*formation;
-    let announcement = own.map(|position| Announcement { endpoints, position, can_create: *can_create });
+    let announcement =
+        own.map(|position| Announcement { endpoints, position, can_create: *can_create, is_searching });
     (position, find_cluster(&**prover, &endpoint, announcement).await)
 }
 
@@ -160,17 +164,21 @@ async fn join_or_create(
     let mut servers = formation.endpoints.clone();
     let listed = servers.len();
     let mut obstacles: Vec<Option<Obstacle>> = servers.iter().map(|_| None).collect();
+    let listen_time = new.config.tuning.listen_before_create;
+    let heeds_callers = formation.has_token() && !listen_time.is_zero();
     let mut asked = JoinSet::new();
     for server in servers.iter().cloned().enumerate().filter(|(_, server)| *server != new.addr) {
-        asked.spawn(ask(formation.clone(), server, Duration::ZERO));
+        asked.spawn(ask(formation.clone(), server, Duration::ZERO, heeds_callers));
     }
-    let listens_until = Instant::now() + new.config.tuning.listen_before_create;
+    let listens_until = Instant::now() + listen_time;
+    // The servers whose last response was that of a member.
+    let mut members = BTreeSet::new();
     let mut found_cluster = false;
     let mut log = WaitLog::new();
     loop {
         for caller in listener.callers().iter().map(ToString::to_string) {
             if !servers.contains(&caller) {
-                asked.spawn(ask(formation.clone(), (servers.len(), caller.clone()), Duration::ZERO));
+                asked.spawn(ask(formation.clone(), (servers.len(), caller.clone()), Duration::ZERO, true));
                 servers.push(caller);
                 obstacles.push(None);
             }
@@ -196,10 +204,12 @@ async fn join_or_create(
                 continue;
             }
         };
+        members.remove(&position);
         obstacles[position] = Some(match found {
             Ok(FoundServer::Member(connection)) => {
                 // From now on, this member only joins, even if that is not possible yet.
                 found_cluster = true;
+                members.insert(position);
                 match new.ask_to_join(&*formation.prover, ready(Ok(connection))).await {
                     Ok(joined) => return Ok(Some(joined)),
                     Err(error) => Obstacle::Temporary(temporary(error)?),
@@ -216,7 +226,8 @@ async fn join_or_create(
             Err(Error::NotDone(why)) => Obstacle::Temporary(why.to_string()),
             Err(error) => Obstacle::Temporary(error.to_string()),
         });
-        asked.spawn(ask(formation.clone(), (position, servers[position].clone()), PAUSE));
+        let is_searching = (heeds_callers && !has_listened) || !members.is_empty();
+        asked.spawn(ask(formation.clone(), (position, servers[position].clone()), PAUSE, is_searching));
         if (0..listed).any(|position| servers[position] != new.addr && obstacles[position].is_none()) {
             continue;
         }
@@ -244,8 +255,8 @@ fn describe_wait<'a>(
     let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
             Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
-                "it has no data, but can't reach this member at {addr}, only joins existing clusters, or {list_option} lacks its own \
-                 address"
+                "it has no data, but can't reach this member at {addr}, still looks for an existing cluster, only \
+                 joins existing clusters, or {list_option} lacks its own address"
             ),
             Obstacle::NoData => "it has no data yet".to_owned(),
             Obstacle::OtherToken(rejection) => rejection.to_string(),

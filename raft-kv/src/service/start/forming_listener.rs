@@ -70,7 +70,7 @@ pub(crate) struct Formation {
 
 impl Formation {
     /// Without a token, only the addresses of the list are trusted.
-    fn has_token(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         !self.prover.secret().is_empty()
     }
 }
@@ -113,7 +113,7 @@ impl FormingListener {
 
     /// The addresses of members that may have lost this one, and look for it.
     pub(crate) fn callers(&self) -> Vec<SocketAddr> {
-        if !self.members.formation.has_token() { Vec::new() } else { self.endpoint.peer_callers() }
+        if self.members.formation.has_token() { self.endpoint.peer_callers() } else { Vec::new() }
     }
 
     /// Lets the member at `addr` know that this one counts on it.
@@ -187,14 +187,14 @@ impl FormingMembers {
         if let Some(directory) = self.formation.converting.lock().clone() {
             return Ok(Response::Converting { proof, directory: directory.into() });
         }
-        let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
+        let Some(WaitingMember { endpoints, position, can_create, is_searching }) = new_member else {
             return Ok(Response::NoCluster { proof, same_endpoints: true });
         };
         let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
-        if same_endpoints {
-            self.announcements.lock().add(position, can_create, now);
-        } else {
+        if !same_endpoints {
             self.report_other_list(from);
+        } else if !is_searching {
+            self.announcements.lock().add(position, can_create, now);
         }
         Ok(Response::NoCluster { proof, same_endpoints })
     }

@@ -276,5 +276,7 @@ pub struct WaitingMember {
     pub position: u64,
     /// Whether it is an ordinary voter, which can be the first member of a cluster.
     pub can_create: bool,
+    /// Whether it still listens for an existing cluster, or has found one. No other may be created then.
+    pub is_searching: bool,
 }
-wire_struct!(WaitingMember { endpoints, position, can_create });
+wire_struct!(WaitingMember { endpoints, position, can_create, is_searching });

@@ -129,7 +129,12 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::LocalMembers,
         Request::FindCluster {
             proof: secret.to_owned().into(),
-            new_member: Some(WaitingMember { endpoints: Bytes::new(), position: 1, can_create: true }),
+            new_member: Some(WaitingMember {
+                endpoints: Bytes::new(),
+                position: 1,
+                can_create: true,
+                is_searching: false,
+            }),
         },
         Request::UnstoredAlerts,
         Request::History(HistoryRequest::new(KeyRange::key("k"))),

@@ -172,7 +172,7 @@ impl Server {
             Processes::Etcd(etcd) => etcd.join(channel(&self.endpoints, 0, Some(self.tls.clone()))).await?,
             Processes::Noop(_) => return Err(NO_MEMBERS.into()),
         };
-        Ok(self.channel(&EtcdEndpoint::parse(&url, true)?))
+        Ok(self.channel(&EtcdEndpoint::parse(&url)?))
     }
 
     /// The index of the leader.
@@ -201,5 +201,5 @@ impl Server {
 }
 
 fn endpoints<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<Vec<EtcdEndpoint>> {
-    urls.into_iter().map(|url| Ok(EtcdEndpoint::parse(url, true)?)).collect()
+    urls.into_iter().map(|url| Ok(EtcdEndpoint::parse(url)?)).collect()
 }

@@ -43,11 +43,11 @@ pub struct EtcdEndpoint {
 }
 
 impl EtcdEndpoint {
-    /// Parses `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, `tls` selects `https`.
+    /// Parses `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, it is `https`.
     ///
     /// # Errors
     /// A message that says what is wrong.
-    pub fn parse(given: &str, tls: bool) -> Result<Self, String> {
+    pub fn parse(given: &str) -> Result<Self, String> {
         let bad = |why: &str| {
             let shown = without_password(given);
             format!("invalid endpoint {shown:?}: {why}; expected http://HOST:PORT or https://HOST:PORT")
@@ -56,7 +56,7 @@ impl EtcdEndpoint {
             Some(("http", rest)) => (false, rest),
             Some(("https", rest)) => (true, rest),
             Some(_) => return Err(bad("unknown scheme")),
-            None => (tls, given),
+            None => (true, given),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (host, port) = rest.rsplit_once(':').ok_or_else(|| bad("it has no port"))?;
@@ -194,8 +194,7 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
 
     let mut endpoints = Vec::new();
     for url in urls {
-        endpoints
-            .push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url, true)? });
+        endpoints.push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url)? });
     }
     let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
     Ok(channel(&endpoints, 0, Some(tls)))
@@ -205,8 +204,8 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
 mod tests {
     use super::*;
 
-    fn check(given: &str, tls: bool, expect: Result<&str, &str>) {
-        match (EtcdEndpoint::parse(given, tls), expect) {
+    fn check(given: &str, expect: Result<&str, &str>) {
+        match (EtcdEndpoint::parse(given), expect) {
             (Ok(endpoint), Ok(expect)) => assert_eq!(endpoint.to_string(), expect),
             (Err(why), Err(part)) => assert!(why.contains(part), "{why}"),
             (got, expect) => panic!("{given}: {got:?}, not {expect:?}"),
@@ -215,15 +214,14 @@ mod tests {
 
     #[test]
     fn endpoints_are_parsed() {
-        check("http://a:1", true, Ok("http://a:1"));
-        check("https://a:1/", false, Ok("https://a:1"));
-        check("a:1", true, Ok("https://a:1"));
-        check("a:1", false, Ok("http://a:1"));
-        check("[::1]:2379", false, Ok("http://[::1]:2379"));
-        check("unix:///x", false, Err("unknown scheme"));
-        check("a", false, Err("no port"));
-        check("a:0", false, Err("from 1 to 65535"));
-        check(":1", false, Err("the host is not valid"));
-        check("u@a:1", false, Err("the host is not valid"));
+        check("http://a:1", Ok("http://a:1"));
+        check("https://a:1/", Ok("https://a:1"));
+        check("a:1", Ok("https://a:1"));
+        check("[::1]:2379", Ok("https://[::1]:2379"));
+        check("unix:///x", Err("unknown scheme"));
+        check("a", Err("no port"));
+        check("a:0", Err("from 1 to 65535"));
+        check(":1", Err("the host is not valid"));
+        check("u@a:1", Err("the host is not valid"));
     }
 }

@@ -222,17 +222,10 @@ impl<L: LogView> Replica<L> {
         let waits = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
         let learner = membership::to_promote(&self.members, &status)
             .find(|id| !waits(*id) && self.may_get_vote(now, *id));
-        learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
-    }
+        let Some(id) = learner else { return Ok(()) };
 
-    /// Proposes a membership change that nobody has requested, unless another one is in progress.
-    pub(crate) fn propose_own_change(
-        &mut self,
-        now: Duration,
-        change: ConfChange,
-        out: &mut ReplicaOutput<L::Write>,
-    ) -> Result<(), StorageFailure> {
-        self.step(now, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } }, out)
+        let proposal = ConfProposal { change: ConfChange::Promote(id), request: None };
+        self.step(now, RaftInput::ProposeConf { proposal }, out)
     }
 
     /// Handles a finished piece of work of the apply stage.
@@ -257,8 +250,7 @@ impl<L: LogView> Replica<L> {
                 out.answers.push((ticket, Err(Error::Unknown(Unknown::SkippedBySnapshot))));
             }
             let held_writes = self.held_writes.pop_front();
-            assert!(held_writes.is_some(), "writes are held back during each installation");
-            out.writes.extend(held_writes.unwrap_or_default());
+            out.writes.extend(held_writes.expect("writes are held back during each installation"));
         }
         if newer_term {
             self.pending.term_applied(self.applied.term);

@@ -15,7 +15,7 @@ impl<L: LogView> Replica<L> {
         self.core.witness() == Some(self.me)
     }
 
-    /// The other voters that can lead, including one that is being replaced.
+    /// The other voters that can lead.
     pub(crate) fn other_leaders(&self) -> impl Iterator<Item = NodeId> {
         self.applied
             .conf

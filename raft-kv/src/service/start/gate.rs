@@ -273,7 +273,7 @@ fn is_started_too_early(
     })
 }
 
-/// The number of voters and standbys with which a new cluster accepts changes: the first member, and a majority of
+/// The number of voters and replicas with which a new cluster accepts changes: the first member, and a majority of
 /// the others. `members` is the length of the list.
 pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
     if members < 2 { 1 } else { (members - 1) / 2 + 2 }

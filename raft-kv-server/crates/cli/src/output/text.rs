@@ -22,7 +22,7 @@ const STATUS_TONES: [(Tone, &str); 3] = [
         "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, active",
     ),
     (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
-    (Tone::Good, "leader, voter, replica, witness, valid, ready, running, complete"),
+    (Tone::Good, "leader, voter, replica, witness, healthy, valid, ready, running, complete"),
 ];
 
 /// What a status means, which decides its color.

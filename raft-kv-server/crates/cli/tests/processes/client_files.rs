@@ -44,7 +44,7 @@ impl ClientFiles {
     /// A gRPC connection that can use all of these members.
     pub fn channel(&self, members: &[&Member]) -> Channel {
         let [cacert, cert, key] = ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.0.join(name));
-        let endpoint = |member: &&Member| EtcdEndpoint::parse(&member.etcd_url, true).unwrap();
+        let endpoint = |member: &&Member| EtcdEndpoint::parse(&member.etcd_url).unwrap();
         let endpoints: Vec<_> = members.iter().map(endpoint).collect();
         channel(&endpoints, 0, Some(tls_config(&cacert, Some((&cert, &key))).unwrap()))
     }

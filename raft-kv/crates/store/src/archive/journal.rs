@@ -66,7 +66,7 @@ impl Journal {
             return None;
         }
         let after = |index: Index| entries.changes.partition_point(|it| it.position.index <= index);
-        let found: Vec<_> = entries.changes.range(after(since.min(now))..after(now)).cloned().collect();
+        let found: Vec<_> = entries.changes.range(after(since)..after(now)).cloned().collect();
         // Entries are applied again while the changes are copied.
         drop(entries);
         Some(found.into_iter().map(Arc::unwrap_or_clone).collect())

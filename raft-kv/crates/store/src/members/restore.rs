@@ -54,7 +54,7 @@ pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Reje
     })
 }
 
-/// Lets a restored cluster accept changes only once it has this many voters and standbys. Nothing else may use the
+/// Lets a restored cluster accept changes only once it has this many voters and replicas. Nothing else may use the
 /// store. Flushes it.
 pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), StorageFailure> {
     let value = (members > 1).then(|| members.to_bytes());

@@ -37,15 +37,15 @@ pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, Storag
 }
 
 /// Rejects a rollback that is too large for a client that is not an administrator, because all other
-/// writes wait for it. Returns its number of keys, where every [`VALUE_READ_BYTES`] of a value count as another.
+/// writes wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key.
 /// Reads a limited number of records.
 pub fn check_client_rollback(
     view: &dyn StateView,
     name: &str,
     prefix: Option<&Bytes>,
-) -> Result<u64, ApplyError> {
+) -> Result<(), ApplyError> {
     known(view, name)?;
-    let Some((pin, range)) = rolled_back(view, name, prefix)? else { return Ok(0) };
+    let Some((pin, range)) = rolled_back(view, name, prefix)? else { return Ok(()) };
     let count = |view: &dyn StateView| {
         let mut keys = 0;
         for key in ChangedSince::new(view, pin, &range, None)? {
@@ -62,8 +62,10 @@ pub fn check_client_rollback(
     };
     // A key is recorded once for each later point since which it changed.
     let mut records = MAX_CLIENT_CHANGED_KEYS * SKIPPED_KEYS_PER_READ;
-    let keys = read_limited(view, &mut records, count)?.filter(|keys| *keys <= MAX_CLIENT_CHANGED_KEYS);
-    keys.ok_or_else(|| too_many_changes("rollback", "roll back longer prefixes one by one").into())
+    match read_limited(view, &mut records, count)? {
+        Some(keys) if keys <= MAX_CLIENT_CHANGED_KEYS => Ok(()),
+        _ => Err(too_many_changes("rollback", "roll back longer prefixes one by one").into()),
+    }
 }
 
 /// Rejects a new point at the revision `at` if too many changes since then have to be recorded for it.

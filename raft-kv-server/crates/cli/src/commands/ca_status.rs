@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::certificates::{CaRotation, CaStatus, CertifiedNode, RootDigest};
+use raft_kv::cluster::MemberKind;
 use raft_kv::unix_time::{from_seconds, to_seconds};
 use raft_kv::{Client, Error, NodeId, Rejection, Role};
 use serde::Serialize;
@@ -53,6 +54,10 @@ impl UnattendedNodes {
         let connected = connect_members(connect, members.iter()).await?;
         // Each member knows only its own clients.
         let responses = join_all(connected.iter().map(|(info, member)| async move {
+            // The witness has no clients.
+            if info.kind == Some(MemberKind::Witness) {
+                return Some(vec![info.member]);
+            }
             let status = tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
             Some([vec![info.member], status.renewing].concat())
         }));

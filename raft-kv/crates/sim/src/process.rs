@@ -450,9 +450,9 @@ impl Cluster {
 
     pub(crate) fn persist(&mut self, host: HostId, incarnation: u64) {
         if self.hosts[host].hung_until > self.now() {
-            return self
-                .scheduler
-                .at(self.hosts[host].hung_until, ScheduledEvent::WriteLog(host, incarnation));
+            // The fault can be ended early.
+            let again = self.hosts[host].hung_until.min(self.now() + crate::limits::TICK);
+            return self.scheduler.at(again, ScheduledEvent::WriteLog(host, incarnation));
         }
         let most = self.hosts[host].speed.sync;
         let process = self.hosts[host].process_mut();

@@ -1,6 +1,6 @@
-//! `bench counts`: counts the instructions of the hot paths with callgrind and compares them with the
-//! numbers saved in a file. Unlike times, these counts do not depend on other load on the machine,
-//! so a regression shows immediately.
+//! `bench counts`: counts the instructions of the hot paths with callgrind and compares them with
+//! the numbers saved in a file. Unlike times, these counts do not depend on other load on the
+//! machine, so a regression shows immediately.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -50,8 +50,10 @@ pub fn run(args: Args) -> Result<(), String> {
         (path.run)(Rounds { run: args.run, prepared: 2 * path.rounds }, dir.path());
         return Ok(());
     }
-    let paths = ALL.iter().filter(|path| args.only.as_ref().is_none_or(|word| path.name.contains(word)));
-    let counts = paths.map(|path| Ok((path.name, count(path)?))).collect::<Result<Vec<_>, String>>()?;
+    let paths =
+        ALL.iter().filter(|path| args.only.as_ref().is_none_or(|word| path.name.contains(word)));
+    let counts =
+        paths.map(|path| Ok((path.name, count(path)?))).collect::<Result<Vec<_>, String>>()?;
     if counts.is_empty() {
         return Err("no path has such a name; see benches/counts.txt".to_owned());
     }
@@ -60,7 +62,8 @@ pub fn run(args: Args) -> Result<(), String> {
         return Ok(());
     };
     if args.keep {
-        return fs::write(file, written(&args.compiler, &counts)).map_err(|error| file_error(file, &error));
+        return fs::write(file, written(&args.compiler, &counts))
+            .map_err(|error| file_error(file, &error));
     }
     let saved = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
     let (text, grown) = compare(&saved, &args.compiler, &counts);
@@ -81,7 +84,8 @@ fn file_error(file: &Path, error: &std::io::Error) -> String {
 
 /// Instructions of one round.
 fn count(path: &HotPath) -> Result<u64, String> {
-    let (once, twice) = (collected(path.name, path.rounds)?, collected(path.name, 2 * path.rounds)?);
+    let (once, twice) =
+        (collected(path.name, path.rounds)?, collected(path.name, 2 * path.rounds)?);
     Ok(twice.saturating_sub(once) / path.rounds as u64)
 }
 
@@ -95,7 +99,8 @@ fn collected(name: &str, run: usize) -> Result<u64, String> {
     let ended = command.args(["counts", "--path", name, "--run", &run.to_string()]).output();
     let ended = ended.map_err(|error| format!("valgrind: {error}"))?;
     let output = String::from_utf8_lossy(&ended.stderr);
-    let found = output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok());
+    let found =
+        output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok());
     found.filter(|_| ended.status.success()).ok_or_else(|| format!("{name}: {output}"))
 }
 

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use raft_kv_store::{Command, EntryData, Genesis, Proposal};
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Entry, EntryKind,
-    Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId, Revision, RevisionEvents,
-    Role, RootDigest,
+    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Entry,
+    EntryKind, Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId,
+    Revision, RevisionEvents, Role, RootDigest,
 };
 use rand::RngCore;
 

@@ -1,5 +1,5 @@
-//! The managers and workers of `bench fleet`. They are this program, started again in the directory of the run. Each
-//! keeps its [`Progress`] in a file.
+//! The managers and workers of `bench fleet`. They are this program, started again in the directory
+//! of the run. Each keeps its [`Progress`] in a file.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -73,20 +73,24 @@ impl FleetProcess {
         let _log = raft_kv::logging::init();
         match self {
             Self::Manager { name, heartbeat, member_addr, client_addr, token_and_member } => {
-                let mut config = raft_kv::Config::new(&name, &name, member_addr).client_addr(client_addr);
+                let mut config =
+                    raft_kv::Config::new(&name, &name, member_addr).client_addr(client_addr);
                 if let [token, member] = &token_and_member[..] {
                     config = config.join(token.clone(), [member.clone()]);
                 }
                 manager(Node::start(config).await?, Duration::from_secs(heartbeat)).await
             }
-            Self::Host { name, workers, token, addresses } => host(&name, workers, &token, &addresses).await,
+            Self::Host { name, workers, token, addresses } => {
+                host(&name, workers, &token, &addresses).await
+            }
         }
     }
 }
 
 async fn manager(node: Node, heartbeat: Duration) -> Result {
-    let _listener =
-        ClientListener::builder(&node).workers(SessionSettings::default().heartbeat(heartbeat)).open()?;
+    let _listener = ClientListener::builder(&node)
+        .workers(SessionSettings::default().heartbeat(heartbeat))
+        .open()?;
     raft_kv_manager_example::schedule(&node);
     let current = || {
         let calls = node
@@ -110,15 +114,20 @@ struct Counters {
 async fn host(name: &str, workers: u64, token: &str, addresses: &[String]) -> Result {
     let counters = Arc::new(Counters::default());
     let start = async |number| -> Result {
-        let config = Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
-        let config = addresses.chunks(2).fold(config, |config, pair| config.manager(&pair[0], &pair[1]));
-        let agent = retry(Duration::from_secs(30), async || Ok(Agent::start(config.clone()).await?)).await?;
+        let config =
+            Config::new(format!("{name}/{number}"), format!("{name}-{number}")).token(token);
+        let config =
+            addresses.chunks(2).fold(config, |config, pair| config.manager(&pair[0], &pair[1]));
+        let agent =
+            retry(Duration::from_secs(30), async || Ok(Agent::start(config.clone()).await?))
+                .await?;
         tokio::spawn(work(agent, counters.clone()));
         Ok(())
     };
     stream::iter(0..workers).map(Ok).try_for_each_concurrent(ENROLLMENTS, start).await?;
     let current = || {
-        let [started, stopped] = [&counters.started, &counters.stopped].map(|it| it.load(Ordering::Relaxed));
+        let [started, stopped] =
+            [&counters.started, &counters.stopped].map(|it| it.load(Ordering::Relaxed));
         Ok(Progress { started, stopped, ..Progress::default() })
     };
     Progress::publish(name, current).await

@@ -32,7 +32,8 @@ pub fn describe() -> Value {
 /// # Errors
 /// The kernel does not report them.
 pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
-    let all = sched_getaffinity(None).map_err(|error| format!("failed to list the processors: {error}"))?;
+    let all = sched_getaffinity(None)
+        .map_err(|error| format!("failed to list the processors: {error}"))?;
     let numbers: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|number| all.is_set(*number)).collect();
     let halves = [&numbers[..numbers.len().div_ceil(2)], &numbers[numbers.len() / 2..]];
     let set_of = |numbers: &[usize]| {
@@ -46,7 +47,8 @@ pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
 /// Restricts the threads of a process to some processors. Its later threads inherit that.
 pub fn pin(pid: u32, processors: &CpuSet) {
     for thread in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
-        if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?)) {
+        if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?))
+        {
             // The thread may have ended.
             let _ = sched_setaffinity(Some(id), processors);
         }
@@ -125,8 +127,8 @@ pub fn disk_written_bytes(path: &Path) -> Result<u64, String> {
     rustix::fs::sync();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let counts = format!("/sys/dev/block/{major}:{minor}/stat");
-    let stat =
-        fs::read_to_string(&counts).map_err(|error| format!("{}: {counts}: {error}", path.display()))?;
+    let stat = fs::read_to_string(&counts)
+        .map_err(|error| format!("{}: {counts}: {error}", path.display()))?;
     let sectors = stat.split_whitespace().nth(6).and_then(|sectors| sectors.parse::<u64>().ok());
     Ok(sectors.ok_or_else(|| format!("{}: {stat:?} has no sectors written", path.display()))? * 512)
 }
@@ -138,7 +140,10 @@ pub fn disk_written_bytes(path: &Path) -> Result<u64, String> {
 /// If the directory can't be created.
 pub fn bench_folder() -> TempDir {
     let root = std::env::var_os("BENCH_DIR").map_or_else(std::env::temp_dir, PathBuf::from);
-    tempfile::Builder::new().prefix("bench-").tempdir_in(root).expect("the directory can be created")
+    tempfile::Builder::new()
+        .prefix("bench-")
+        .tempdir_in(root)
+        .expect("the directory can be created")
 }
 
 /// Disk space used by all files below a directory. Files may be created and deleted at the same

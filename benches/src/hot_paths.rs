@@ -11,7 +11,8 @@ use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
 use raft_kv_store::{Command, EntryData, StateMachine, StateStore, read};
 use raft_kv_types::{
-    ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta, WatchRequest,
+    ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta,
+    WatchRequest,
 };
 
 use crate::data;
@@ -79,7 +80,8 @@ pub fn empty_log(dir: &Path) -> (RaftLog<FolderFiles>, LogWriter<FolderFiles>) {
     let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
     let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
     let hard = HardState { term: 1, commit: 1, ..HardState::default() };
-    RaftLog::create(files, LogOptions::default(), identity, boundary, hard).expect("the log can be created")
+    RaftLog::create(files, LogOptions::default(), identity, boundary, hard)
+        .expect("the log can be created")
 }
 
 fn log(rounds: Rounds, dir: &Path) {
@@ -95,7 +97,8 @@ fn log(rounds: Rounds, dir: &Path) {
 pub fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
     let state = StateDb::open(dir, StateOptions::default()).expect("the directory exists");
     StateMachine::create(&state, &data::genesis()).expect("the disk works");
-    let mut machine = StateMachine::open(state).expect("it was just made").expect("it was just made");
+    let mut machine =
+        StateMachine::open(state).expect("it was just made").expect("it was just made");
     for entry in 0..entries {
         apply(&mut machine, data::committed(entry + 2, entry * PUTS, PUTS));
     }
@@ -108,8 +111,9 @@ pub(crate) fn apply(machine: &mut StateMachine<StateDb>, entry: CommittedEntry) 
 
 fn apply_new(rounds: Rounds, dir: &Path) {
     let mut machine = machine(dir, 0);
-    let entries: Vec<_> =
-        (0..rounds.prepared as u64).map(|entry| data::committed(entry + 2, entry * PUTS, PUTS)).collect();
+    let entries: Vec<_> = (0..rounds.prepared as u64)
+        .map(|entry| data::committed(entry + 2, entry * PUTS, PUTS))
+        .collect();
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
@@ -121,7 +125,8 @@ fn apply_known(rounds: Rounds, dir: &Path) {
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
-/// As in a member under load: the keys are in no order, a reader holds the previous state, and flushes count.
+/// As in a member under load: the keys are in no order, a reader holds the previous state, and
+/// flushes count.
 fn apply_scattered(rounds: Rounds, dir: &Path) {
     const KEYS: u64 = 10_000;
     const ENTRIES_PER_FLUSH: u64 = 500;
@@ -152,7 +157,8 @@ pub fn watched_hub(watchers: usize, range: &KeyRange) -> WatchHub {
 
 fn watch(rounds: Rounds, _: &Path) {
     let mut hub = watched_hub(100, &KeyRange::all());
-    let changes: Vec<_> = (0..rounds.prepared as i64).map(|number| data::change(number + 2)).collect();
+    let changes: Vec<_> =
+        (0..rounds.prepared as i64).map(|number| data::change(number + 2)).collect();
     for change in changes.into_iter().take(rounds.run) {
         for id in hub.publish(vec![change]) {
             while hub.poll(id, usize::MAX) != WatchPoll::Idle {}
@@ -162,7 +168,8 @@ fn watch(rounds: Rounds, _: &Path) {
 
 fn get(rounds: Rounds, dir: &Path) {
     let machine = machine(dir, 100);
-    let keys: Vec<_> = (0..rounds.prepared).map(|number| format!("key/{:012}", number * 7 % 1600)).collect();
+    let keys: Vec<_> =
+        (0..rounds.prepared).map(|number| format!("key/{:012}", number * 7 % 1600)).collect();
     for key in keys.into_iter().take(rounds.run) {
         read_range(&machine, KeyRange::key(key), 1);
     }
@@ -171,7 +178,11 @@ fn get(rounds: Rounds, dir: &Path) {
 fn range(rounds: Rounds, dir: &Path) {
     let machine = machine(dir, 100);
     for _ in 0..rounds.run {
-        read_range(&machine, KeyRange::span(format!("key/{:012}", 700), format!("key/{:012}", 800)), 100);
+        read_range(
+            &machine,
+            KeyRange::span(format!("key/{:012}", 700), format!("key/{:012}", 800)),
+            100,
+        );
     }
 }
 

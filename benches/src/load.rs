@@ -25,8 +25,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts clients that pause after each request. `request` gets the number of a client, and that of
-    /// its request.
+    /// Starts clients that pause after each request. `request` gets the number of a client, and
+    /// that of its request.
     pub fn start<F, T, E>(
         clients: u64,
         pause: Duration,
@@ -36,7 +36,8 @@ impl Load {
         F: Future<Output = Result<T, E>> + Send,
         E: ToString,
     {
-        let mut load = Self { over: Arc::default(), began: Instant::now(), clients: JoinSet::new() };
+        let mut load =
+            Self { over: Arc::default(), began: Instant::now(), clients: JoinSet::new() };
         for client in 0..clients {
             let (request, over) = (request.clone(), load.over.clone());
             load.clients.spawn(async move {
@@ -132,8 +133,8 @@ pub async fn put(client: Client, key: String) -> Result<(), raft_kv::Error> {
     client.put_with(data::put(key)).await.map(drop)
 }
 
-/// Puts the keys with these numbers once each, with `callers` concurrent requests. Failed puts are retried;
-/// returns how many there were.
+/// Puts the keys with these numbers once each, with `callers` concurrent requests. Failed puts are
+/// retried; returns how many there were.
 pub async fn put_keys(client: &Client, callers: usize, numbers: impl Iterator<Item = u64>) -> u64 {
     let puts = stream::iter(numbers).map(|number| async move {
         let mut errors = 0;

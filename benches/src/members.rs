@@ -30,8 +30,13 @@ pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>> {
     }
     let all_vote = async || {
         let (_, members) = client.members().await?;
-        let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64;
-        if voters == count { Ok(()) } else { Err(format!("not all members are voters: {members:?}").into()) }
+        let voters =
+            members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64;
+        if voters == count {
+            Ok(())
+        } else {
+            Err(format!("not all members are voters: {members:?}").into())
+        }
     };
     retry(START_LIMIT, all_vote).await.map(|()| nodes)
 }

@@ -26,7 +26,8 @@ pub struct MemoryLog {
 impl MemoryLog {
     /// An empty log that begins after `boundary`.
     pub fn new(boundary: SnapshotMeta) -> Self {
-        let hard = HardState { term: boundary.term, commit: boundary.index, ..HardState::default() };
+        let hard =
+            HardState { term: boundary.term, commit: boundary.index, ..HardState::default() };
         Self { hard, boundary, entries: Vec::new() }
     }
 
@@ -59,7 +60,12 @@ impl LogView for MemoryLog {
         Ok(known.then(|| self.entries[self.at(index)].term))
     }
 
-    fn entries(&self, from: Index, to: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure> {
+    fn entries(
+        &self,
+        from: Index,
+        to: Index,
+        max_bytes: u64,
+    ) -> Result<Vec<Entry>, StorageFailure> {
         let mut bytes = 0;
         let wanted = self.entries[self.at(from)..self.at(to)].iter();
         let fit = wanted.enumerate().take_while(|(number, entry)| {

@@ -28,7 +28,8 @@ impl Pair {
                 applied: 1,
                 conf: conf.clone(),
             };
-            RaftCore::new(options, MemoryLog::new(boundary.clone())).expect("a log in memory does not fail")
+            RaftCore::new(options, MemoryLog::new(boundary.clone()))
+                .expect("a log in memory does not fail")
         };
         let mut pair = Self([core(1), core(2)]);
         pair.settle(vec![(0, RaftInput::Campaign)]);
@@ -44,10 +45,14 @@ impl Pair {
             if let Some(last) = out.committed.last() {
                 inputs.push((at, RaftInput::Applied(last.index)));
             }
-            inputs.extend(out.writes.last().map(|&number| (at, RaftInput::Durable(Written(number)))));
+            inputs
+                .extend(out.writes.last().map(|&number| (at, RaftInput::Durable(Written(number)))));
             for (to, message) in out.messages {
                 seen.push(message.clone());
-                inputs.push((to.0 as usize - 1, RaftInput::Messages(vec![(NodeId(at as u64 + 1), message)])));
+                inputs.push((
+                    to.0 as usize - 1,
+                    RaftInput::Messages(vec![(NodeId(at as u64 + 1), message)]),
+                ));
             }
         }
         seen

@@ -18,8 +18,8 @@ pub struct DataArgs {
 }
 
 impl DataArgs {
-    /// Creates a temporary directory below `--dir`, which is created if necessary. It is removed when it
-    /// is dropped.
+    /// Creates a temporary directory below `--dir`, which is created if necessary. It is removed
+    /// when it is dropped.
     ///
     /// # Errors
     /// The directory can't be created.
@@ -54,7 +54,8 @@ pub fn print_json(results: &serde_json::Value) -> Result {
 /// # Errors
 /// The error of the measurement, or the name of the signal.
 pub fn run_measurement(threads: usize, measurement: impl Future<Output = Result>) -> Result {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
     let runtime = runtime.map_err(|error| format!("failed to start: {error}"))?;
     runtime.block_on(until_signal(async { Ok(measurement.await) }))?
 }

@@ -8,7 +8,8 @@ pub fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// The latency in milliseconds at a percentile (0 to 1) of latencies in microseconds; 0 if there are none.
+/// The latency in milliseconds at a percentile (0 to 1) of latencies in microseconds; 0 if there
+/// are none.
 pub fn quantile(latencies: &[u32], share: f64) -> f64 {
     let Some(last) = latencies.len().checked_sub(1) else { return 0.0 };
     let at = ((latencies.len() as f64 * share).ceil() as usize).saturating_sub(1).min(last);
@@ -108,7 +109,10 @@ mod tests {
     #[test]
     fn ratios_compare_the_same_round() {
         let check = |of: &[f64], to: &[f64], expect: Option<&str>| {
-            assert_eq!(Spread::of_ratio(of, to).map(|spread| spread.to_string()).as_deref(), expect);
+            assert_eq!(
+                Spread::of_ratio(of, to).map(|spread| spread.to_string()).as_deref(),
+                expect
+            );
         };
         check(&[10.0, 40.0, 90.0], &[10.0, 20.0, 30.0], Some("2.00 (1.00 to 3.00)"));
         // A round that only one side has is ignored.

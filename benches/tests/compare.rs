@@ -12,7 +12,11 @@ fn the_program_measures_etcd_twice_and_the_baseline() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
     command.arg("compare");
     command.args(["--only", "put,watch,failover,baseline", "--kills", "1", "--clients", "2"]);
-    let ended = command.args(["--seconds", "1", "--rounds", "1", "--dir"]).arg(dir.path()).output().unwrap();
+    let ended = command
+        .args(["--seconds", "1", "--rounds", "1", "--dir"])
+        .arg(dir.path())
+        .output()
+        .unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     let json = std::fs::read(dir.path().join("compare.json")).unwrap();
     let report: Value = serde_json::from_slice(&json).unwrap();

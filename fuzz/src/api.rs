@@ -103,13 +103,15 @@ fn text<T: Api>(bytes: &[u8]) {
 }
 
 fn keeps<T: Api>(message: &T) {
-    let again = T::decode(codec::single_message(&codec::encode(message)).expect("it is a single message"));
+    let again =
+        T::decode(codec::single_message(&codec::encode(message)).expect("it is a single message"));
     assert_eq!(again.as_ref(), Ok(message), "the message differs after protobuf encoding");
     // Unknown enum numbers have no JSON form. They must cause an error and not a panic.
     if let Ok(text) = json::encode(message) {
         let bounds = Bounds { bytes: usize::MAX, values: usize::MAX };
         let again = json::decode::<T>(&text, bounds);
-        let too_deep = matches!(&again, Err(JsonError::Invalid(why)) if why.contains("recursion limit"));
+        let too_deep =
+            matches!(&again, Err(JsonError::Invalid(why)) if why.contains("recursion limit"));
         assert!(
             too_deep || again.as_ref() == Ok(message),
             "the message differs after JSON encoding: {again:?}"
@@ -196,10 +198,19 @@ const KV_SEEDS: Examples = &[
         "RangeRequest",
         r#"{"key":"YQ==","range_end":"Yg==","limit":"5","revision":"9","sort_order":"DESCEND"}"#,
     ),
-    ("RangeRequest", r#"{"key":"AA==","range_end":"AA==","sort_target":"VALUE","min_mod_revision":"-1"}"#),
-    ("RangeRequest", r#"{"key":"YQ==","range_end":"AA==","count_only":true,"keys_only":true,"limit":"-1"}"#),
+    (
+        "RangeRequest",
+        r#"{"key":"AA==","range_end":"AA==","sort_target":"VALUE","min_mod_revision":"-1"}"#,
+    ),
+    (
+        "RangeRequest",
+        r#"{"key":"YQ==","range_end":"AA==","count_only":true,"keys_only":true,"limit":"-1"}"#,
+    ),
     ("PutRequest", r#"{"key":"YQ==","value":"Yg==","lease":"77","prev_kv":true}"#),
-    ("PutRequest", r#"{"key":"","ignore_value":true,"ignore_lease":true,"lease":"-9223372036854775808"}"#),
+    (
+        "PutRequest",
+        r#"{"key":"","ignore_value":true,"ignore_lease":true,"lease":"-9223372036854775808"}"#,
+    ),
     ("DeleteRangeRequest", r#"{"key":"Yg==","range_end":"YQ==","prev_kv":true}"#),
     (
         "TxnRequest",
@@ -208,7 +219,10 @@ const KV_SEEDS: Examples = &[
         "failure":[{"request_txn":{"compare":[{"target":"MOD","mod_revision":"3","range_end":"AA=="}],
         "success":[{"request_delete_range":{"key":"YQ==","range_end":"AA=="}}]}}]}"#,
     ),
-    ("TxnRequest", r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#),
+    (
+        "TxnRequest",
+        r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#,
+    ),
     ("CompactionRequest", r#"{"revision":"9","physical":true}"#),
 ];
 
@@ -256,7 +270,10 @@ const LOCK_SEEDS: Examples =
 
 const ELECTION_SEEDS: Examples = &[
     ("CampaignRequest", r#"{"name":"ZQ==","lease":"77","value":"dg=="}"#),
-    ("ProclaimRequest", r#"{"leader":{"name":"ZQ==","key":"ZQ==","rev":"7","lease":"77"},"value":"dg=="}"#),
+    (
+        "ProclaimRequest",
+        r#"{"leader":{"name":"ZQ==","key":"ZQ==","rev":"7","lease":"77"},"value":"dg=="}"#,
+    ),
     ("LeaderRequest", r#"{"name":"ZQ=="}"#),
     ("ResignRequest", r#"{"leader":{"rev":"-7"}}"#),
 ];

@@ -30,8 +30,8 @@ fn info(bytes: u64) -> BackupInfo {
 }
 
 fn write(content: &[u8]) -> Vec<u8> {
-    let mut writer =
-        BackupWriter::new(Vec::new(), &info(content.len() as u64), None).expect("memory does not fail");
+    let mut writer = BackupWriter::new(Vec::new(), &info(content.len() as u64), None)
+        .expect("memory does not fail");
     writer.write_all(content).expect("memory does not fail");
     writer.finish().expect("memory does not fail").0
 }
@@ -71,20 +71,23 @@ fn written(u: &mut Unstructured) -> Result<()> {
 }
 
 fn part(file: &mut Vec<u8>, number: u64, plain: u32, kind: u8, form: u8, body: &[u8]) {
-    let mut frame = [(body.len() as u32).to_le_bytes(), plain.to_le_bytes(), [kind, form, 0, 0]].concat();
+    let mut frame =
+        [(body.len() as u32).to_le_bytes(), plain.to_le_bytes(), [kind, form, 0, 0]].concat();
     let sum = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &frame);
     frame.extend(crc32c::crc32c_append(sum, body).to_le_bytes());
     file.extend(frame);
     file.extend(body);
 }
 
-/// Creates parts that no writer would create, with correct checksums. Returns whether the file is valid.
+/// Creates parts that no writer would create, with correct checksums. Returns whether the file is
+/// valid.
 fn forged(u: &mut Unstructured) -> Result<bool> {
     let bytes = u.int_in_range(0..=200)?;
     let mut head = BytesMut::new();
     info(bytes).encode(&mut head);
     (Bytes::new(), Bytes::new()).encode(&mut head);
-    let mut file = [MAGIC, &1_u32.to_le_bytes(), &(head.len() as u32).to_le_bytes(), &head].concat();
+    let mut file =
+        [MAGIC, &1_u32.to_le_bytes(), &(head.len() as u32).to_le_bytes(), &head].concat();
     file.extend(crc32c::crc32c(&file).to_le_bytes());
     let (mut number, mut hashed) = (0, file.clone());
     let head = file.len();
@@ -123,9 +126,14 @@ pub fn backup_file(bytes: &[u8]) {
 /// A valid file, and random choices.
 ///
 /// # Panics
-/// If forged files do not have the current format. The reader would reject all of them at their header.
+/// If forged files do not have the current format. The reader would reject all of them at their
+/// header.
 pub fn seeds() -> Vec<Vec<u8>> {
-    assert_eq!(forged(&mut Unstructured::new(&[])), Ok(true), "a forged file without parts is valid");
+    assert_eq!(
+        forged(&mut Unstructured::new(&[])),
+        Ok(true),
+        "a forged file without parts is valid"
+    );
     let file = [vec![2], write(b"content")].concat();
     [noise(6, 120), vec![file]].concat()
 }

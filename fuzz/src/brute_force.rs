@@ -104,7 +104,11 @@ fn operations(history: &[Event]) -> Vec<CompleteOperation<'_>> {
     let begun = history.iter().filter(|event| event.kind == Kind::Invoke);
     let all = begun.map(|begun| {
         let end = history.iter().find(|end| end.process == begun.process && end.kind == Kind::Ok);
-        CompleteOperation { event: end.unwrap_or(begun), begin: begun.index, end: end.map(|end| end.index) }
+        CompleteOperation {
+            event: end.unwrap_or(begun),
+            begin: begun.index,
+            end: end.map(|end| end.index),
+        }
     });
     all.collect()
 }
@@ -121,7 +125,8 @@ fn has_order<S: Store>(left: &mut Vec<CompleteOperation<'_>>, state: &S::State) 
             continue;
         }
         let operation = left.swap_remove(at);
-        let found = S::after(state, operation.event).iter().any(|after| has_order::<S>(left, after));
+        let found =
+            S::after(state, operation.event).iter().any(|after| has_order::<S>(left, after));
         left.push(operation);
         let last = left.len() - 1;
         left.swap(at, last);
@@ -250,8 +255,8 @@ impl Store for Versioned {
     }
 }
 
-/// The fuzz target for the checker `revision_order`. A run has watchers that receive every change, so a
-/// write that nobody saw was not executed.
+/// The fuzz target for the checker `revision_order`. A run has watchers that receive every change,
+/// so a write that nobody saw was not executed.
 pub fn check_revision_order(bytes: &[u8]) {
     let Ok(history) = history::<Versioned>(&mut Unstructured::new(bytes)) else { return };
     let found = revision_order::check(&History::of(&history)).violations;
@@ -328,8 +333,12 @@ pub fn check_cycles(bytes: &[u8]) {
         }
     }
     let read = |list: &&str| ListStep::R { k: (*list).into(), v: None };
-    let requested =
-        Event { process: 1000, f: Function::Txn, txn: LISTS.iter().map(read).collect(), ..Event::default() };
+    let requested = Event {
+        process: 1000,
+        f: Function::Txn,
+        txn: LISTS.iter().map(read).collect(),
+        ..Event::default()
+    };
     let mut response = Event { kind: Kind::Ok, ..requested.clone() };
     AppendLists::apply(&mut lists, &mut response);
     for event in [requested, response] {

@@ -37,7 +37,8 @@ static CERTIFICATES: LazyLock<TestCertificates> = LazyLock::new(|| {
     let key = NodeKey::generate();
     let leaf = |root: &RootKey, node: u64, role: Role, at: SystemTime| {
         let name = "c".to_owned();
-        let subject = Subject { cluster: ClusterId(7), node: NodeId(node), name, role, hosts: vec![] };
+        let subject =
+            Subject { cluster: ClusterId(7), node: NodeId(node), name, role, hosts: vec![] };
         pki::issue(root, &subject, &key.public(), at, DAY, &mut stream(node, "serials"))
             .expect("the certificate is valid")
     };
@@ -78,14 +79,20 @@ fn damaged(u: &mut Unstructured, bytes: &[u8]) -> Result<Vec<u8>> {
 fn check_random_chain(u: &mut Unstructured) -> Result<()> {
     let test_certificates = &*CERTIFICATES;
     let (old, new) = *u.choose(&[(true, false), (false, true), (true, true)])?;
-    let revoked_keys = if !new && u.arbitrary()? { vec![test_certificates.new_key] } else { vec![] };
+    let revoked_keys =
+        if !new && u.arbitrary()? { vec![test_certificates.new_key] } else { vec![] };
     let roots = [(old, &test_certificates.old), (new, &test_certificates.new)];
-    let roots: Vec<Vec<u8>> = roots.iter().filter(|(held, _)| *held).map(|(_, root)| root.to_vec()).collect();
-    let positions = (0..u.int_in_range(0..=4)?).map(|_| u.int_in_range(0..=test_certificates.all.len() - 1));
+    let roots: Vec<Vec<u8>> =
+        roots.iter().filter(|(held, _)| *held).map(|(_, root)| root.to_vec()).collect();
+    let positions =
+        (0..u.int_in_range(0..=4)?).map(|_| u.int_in_range(0..=test_certificates.all.len() - 1));
     let positions = positions.collect::<Result<Vec<_>>>()?;
-    let chain =
-        positions.iter().map(|at| damaged(u, &test_certificates.all[*at])).collect::<Result<Vec<_>>>()?;
-    let credentials = Credentials { revoked_keys: revoked_keys.clone(), roots, ..Credentials::default() };
+    let chain = positions
+        .iter()
+        .map(|at| damaged(u, &test_certificates.all[*at]))
+        .collect::<Result<Vec<_>>>()?;
+    let credentials =
+        Credentials { revoked_keys: revoked_keys.clone(), roots, ..Credentials::default() };
     let server = u.arbitrary()?;
     let accepted = check_chain(&credentials, &chain, server);
     let by_cross = old && revoked_keys.is_empty() && positions.contains(&CROSS);
@@ -102,15 +109,23 @@ fn check_random_chain(u: &mut Unstructured) -> Result<()> {
         "{positions:?} accepted with old {old}, new {new}, distrusted \
                                     {revoked_keys:?}"
     );
-    let whole = positions.iter().zip(&chain).all(|(at, given)| *given == test_certificates.all[*at]);
+    let whole =
+        positions.iter().zip(&chain).all(|(at, given)| *given == test_certificates.all[*at]);
     let short = positions.len() == 1 || positions == [NEW_LEAF, CROSS];
     assert!(accepted.is_ok() || !(may && whole && short), "{positions:?} rejected: {accepted:?}");
     if let (Ok(()), Some(leaf)) = (&accepted, chain.first()) {
-        let right = Identity::from_cert(&test_certificates.all[first]).expect("the certificate is valid");
-        assert_eq!(Identity::from_cert(leaf), Ok(right), "the name of another certificate was accepted");
+        let right =
+            Identity::from_cert(&test_certificates.all[first]).expect("the certificate is valid");
+        assert_eq!(
+            Identity::from_cert(leaf),
+            Ok(right),
+            "the name of another certificate was accepted"
+        );
     }
-    let pinned =
-        pki::pinned_root(chain.iter().map(|cert| &cert[..]), &RootDigest::of(&test_certificates.old));
+    let pinned = pki::pinned_root(
+        chain.iter().map(|cert| &cert[..]),
+        &RootDigest::of(&test_certificates.old),
+    );
     assert!(
         pinned.is_none_or(|root| root == test_certificates.old),
         "a root other than the pinned one was accepted"
@@ -132,7 +147,8 @@ fn parse_custom_root(bytes: &[u8]) {
     let _ = pki::split_certificates(&Bytes::copy_from_slice(bytes));
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let (cert, key) = text.split_once('\0').unwrap_or((text, ""));
-    if let Ok(own) = pki::custom_root_from_pem(cert, Some(key).filter(|key| !key.is_empty()), None) {
+    if let Ok(own) = pki::custom_root_from_pem(cert, Some(key).filter(|key| !key.is_empty()), None)
+    {
         let _ = pki::check_custom_root(&own, SystemTime::UNIX_EPOCH + 20_000 * DAY);
     }
 }

@@ -3,7 +3,11 @@
 use arbitrary::{Result, Unstructured};
 
 /// Repeats `step` until the input is used up, but at most `most` times.
-pub fn repeat(u: &mut Unstructured, most: usize, mut step: impl FnMut(&mut Unstructured) -> Result<()>) {
+pub fn repeat(
+    u: &mut Unstructured,
+    most: usize,
+    mut step: impl FnMut(&mut Unstructured) -> Result<()>,
+) {
     for _ in 0..most {
         if u.is_empty() || step(u).is_err() {
             return;
@@ -17,9 +21,11 @@ pub fn some_bytes<'a>(u: &mut Unstructured<'a>, most: usize) -> Result<&'a [u8]>
     u.bytes(len.min(u.len()))
 }
 
-/// `count` seeds of `len` pseudorandom bytes, which are always the same. The mutations of the fuzzer
-/// turn them into useful choices.
+/// `count` seeds of `len` pseudorandom bytes, which are always the same. The mutations of the
+/// fuzzer turn them into useful choices.
 pub fn noise(count: u32, len: u32) -> Vec<Vec<u8>> {
-    let byte = |seed: u32, at: u32| (at.wrapping_mul(seed * 2 + 1).wrapping_mul(2_654_435_761) >> 21) as u8;
+    let byte = |seed: u32, at: u32| {
+        (at.wrapping_mul(seed * 2 + 1).wrapping_mul(2_654_435_761) >> 21) as u8
+    };
     (1..=count).map(|seed| (1..=len).map(|at| byte(seed, at)).collect()).collect()
 }

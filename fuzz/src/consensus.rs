@@ -19,8 +19,8 @@ use raft_kv_consensus::raft::{
 use raft_kv_sim::stream;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    ClusterId, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, HardState, Index,
-    MemberRecord, NodeId, SnapshotMeta, Term,
+    ClusterId, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, HardState,
+    Index, MemberRecord, NodeId, SnapshotMeta, Term,
 };
 
 use crate::choices::repeat;
@@ -28,7 +28,8 @@ use crate::choices::repeat;
 /// The ID of the member. Its peers have other IDs.
 const SELF: NodeId = NodeId(1);
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: SELF };
-const SIZES: log::LogOptions = log::LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 512 };
+const SIZES: log::LogOptions =
+    log::LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 512 };
 /// Maximum number of steps.
 const MAX_STEPS: usize = 300;
 
@@ -43,7 +44,8 @@ struct LogState {
 impl LogState {
     fn by(log: &RaftLog<SimDisk>) -> Self {
         let first = log.first_index();
-        let term = |index| log.term(index).expect("the disk is healthy").expect("the entry is in the log");
+        let term =
+            |index| log.term(index).expect("the disk is healthy").expect("the entry is in the log");
         Self { hard: log.start().0, first, terms: (first..=log.last_index()).map(term).collect() }
     }
 
@@ -129,13 +131,20 @@ impl TestMember {
     fn check_promise(&mut self, to: NodeId, message: &PeerMessage) {
         let Some((term, index)) = message.promise() else { return };
         let hard = self.on_disk.hard;
-        assert!(hard.term >= term, "acknowledged in term {term}, but the disk has term {}", hard.term);
+        assert!(
+            hard.term >= term,
+            "acknowledged in term {term}, but the disk has term {}",
+            hard.term
+        );
         if message.grants_vote() {
             assert_eq!(*self.votes.entry(term).or_insert(to), to, "two votes in term {term}");
             assert!(hard.term > term || hard.vote == to, "a vote that is not on disk: {hard:?}");
         }
         let reached = self.reached.get(&term).copied().unwrap_or(0);
-        assert!(index <= reached, "entry {index} acknowledged in term {term}, the disk has {reached}");
+        assert!(
+            index <= reached,
+            "entry {index} acknowledged in term {term}, the disk has {reached}"
+        );
     }
 
     /// Writes the data of the first `count` steps to the disk.
@@ -161,11 +170,18 @@ impl TestMember {
             panic!("a healthy disk lost what was on it: {opened:?}, state {state:?}")
         };
         let log_state = LogState::by(&log);
-        assert!(log_state.hard.term >= self.on_disk.hard.term, "{log_state:?} after {:?}", self.on_disk);
+        assert!(
+            log_state.hard.term >= self.on_disk.hard.term,
+            "{log_state:?} after {:?}",
+            self.on_disk
+        );
         if self.waiting.is_empty() && !restarted {
             let same_term = log_state.hard.term == self.on_disk.hard.term;
             assert!(!same_term || log_state.hard.vote == self.on_disk.hard.vote, "a vote was lost");
-            assert_eq!((log_state.first, &log_state.terms), (self.on_disk.first, &self.on_disk.terms));
+            assert_eq!(
+                (log_state.first, &log_state.terms),
+                (self.on_disk.first, &self.on_disk.terms)
+            );
         }
         self.waiting.clear();
         let reached = self.reached.entry(log_state.hard.term).or_default();
@@ -279,7 +295,10 @@ const SNAPSHOT: u8 = 9;
 
 /// Creates a message that the member would find plausible. It is encoded by hand, because only the
 /// Raft core can create one.
-fn message(u: &mut Unstructured, core: &RaftCore<RaftLog<SimDisk>>) -> Result<(NodeId, PeerMessage)> {
+fn message(
+    u: &mut Unstructured,
+    core: &RaftCore<RaftLog<SimDisk>>,
+) -> Result<(NodeId, PeerMessage)> {
     let status = core.status();
     let kind = u.int_in_range(1..=10_u8)?;
     let centres = [status.last_index, status.commit, status.applied, status.first_index];
@@ -312,7 +331,8 @@ fn message(u: &mut Unstructured, core: &RaftCore<RaftLog<SimDisk>>) -> Result<(N
         number.encode(&mut bytes);
     }
     (kind != APPEND && u.ratio(1, 3)?).encode(&mut bytes);
-    let context = if u.ratio(1, 32)? { Bytes::from_static(b"CampaignTransfer") } else { Bytes::new() };
+    let context =
+        if u.ratio(1, 32)? { Bytes::from_static(b"CampaignTransfer") } else { Bytes::new() };
     context.encode(&mut bytes);
     let mut entries = Vec::new();
     if kind == APPEND || u.ratio(1, 64)? {
@@ -332,7 +352,8 @@ fn message(u: &mut Unstructured, core: &RaftCore<RaftLog<SimDisk>>) -> Result<(N
         None
     };
     meta.encode(&mut bytes);
-    let message = PeerMessage::from_bytes(bytes.freeze()).expect("the message is encoded like a frame");
+    let message =
+        PeerMessage::from_bytes(bytes.freeze()).expect("the message is encoded like a frame");
     Ok((sender, message))
 }
 
@@ -340,7 +361,11 @@ fn entry(u: &mut Unstructured, index: Index, term: Term) -> Result<Entry> {
     let index = if u.ratio(1, 32)? { near(u, index)? } else { index };
     let (kind, data, context) = if u.ratio(1, 4)? {
         let context = ConfProposal { change: change(u)?, request: None }.to_bytes();
-        (EntryKind::Config, Bytes::new(), if u.ratio(1, 16)? { Bytes::from_static(b"odd") } else { context })
+        (
+            EntryKind::Config,
+            Bytes::new(),
+            if u.ratio(1, 16)? { Bytes::from_static(b"odd") } else { context },
+        )
     } else {
         (EntryKind::Normal, Bytes::from_static(b"data"), Bytes::new())
     };

@@ -26,7 +26,11 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut records = vec![
         EtcdRecord::Lease { id: 5, ttl: 60 },
         EtcdRecord::Role { name: "r".into(), permissions: vec![permission] },
-        EtcdRecord::User { name: "u".into(), password_hash: Some(b"hash".into()), roles: vec!["r".into()] },
+        EtcdRecord::User {
+            name: "u".into(),
+            password_hash: Some(b"hash".into()),
+            roles: vec!["r".into()],
+        },
     ];
     for (mod_revision, len) in (2..).zip([0, 10, 3000, 2000, 5000, 1]) {
         let key = format!("k{}", mod_revision % 4).into();
@@ -46,7 +50,8 @@ static DATABASE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     file
 });
 
-/// The fuzz target. A database is longer than most inputs, so the input is also used as changes of a valid one.
+/// The fuzz target. A database is longer than most inputs, so the input is also used as changes of
+/// a valid one.
 pub fn etcd_files(bytes: &[u8]) {
     let _ = read_wal(bytes, 0);
     check(bytes);
@@ -64,7 +69,8 @@ fn check(file: &[u8]) {
     assert_eq!(read_all(&write(&content)).as_ref(), Some(&content));
     let Content { records, revision } = content;
     let store = new_machine().store().clone();
-    let options = ImportOptions { revision, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
+    let options =
+        ImportOptions { revision, term: 1, is_restore: false, has_reserved_keys: false, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
     for record in records {
         match record {
@@ -76,7 +82,10 @@ fn check(file: &[u8]) {
     }
     if import.finish().unwrap().is_ok() {
         assert_eq!(store.view(read::usage), store.view(read::recount));
-        store.view(|view| read::history(view, (revision, 0), revision, usize::MAX)).unwrap().unwrap();
+        store
+            .view(|view| read::history(view, (revision, 0), revision, usize::MAX))
+            .unwrap()
+            .unwrap();
     }
 }
 

@@ -7,8 +7,8 @@ use raft_kv_sim::checks::model::KeyValueModel;
 use raft_kv_store::{Command, MemoryStore, StateMachine, StateStore, read};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Revision,
-    Txn, TxnOp,
+    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest,
+    Revision, Txn, TxnOp,
 };
 
 use crate::choices::repeat;
@@ -53,7 +53,8 @@ fn range_request(u: &mut Unstructured) -> Result<RangeRequest> {
 }
 
 fn compare(u: &mut Unstructured) -> Result<Compare> {
-    let op = *u.choose(&[CompareOp::Equal, CompareOp::NotEqual, CompareOp::Greater, CompareOp::Less])?;
+    let op =
+        *u.choose(&[CompareOp::Equal, CompareOp::NotEqual, CompareOp::Greater, CompareOp::Less])?;
     let number = u.int_in_range(0..=6)?;
     let target = match u.int_in_range(0..=4)? {
         0 => CompareTarget::Value(Bytes::copy_from_slice(&[u.int_in_range(b'0'..=b'3')?])),
@@ -103,7 +104,8 @@ impl MachineAndModel {
             assert_eq!(*answer, expect, "{command:?}");
             events = made;
         }
-        let published: Vec<_> = changes.into_iter().map(|change| (change.revision, change.events)).collect();
+        let published: Vec<_> =
+            changes.into_iter().map(|change| (change.revision, change.events)).collect();
         if events.is_empty() {
             assert!(published.is_empty(), "{command:?} changes nothing, but made {published:?}");
         } else {
@@ -129,7 +131,9 @@ impl MachineAndModel {
                 assert!(at == now && then >= machine.compacted(), "{request:?} at {at}");
                 assert_eq!(found, self.past[then as usize].range(&request), "{request:?}");
             }
-            Err(Rejection::Compacted { .. }) => assert!(revision < machine.compacted(), "{request:?}"),
+            Err(Rejection::Compacted { .. }) => {
+                assert!(revision < machine.compacted(), "{request:?}")
+            }
             Err(Rejection::FutureRevision { .. }) => assert!(revision > now, "{request:?}"),
             Err(other) => panic!("{request:?}: {other}"),
         }
@@ -144,7 +148,9 @@ impl MachineAndModel {
             10 => self.execute(Command::LeaseGrant { id: *u.choose(&LEASES)?, ttl: 10 }),
             11 => self.execute(Command::LeaseRevoke { id: *u.choose(&LEASES)? }),
             12 => self.execute(Command::Compact { revision: u.int_in_range(0..=now + 1)? }),
-            13 => drop(self.state_machine.machine.collect().expect("the in-memory store does not fail")),
+            13 => drop(
+                self.state_machine.machine.collect().expect("the in-memory store does not fail"),
+            ),
             _ => self.check_read(range_request(u)?, u.int_in_range(0..=now + 1)?),
         }
         Ok(())

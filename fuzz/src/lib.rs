@@ -1,7 +1,7 @@
 //! The fuzz targets. A target takes any bytes, and panics only if a property is violated.
 //!
-//! [`targets`] has those of the library, [`api`] those of the etcd API, and [`brute_force`] those of
-//! jepsen's checkers. To add one, list it in the `TARGETS` of its module, give it seeds, and run
+//! [`targets`] has those of the library, [`api`] those of the etcd API, and [`brute_force`] those
+//! of jepsen's checkers. To add one, list it in the `TARGETS` of its module, give it seeds, and run
 //! `cargo run -p raft-kv-fuzz --example seeds`, which creates its archive in `corpus/`.
 
 pub mod api;

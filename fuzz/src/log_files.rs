@@ -9,7 +9,9 @@ use raft_kv_consensus::files::{File, Files};
 use raft_kv_consensus::log::{LogIdentity, LogOptions, LogWriter, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_sim::stream;
-use raft_kv_types::{ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
+use raft_kv_types::{
+    ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term,
+};
 
 use crate::choices::repeat;
 
@@ -33,7 +35,8 @@ impl LogContent {
         let (hard, boundary) = log.start();
         let (mut entries, end) = (Vec::new(), log.last_index() + 1);
         while boundary.index + 1 + (entries.len() as Index) < end {
-            entries.extend(log.entries(boundary.index + 1 + entries.len() as Index, end, 700).ok()?);
+            entries
+                .extend(log.entries(boundary.index + 1 + entries.len() as Index, end, 700).ok()?);
         }
         Some(Self { promised: (hard.term, hard.vote), boundary, entries })
     }
@@ -63,14 +66,17 @@ impl TestLog {
     }
 
     fn meta(&self, index: Index) -> SnapshotMeta {
-        let term = self.log.term(index).expect("the disk is healthy").expect("the entry is in the log");
+        let term =
+            self.log.term(index).expect("the disk is healthy").expect("the entry is in the log");
         SnapshotMeta { index, term, conf: self.state.conf.clone() }
     }
 
     fn reopen(&mut self) {
         self.disk = self.disk.restart();
         let opened = RaftLog::open(self.disk.clone(), SIZES, IDENTITY, Some(self.state.clone()));
-        let Ok(OpenedLog::Ready { log, writer, restarted: false }) = opened else { panic!("{opened:?}") };
+        let Ok(OpenedLog::Ready { log, writer, restarted: false }) = opened else {
+            panic!("{opened:?}")
+        };
         (self.log, self.writer, self.number) = (log, writer, 0);
     }
 
@@ -80,7 +86,11 @@ impl TestLog {
         let write = match u.int_in_range(0..=11)? {
             0..=5 => {
                 let replace = u.ratio(1, 4)?;
-                let from = if replace { u.int_in_range(self.state.index + 1..=last + 1)? } else { last + 1 };
+                let from = if replace {
+                    u.int_in_range(self.state.index + 1..=last + 1)?
+                } else {
+                    last + 1
+                };
                 self.hard.term += u64::from(replace);
                 let hard = replace.then_some(self.hard);
                 let mut entries = Vec::new();
@@ -92,7 +102,8 @@ impl TestLog {
                 self.log.stage(number, hard, &entries)
             }
             6 | 7 => {
-                (self.hard.term, self.hard.vote) = (self.hard.term + 1, NodeId(u.int_in_range(1..=3)?));
+                (self.hard.term, self.hard.vote) =
+                    (self.hard.term + 1, NodeId(u.int_in_range(1..=3)?));
                 self.log.stage(number, Some(self.hard), &[])
             }
             8 | 9 => {
@@ -101,7 +112,8 @@ impl TestLog {
             }
             10 => {
                 self.hard.commit = last + 5;
-                self.state = SnapshotMeta { index: last + 5, term: self.hard.term, ..self.state.clone() };
+                self.state =
+                    SnapshotMeta { index: last + 5, term: self.hard.term, ..self.state.clone() };
                 self.log.stage_snapshot(number, self.hard, &self.state)
             }
             _ => {
@@ -153,7 +165,8 @@ fn damage(
         }
         3 | 4 => {
             let from = u.choose(&names)?;
-            let mut bytes = read(&disk, from, u.int_in_range(0..=7)? * SECTOR_BYTES as u64, SECTOR_BYTES);
+            let mut bytes =
+                read(&disk, from, u.int_in_range(0..=7)? * SECTOR_BYTES as u64, SECTOR_BYTES);
             let at = at / SECTOR_BYTES as u64 * SECTOR_BYTES as u64;
             bytes.truncate((len - at) as usize);
             disk.plant(&name, at, &bytes);

@@ -73,7 +73,14 @@ fn payload(u: &mut Unstructured, kind: u8) -> Result<Bytes> {
 }
 
 /// Appends a record with correct checksums and returns its own checksum.
-fn put(out: &mut Vec<u8>, salt: &[u8], previous: u32, kind: u8, place: (u64, u64), payload: &[u8]) -> u32 {
+fn put(
+    out: &mut Vec<u8>,
+    salt: &[u8],
+    previous: u32,
+    kind: u8,
+    place: (u64, u64),
+    payload: &[u8],
+) -> u32 {
     let at = out.len();
     out.extend([0; 4]);
     out.extend(previous.to_le_bytes());
@@ -92,12 +99,14 @@ fn put(out: &mut Vec<u8>, salt: &[u8], previous: u32, kind: u8, place: (u64, u64
 /// Fills the only segment of a log with records, and makes the marker acknowledge some of them.
 fn forge(u: &mut Unstructured, disk: &SimDisk) -> Result<()> {
     let names = disk.list().expect("the disk is healthy");
-    let segment = names.iter().find(|name| name.starts_with("segment")).expect("a log has a segment");
+    let segment =
+        names.iter().find(|name| name.starts_with("segment")).expect("a log has a segment");
     let front = read(disk, segment, 0, SECTOR);
     let salt = front[SALT_AT..SALT_AT + 8].to_vec();
     let (mut records, mut chain, mut acknowledged) = (Vec::new(), 0, (SEGMENT_HEADER, 0));
     while records.len() < 2500 && !u.is_empty() {
-        let kind = if records.is_empty() && u.ratio(15, 16)? { START } else { u.int_in_range(KINDS)? };
+        let kind =
+            if records.is_empty() && u.ratio(15, 16)? { START } else { u.int_in_range(KINDS)? };
         let place = (number(u)?, number(u)?);
         let previous = if u.ratio(1, 32)? { u.arbitrary()? } else { chain };
         chain = put(&mut records, &salt, previous, kind, place, &payload(u, kind)?);
@@ -133,7 +142,8 @@ pub fn log_records(bytes: &[u8]) {
     let disk = SimDisk::new(stream(1, "disk"));
     let conf = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
     let boundary = SnapshotMeta { index: 1, term: 1, conf };
-    let made = RaftLog::create(disk.clone(), SIZES, IDENTITY, boundary.clone(), HardState::default());
+    let made =
+        RaftLog::create(disk.clone(), SIZES, IDENTITY, boundary.clone(), HardState::default());
     made.expect("a healthy disk takes a log");
     let disk = disk.restart();
     // The index of the state may not fit the log.
@@ -143,7 +153,9 @@ pub fn log_records(bytes: &[u8]) {
         return;
     }
     let _ = RaftLog::inspect(disk.clone(), SIZES, IDENTITY, &state);
-    let Ok(OpenedLog::Ready { log, .. }) = RaftLog::open(disk, SIZES, IDENTITY, Some(state)) else { return };
+    let Ok(OpenedLog::Ready { log, .. }) = RaftLog::open(disk, SIZES, IDENTITY, Some(state)) else {
+        return;
+    };
     let mut from = log.first_index();
     while from <= log.last_index() {
         let Ok(entries) = log.entries(from, log.last_index() + 1, 100) else { return };

@@ -39,8 +39,16 @@ pub fn node_file(bytes: &[u8]) {
 
 /// A file without its last line, the complete file, a name and addresses.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let file = "format = 1\ncluster = 0000000000000007\nnode = 0000000000000009\nname = m1\nlisten = 127.0.0.1:2380\n\
-                advertise = host:2380\nclient = [::]:2379 host:2379\nmember = 0000000000000009 host:2380\n";
+    let file = "format = 1\n\
+                cluster = 0000000000000007\n\
+                node = 0000000000000009\n\
+                name = m1\n\
+                listen = 127.0.0.1:2380\n\
+                advertise = host:2380\n\
+                client = [::]:2379 host:2379\n\
+                member = 0000000000000009 host:2380\n";
     let whole = format!("{file}{CHECKSUM}{:08x}\n", crc32c::crc32c(file.as_bytes()));
-    [file, &whole, "m-1", "host:2380", "https://[::1]:2379"].map(|text| text.as_bytes().to_vec()).to_vec()
+    [file, &whole, "m-1", "host:2380", "https://[::1]:2379"]
+        .map(|text| text.as_bytes().to_vec())
+        .to_vec()
 }

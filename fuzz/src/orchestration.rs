@@ -13,14 +13,14 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv_orchestration::{
-    AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page,
-    Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
+    AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, Object, ObjectBy, ObjectKey,
+    Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
 };
 use raft_kv_sim::limits::ORCHESTRATION_PREFIX;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    ClusterId, Header, KeyRange, KeyValue, LeaseId, NodeId, RangeRequest, RangeResponse, Revision, Txn,
-    TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
+    ClusterId, Header, KeyRange, KeyValue, LeaseId, NodeId, RangeRequest, RangeResponse, Revision,
+    Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
 
 const NODE: NodeId = NodeId(5);
@@ -43,7 +43,10 @@ impl State {
     }
 
     fn put(&mut self, key: &Bytes, value: Bytes, revision: Revision) {
-        assert!(key.starts_with(ORCHESTRATION_PREFIX.as_bytes()), "{key:?} was written outside the prefix");
+        assert!(
+            key.starts_with(ORCHESTRATION_PREFIX.as_bytes()),
+            "{key:?} was written outside the prefix"
+        );
         let kv = self.kvs.entry(key.clone()).or_insert_with(|| KeyValue {
             key: key.clone(),
             create_revision: revision,
@@ -60,9 +63,13 @@ impl State {
         let prefix = KeyRange::prefix(ORCHESTRATION_PREFIX);
         assert!(prefix.contains(&range.key), "{range:?} was read outside the prefix");
         if let Some(within) = self.within.as_ref().filter(|_| !range.is_single()) {
-            assert!(range.key >= within.key && range.end == within.end, "{range:?} is not in {within:?}");
+            assert!(
+                range.key >= within.key && range.end == within.end,
+                "{range:?} is not in {within:?}"
+            );
         }
-        let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit =
+            usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let mut kvs: Vec<KeyValue> =
             self.kvs.values().filter(|kv| range.contains(&kv.key)).cloned().collect();
         let count = kvs.len();
@@ -267,7 +274,8 @@ fn exercise(keys: &TestStore, orch: &Orch) {
         let results = results.expect("a task that can be read accepts reports");
         assert_eq!(results == [Reported::NotAssigned], !mine, "{results:?} of {task:?}");
         if let Ok(mut changed) = done(orch.set_desired("t", TaskState::Remove)) {
-            let read = done(orch.task("t")).expect("the task was written").expect("the task was written");
+            let read =
+                done(orch.task("t")).expect("the task was written").expect("the task was written");
             changed.version = read.version;
             assert_eq!(changed, read);
         }
@@ -293,9 +301,16 @@ fn exercise(keys: &TestStore, orch: &Orch) {
 /// Creates keys that the layer never writes: `bytes` after the prefix of each kind of key.
 fn keys(bytes: &[u8]) {
     let (keys, orch) = filled();
-    for place in
-        ["_rk/", "_rk/o/", "_rk/oi/l/", "_rk/t/", "_rk/tn/0000000000000005/", "_rk/a/", "_rk/w/", "_rk/e/"]
-    {
+    for place in [
+        "_rk/",
+        "_rk/o/",
+        "_rk/oi/l/",
+        "_rk/t/",
+        "_rk/tn/0000000000000005/",
+        "_rk/a/",
+        "_rk/w/",
+        "_rk/e/",
+    ] {
         let key = [place.as_bytes(), bytes].concat();
         if !["_rk/k", "_rk/f"].iter().any(|own| key == own.as_bytes()) {
             keys.set(key, b"");
@@ -326,8 +341,9 @@ fn token(bytes: &[u8]) {
     for node in [NODE, NodeId(6)] {
         let opened = done(dispatcher.open(node, Some(Bytes::copy_from_slice(bytes))));
         let mut session = opened.expect("a session opens with any token");
-        let update =
-            run(session.next()).expect("the first update is ready at once").expect("the store responds");
+        let update = run(session.next())
+            .expect("the first update is ready at once")
+            .expect("the store responds");
         assert!(update.applies_to.is_empty() || update.applies_to == bytes);
         assert!(node == NODE || update.tasks.is_empty(), "{update:?}");
         assert!(node == NODE || update.applies_to.is_empty(), "another node's token was accepted");
@@ -348,15 +364,19 @@ pub fn orchestration(bytes: &[u8]) {
 /// Keys, cursors, tokens and values that the layer itself creates.
 pub fn seeds() -> Vec<Vec<u8>> {
     let (keys, orch) = filled();
-    let mut seeds: Vec<Vec<u8>> =
-        ["secret/x", "x", "%2F/%zz", "a=b/c"].iter().map(|key| [&[0][..], key.as_bytes()].concat()).collect();
+    let mut seeds: Vec<Vec<u8>> = ["secret/x", "x", "%2F/%zz", "a=b/c"]
+        .iter()
+        .map(|key| [&[0][..], key.as_bytes()].concat())
+        .collect();
     done(orch.create_task(task("u"))).expect("there is no conflict");
     let listed = done(orch.tasks(TaskBy::All, Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
-    let listed = done(orch.tasks(TaskBy::Worker(NODE), Page::first(1))).expect("the store responds");
+    let listed =
+        done(orch.tasks(TaskBy::Worker(NODE), Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
     let opened = done(Dispatcher::new(orch, SessionSettings::default()).open(NODE, None));
-    let update = run(opened.expect("the store responds").next()).expect("the first update is ready at once");
+    let update =
+        run(opened.expect("the store responds").next()).expect("the first update is ready at once");
     seeds.push([&[2][..], &update.expect("the store responds").results_in].concat());
     let state = keys.0.lock().unwrap();
     for (number, place) in PLACES.iter().enumerate() {

@@ -10,7 +10,8 @@ use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, StateStore, auth};
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{
-    AuthChange, Caller, DeleteRequest, KeyRange, Permission, PermissionKind, PutRequest, SealedSecret,
+    AuthChange, Caller, DeleteRequest, KeyRange, Permission, PermissionKind, PutRequest,
+    SealedSecret,
 };
 
 use crate::choices::repeat;
@@ -34,8 +35,10 @@ static EVERY_KEY: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let mut all: Vec<Vec<u8>> = vec![vec![]];
     let mut from = 0;
     for _ in 0..=LONGEST {
-        let longer: Vec<Vec<u8>> =
-            all[from..].iter().flat_map(|key| ENDS.map(|byte| [&key[..], &[byte]].concat())).collect();
+        let longer: Vec<Vec<u8>> = all[from..]
+            .iter()
+            .flat_map(|key| ENDS.map(|byte| [&key[..], &[byte]].concat()))
+            .collect();
         from = all.len();
         all.extend(longer);
     }
@@ -78,7 +81,8 @@ impl PermissionModel {
 fn prepared() -> TestStateMachine {
     let mut state_machine = TestStateMachine::new();
     let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
-    let grant = |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };
+    let grant =
+        |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };
     let mut changes = vec![user("root"), grant("root", "root"), user("u")];
     for role in ROLES {
         changes.extend([AuthChange::RoleAdd { role: role.into() }, grant("u", role)]);

@@ -41,7 +41,8 @@ impl Sender {
         let mut out = BytesMut::new();
         if !self.began {
             let at = self.number as usize;
-            let name = if u.ratio(1, 16)? { *u.choose(&ODD_NAMES)? } else { NAMES[at % NAMES.len()] };
+            let name =
+                if u.ratio(1, 16)? { *u.choose(&ODD_NAMES)? } else { NAMES[at % NAMES.len()] };
             let len = self.lens.get(at).copied().unwrap_or_default();
             self.len = if u.ratio(1, 32)? { u.arbitrary()? } else { len };
             let goes_on = name == PARTIAL_FILE.0 && u.arbitrary()?;
@@ -55,7 +56,9 @@ impl Sender {
             let place = crc32c::crc32c(&self.number.to_le_bytes());
             let place = crc32c::crc32c_append(place, &(self.content.len() as u64).to_le_bytes());
             let sum = crc32c::crc32c_append(place, &data);
-            out.extend_from_slice(&(if u.ratio(1, 32)? { u.arbitrary()? } else { sum }).to_le_bytes());
+            out.extend_from_slice(
+                &(if u.ratio(1, 32)? { u.arbitrary()? } else { sum }).to_le_bytes(),
+            );
             out.extend_from_slice(&data);
             self.content.extend(data);
         } else {
@@ -95,7 +98,11 @@ fn run(u: &mut Unstructured) -> Result<()> {
                 "everything that was announced has arrived"
             );
             for (name, sum) in digests {
-                assert_eq!(digest(&SHA256, &folder[&name]).as_ref(), &sum[..], "{name} is not what was sent");
+                assert_eq!(
+                    digest(&SHA256, &folder[&name]).as_ref(),
+                    &sum[..],
+                    "{name} is not what was sent"
+                );
             }
             return Ok(());
         }
@@ -103,7 +110,10 @@ fn run(u: &mut Unstructured) -> Result<()> {
         let Ok(step) = arriving.take(frame.clone()) else { return Ok(()) };
         match step {
             FileOperation::Open { name, from } => {
-                assert!(!name.starts_with('.') && !name.contains('/') && !name.is_empty(), "{name:?}");
+                assert!(
+                    !name.starts_with('.') && !name.contains('/') && !name.is_empty(),
+                    "{name:?}"
+                );
                 let content = folder.entry(name.clone()).or_default();
                 assert!(from <= content.len() as u64, "a file continues after its end");
                 content.truncate(from as usize);
@@ -113,7 +123,10 @@ fn run(u: &mut Unstructured) -> Result<()> {
                 let name = open.as_ref().expect("a file is opened first");
                 folder.get_mut(name).expect("the file was opened").extend_from_slice(&data);
                 let sum: usize = folder.values().map(Vec::len).sum();
-                assert!(sum as u64 <= bytes + PARTIAL_FILE.1.len() as u64, "more bytes than were announced");
+                assert!(
+                    sum as u64 <= bytes + PARTIAL_FILE.1.len() as u64,
+                    "more bytes than were announced"
+                );
             }
             FileOperation::Close => {
                 let name = open.take().expect("a file is opened first");

@@ -6,13 +6,15 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ClusterToken, JoinToken};
 use raft_kv_replica::wire::PeerFrame;
-use raft_kv_store::{Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate};
+use raft_kv_store::{
+    Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate,
+};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
     Annotation, Caller, CommittedEntry, CommittedPayload, Compare, ConfState, DeleteRequest, Entry,
-    EntryKind, HardState, Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest,
-    RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
+    EntryKind, HardState, Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest,
+    RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
 
 use crate::choices::noise;
@@ -139,7 +141,8 @@ pub fn peer_frame(bytes: &[u8]) {
         _ => None,
     };
     if let Some(message) = message {
-        let _ = (message.from(), message.to(), message.term(), message.kind(), message.entry_count());
+        let _ =
+            (message.from(), message.to(), message.term(), message.kind(), message.entry_count());
         let _ = (message.is_heartbeat(), message.is_snapshot(), message.snapshot_meta());
     }
 }
@@ -147,7 +150,9 @@ pub fn peer_frame(bytes: &[u8]) {
 /// Applies arbitrary proposals at two members, one of which has the client of the first proposal.
 /// Both must end in the same state and still respond.
 pub fn state_machine(bytes: &[u8]) {
-    let Ok(EntryData { proposals: list, .. }) = EntryData::from_bytes(Bytes::copy_from_slice(bytes)) else {
+    let Ok(EntryData { proposals: list, .. }) =
+        EntryData::from_bytes(Bytes::copy_from_slice(bytes))
+    else {
         return;
     };
     let client = list.first().map(|proposal| proposal.request).unwrap_or_default();
@@ -163,12 +168,17 @@ pub fn state_machine(bytes: &[u8]) {
         assert_eq!(applied.outcomes.len(), list.len(), "one outcome for each proposal");
         for outcome in &mut applied.outcomes {
             // Only the member with the client reads the ranges in a transaction.
-            if let Ok(answer @ (CommandResponse::Txn(_) | CommandResponse::TooLarge)) = &mut outcome.result {
+            if let Ok(answer @ (CommandResponse::Txn(_) | CommandResponse::TooLarge)) =
+                &mut outcome.result
+            {
                 *answer = CommandResponse::Done;
             }
         }
         assert!(machine.revision() >= before && machine.compacted() <= machine.revision());
-        assert!(machine.revision() - before <= list.iter().map(revisions).sum(), "too many revisions");
+        assert!(
+            machine.revision() - before <= list.iter().map(revisions).sum(),
+            "too many revisions"
+        );
         for (position, change) in applied.changes.iter().enumerate() {
             assert_eq!(change.revision, before + 1 + position as i64, "revisions have no gaps");
         }
@@ -216,8 +226,10 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         SnapshotMeta { index: 9, term: 3, conf }.to_bytes(),
         genesis().member.to_bytes(),
     ];
-    let range = RangeRequest { range: KeyRange::prefix(&b"k"[..]), limit: 3, ..RangeRequest::default() };
-    let calls = [Request::Range(range), Request::Members, Request::LeaseKeepAlive(7), Request::Info];
+    let range =
+        RangeRequest { range: KeyRange::prefix(&b"k"[..]), limit: 3, ..RangeRequest::default() };
+    let calls =
+        [Request::Range(range), Request::Members, Request::LeaseKeepAlive(7), Request::Info];
     seeds.extend(calls.map(|call| ("client_message", [&[0][..], &call.to_bytes()].concat())));
     let answers: [ServiceResult; 2] =
         [Ok((Header::default(), Response::Done)), Err(Error::NotDone(NotDone::NoLeader))];
@@ -242,7 +254,9 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("permissions", noise(6, 200)),
         ("keys", noise(6, 300)),
     ];
-    seeds.extend(own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))));
+    seeds.extend(
+        own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))),
+    );
     // An append for the witness, with its last index.
     let mut positions = raft_message(1, std::slice::from_ref(&entry), None);
     positions[0] = 18;
@@ -299,7 +313,9 @@ fn lists() -> Vec<Vec<u8>> {
         },
         command,
     };
-    let entry =
-        |list: Vec<Command>| EntryData { proposals: (0..).zip(list).map(proposal).collect(), time: 1 };
+    let entry = |list: Vec<Command>| EntryData {
+        proposals: (0..).zip(list).map(proposal).collect(),
+        time: 1,
+    };
     lists.map(|list| entry(list).to_bytes().to_vec()).to_vec()
 }

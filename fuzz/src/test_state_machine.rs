@@ -1,9 +1,11 @@
 //! A state machine in memory that applies one command at a time.
 
-use raft_kv_store::{Command, EntryData, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine};
+use raft_kv_store::{
+    Command, EntryData, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine,
+};
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, MemberRecord, NodeId,
-    RequestId, RevisionEvents, Role, RootDigest,
+    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, MemberRecord,
+    NodeId, RequestId, RevisionEvents, Role, RootDigest,
 };
 
 /// The member and its run that send the requests.
@@ -27,10 +29,12 @@ impl TestStateMachine {
     pub fn apply(&mut self, command: Command) -> (ProposalResult, Vec<RevisionEvents>) {
         self.requests += 1;
         let request = RequestId { member: MEMBER, boot: BOOT, seq: self.requests };
-        let data = EntryData { proposals: vec![Proposal { request, ..command.into() }], time: 1 }.to_bytes();
+        let data = EntryData { proposals: vec![Proposal { request, ..command.into() }], time: 1 }
+            .to_bytes();
         let index = self.machine.applied().index + 1;
         let entry = CommittedEntry { index, term: 2, payload: CommittedPayload::Proposals(data) };
-        let mut applied = self.machine.apply(vec![entry]).expect("the in-memory store does not fail");
+        let mut applied =
+            self.machine.apply(vec![entry]).expect("the in-memory store does not fail");
         assert_eq!(applied.outcomes.len(), 1, "one outcome for each proposal");
         (applied.outcomes.remove(0), applied.changes)
     }
@@ -40,7 +44,9 @@ impl TestStateMachine {
 pub fn new_machine() -> StateMachine<MemoryStore> {
     let store = MemoryStore::new();
     StateMachine::create(&store, &genesis()).expect("the in-memory store does not fail");
-    StateMachine::open(store).expect("the in-memory store does not fail").expect("the state was just created")
+    StateMachine::open(store)
+        .expect("the in-memory store does not fail")
+        .expect("the state was just created")
 }
 
 /// The first state of a cluster with one member.

@@ -1,5 +1,5 @@
-//! Replays the inputs of the fuzz targets as normal tests: the seeds and the archives in `corpus/`. To keep
-//! a crash that a fuzzer has found, add its file with `tar -rf`.
+//! Replays the inputs of the fuzz targets as normal tests: the seeds and the archives in `corpus/`.
+//! To keep a crash that a fuzzer has found, add its file with `tar -rf`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,7 +33,9 @@ static SEEDS: LazyLock<Vec<(&str, Vec<u8>)>> =
 fn inputs(name: &str) -> Vec<Vec<u8>> {
     let seeds = SEEDS.iter().filter(|(of, _)| *of == name).map(|(_, bytes)| bytes.clone());
     let mut inputs = Vec::from_iter(seeds);
-    for file in tar::Archive::new(fs::File::open(format!("{CORPUS}/{name}.tar")).unwrap()).entries().unwrap()
+    for file in tar::Archive::new(fs::File::open(format!("{CORPUS}/{name}.tar")).unwrap())
+        .entries()
+        .unwrap()
     {
         let mut bytes = Vec::new();
         file.unwrap().read_to_end(&mut bytes).unwrap();
@@ -43,7 +45,8 @@ fn inputs(name: &str) -> Vec<Vec<u8>> {
     inputs
 }
 
-/// Runs all inputs of a target. Short ones also run truncated at every length, and with every byte changed.
+/// Runs all inputs of a target. Short ones also run truncated at every length, and with every byte
+/// changed.
 fn replay(name: &str, target: fn(&[u8]), mutated_up_to: usize) {
     for mut bytes in inputs(name) {
         target(&bytes);
@@ -65,9 +68,11 @@ fn replay(name: &str, target: fn(&[u8]), mutated_up_to: usize) {
 /// `cargo xtask fuzz` finds the targets by their archives.
 #[test]
 fn targets_seeds_and_corpora_have_the_same_names() {
-    let targets: BTreeSet<String> = all_targets().into_iter().map(|(name, _)| name.to_owned()).collect();
-    let corpora =
-        fs::read_dir(CORPUS).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let targets: BTreeSet<String> =
+        all_targets().into_iter().map(|(name, _)| name.to_owned()).collect();
+    let corpora = fs::read_dir(CORPUS)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(targets, corpora.map(|file| file.replace(".tar", "")).collect());
     for (name, _) in SEEDS.iter() {
         assert!(targets.contains(*name), "a seed for {name}, which is not a target");
@@ -99,7 +104,11 @@ fn kv(bytes: &[u8]) {
     match usize::from(first & 0x7f) % api::KV.len() {
         0 => drop(pb::RangeRequest::decode(rest).map(convert::range_request)),
         1 => check_conversion(pb::PutRequest::decode(rest), convert::put_request, Command::Put),
-        2 => check_conversion(pb::DeleteRangeRequest::decode(rest), convert::delete_request, Command::Delete),
+        2 => check_conversion(
+            pb::DeleteRangeRequest::decode(rest),
+            convert::delete_request,
+            Command::Delete,
+        ),
         3 => check_conversion(pb::TxnRequest::decode(rest), convert::txn_request, Command::Txn),
         _ => {}
     }

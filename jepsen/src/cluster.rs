@@ -137,8 +137,9 @@ impl Cluster {
         Self::start_cluster(binary, dir, nodes, false, &[], DedicatedResources::NONE, None)
     }
 
-    /// Like [`start_with_etcd`](Self::start_with_etcd), with the dedicated resources that the planned
-    /// faults need. Workers send a heartbeat every second. With a `manager`, the members run that program.
+    /// Like [`start_with_etcd`](Self::start_with_etcd), with the dedicated resources that the
+    /// planned faults need. Workers send a heartbeat every second. With a `manager`, the members
+    /// run that program.
     ///
     /// # Errors
     /// See [`start`](Self::start). Also fails if the machine lacks a resource.
@@ -193,7 +194,10 @@ impl Cluster {
         cluster.await_serving(first)?;
         // Workloads also use rollback points, checksums and tasks.
         let files = cluster.directory().client_files();
-        cluster.run_json(0, &["cert", "issue", "jepsen", "--admin", "--out", &files.to_string_lossy()])?;
+        cluster.run_json(
+            0,
+            &["cert", "issue", "jepsen", "--admin", "--out", &files.to_string_lossy()],
+        )?;
         if nodes > 1 {
             let token = cluster.join_token(0)?;
             for _ in 1..nodes {
@@ -215,7 +219,8 @@ impl Cluster {
         Ok(index)
     }
 
-    /// Like [`join`](Self::join), but does not wait until the member has its data. Its ID stays unknown.
+    /// Like [`join`](Self::join), but does not wait until the member has its data. Its ID stays
+    /// unknown.
     ///
     /// # Errors
     /// No member runs, or the process can't be started.
@@ -225,8 +230,8 @@ impl Cluster {
         self.add(&["--join", &seed], token)
     }
 
-    /// Adds a member with these options of `raft-kv start`, such as `--witness`, and returns its index when it
-    /// serves. It is not in the directory, so no workload uses it.
+    /// Adds a member with these options of `raft-kv start`, such as `--witness`, and returns its
+    /// index when it serves. It is not in the directory, so no workload uses it.
     ///
     /// # Errors
     /// See [`start`](Self::start).
@@ -243,7 +248,9 @@ impl Cluster {
     /// This took longer than a minute.
     pub fn await_voters(&self) -> Result<(), String> {
         let via = self.running_except(&[])?;
-        await_voters(self.members.len(), || self.run_json(via, &["member", "ls"]).map_err(String::from))
+        await_voters(self.members.len(), || {
+            self.run_json(via, &["member", "ls"]).map_err(String::from)
+        })
     }
 
     /// The members.
@@ -256,7 +263,8 @@ impl Cluster {
         if let Some(directory) = &self.directory {
             return directory.clone();
         }
-        let members = self.members.iter().map(|m| [&m.name, &m.addr, &m.etcd_addr, &m.id].map(String::clone));
+        let members =
+            self.members.iter().map(|m| [&m.name, &m.addr, &m.etcd_addr, &m.id].map(String::clone));
         MemberDirectory::new(&self.binary, &self.dir, members)
     }
 
@@ -312,7 +320,9 @@ impl Cluster {
     /// # Errors
     /// No other build was given.
     pub fn other_build(&self) -> Result<&Path, String> {
-        self.other.as_deref().ok_or_else(|| "no other build was given; use --other-bin PATH".to_owned())
+        self.other
+            .as_deref()
+            .ok_or_else(|| "no other build was given; use --other-bin PATH".to_owned())
     }
 
     /// The directory that contains the members' files.
@@ -357,7 +367,11 @@ impl Cluster {
         let member = &mut self.members[index];
         member.process()?.signal(Signal::TERM)?;
         let status = member.await_exit(LIMIT)?;
-        if status.success() { Ok(()) } else { Err(format!("{} stopped with {status}", member.name)) }
+        if status.success() {
+            Ok(())
+        } else {
+            Err(format!("{} stopped with {status}", member.name))
+        }
     }
 
     /// Restarts members from their data, all at once, and waits until they serve.
@@ -402,7 +416,8 @@ impl Cluster {
     fn add(&mut self, options: &[&str], token: &str) -> Result<usize, String> {
         let index = self.members.len();
         let name = format!("n{}", index + 1);
-        let host = self.network.as_mut().map(|network| network.member_address(index)).transpose()?;
+        let host =
+            self.network.as_mut().map(|network| network.member_address(index)).transpose()?;
         let address = |port: u16| match &host {
             Some(host) => Ok(format!("{host}:{port}")),
             None => free_addr().map(|addr| addr.to_string()),
@@ -410,10 +425,19 @@ impl Cluster {
         let addr = address(PORT)?;
         let etcd_addr = if self.etcd { address(ETCD_PORT)? } else { "off".to_owned() };
         let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
-        let disk = self.resources.disks.then(|| Disk::new(&file(".ext4"), &file("-disk"))).transpose()?;
+        let disk =
+            self.resources.disks.then(|| Disk::new(&file(".ext4"), &file("-disk"))).transpose()?;
         let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
         let data_dir = disk.as_ref().map_or(self.dir.as_path(), Disk::path).join(&name);
-        self.members.push(Member { name, data_dir, addr, etcd_addr, disk, clock, ..Member::default() });
+        self.members.push(Member {
+            name,
+            data_dir,
+            addr,
+            etcd_addr,
+            disk,
+            clock,
+            ..Member::default()
+        });
         self.start_new(index, options, token)?;
         Ok(index)
     }

@@ -55,8 +55,9 @@ pub fn check(history: &[Event], plan: &Plan) -> Verdict {
     }
     let faults = seen.faults.iter().filter(|(event, _)| event.f == Function::Break).count();
     let (operations, terms, watches) = (seen.operations, seen.terms.len(), seen.watches);
-    let checked =
-        format!("{operations} operations, {faults} faults, {terms} terms, {watches} watches started");
+    let checked = format!(
+        "{operations} operations, {faults} faults, {terms} terms, {watches} watches started"
+    );
     Verdict { property: "enough operations and faults occurred", checked, violations }
 }
 
@@ -84,7 +85,9 @@ impl<'a> ObservedActivity<'a> {
             match (event.f, event.kind) {
                 (Function::Break | Function::Heal, _) => seen.faults.push((event, seen.operations)),
                 (f, Kind::Ok) => *seen.done.entry(f).or_default() += 1,
-                (f, kind) => seen.watches += usize::from(f == Function::Watch && kind == Kind::Invoke),
+                (f, kind) => {
+                    seen.watches += usize::from(f == Function::Watch && kind == Kind::Invoke)
+                }
             }
             seen.operations += usize::from(event.is_operation_done());
             seen.terms.extend(event.term);
@@ -95,7 +98,8 @@ impl<'a> ObservedActivity<'a> {
     /// Operations done when a fault ended, or by the end of the history.
     fn at_end_of(&self, fault: usize) -> usize {
         let (begin, _) = self.faults[fault];
-        let ends = |(event, _): &&(&Event, usize)| event.f == Function::Heal && event.value == begin.value;
+        let ends =
+            |(event, _): &&(&Event, usize)| event.f == Function::Heal && event.value == begin.value;
         self.faults[fault..].iter().find(ends).map_or(self.operations, |(_, done)| *done)
     }
 
@@ -116,11 +120,14 @@ mod tests {
     use crate::checker::events_of;
 
     fn check(lines: &[&str], violation: Option<&str>) {
-        let plan = Plan { done: vec![(Function::Read, 2)], during: 1, after: 1, faults: vec!["kill"] };
+        let plan =
+            Plan { done: vec![(Function::Read, 2)], during: 1, after: 1, faults: vec!["kill"] };
         let violations = super::check(&events_of(lines), &plan).violations;
         match violation {
             None => assert!(violations.is_empty(), "{violations:?}"),
-            Some(part) => assert!(violations.iter().any(|b| b.contains(part)), "{part}: {violations:?}"),
+            Some(part) => {
+                assert!(violations.iter().any(|b| b.contains(part)), "{part}: {violations:?}")
+            }
         }
     }
 
@@ -142,13 +149,20 @@ mod tests {
     fn overlapping_faults() {
         let other = |line: &str| line.replace("kill", "pause");
         check(&[&other(BREAK), BREAK, DONE, HEAL, &other(HEAL), DONE], None);
-        check(&[&other(BREAK), DONE, BREAK, HEAL, &other(HEAL), DONE], Some("during the fault kill"));
-        check(&[&other(BREAK), BREAK, DONE, DONE, HEAL, &other(HEAL)], Some("after the fault pause"));
+        check(
+            &[&other(BREAK), DONE, BREAK, HEAL, &other(HEAL), DONE],
+            Some("during the fault kill"),
+        );
+        check(
+            &[&other(BREAK), BREAK, DONE, DONE, HEAL, &other(HEAL)],
+            Some("after the fault pause"),
+        );
     }
 
     #[test]
     fn no_activity_is_required_without_a_quorum() {
-        let (broken, healed) = (BREAK.replace("kill", "kill-all"), HEAL.replace("kill", "kill-all"));
+        let (broken, healed) =
+            (BREAK.replace("kill", "kill-all"), HEAL.replace("kill", "kill-all"));
         check(&[BREAK, DONE, HEAL, DONE, &broken, FAILED, &healed, DONE], None);
     }
 }

@@ -132,7 +132,8 @@ impl Disk {
     pub fn throttle(&mut self, writes: u32) -> Result<(), String> {
         let failed = |error: std::io::Error| {
             format!(
-                "slow disks need the blkio controller of cgroup v1: {WRITES}: {error}; exclude them with --nemesis"
+                "slow disks need the blkio controller of cgroup v1: {WRITES}: {error}; exclude \
+                 them with --nemesis"
             )
         };
         let number = fs::metadata(&self.mount).map_err(failed)?.dev();
@@ -158,8 +159,8 @@ impl Disk {
     pub fn remount(&mut self) -> Result<(), String> {
         run("umount", &[&text(&self.mount)])?;
         self.mounted = false;
-        // A mount namespace that another process created in the meantime keeps the failed file system
-        // alive, and mounting the same file would return it.
+        // A mount namespace that another process created in the meantime keeps the failed file
+        // system alive, and mounting the same file would return it.
         let image = text(&self.image);
         if !run("/usr/sbin/losetup", &["--associated", &image])?.is_empty() {
             let copy = format!("{image}.copy");
@@ -194,7 +195,8 @@ fn run(tool: &str, words: &[&str]) -> Result<Vec<u8>, String> {
     }
     let output = String::from_utf8_lossy(&ended.stderr);
     Err(format!(
-        "{tool} {}: {}; power cuts need root permissions, loop devices and ext4; exclude them with --nemesis",
+        "{tool} {}: {}; power cuts need root permissions, loop devices and ext4; exclude them with \
+         --nemesis",
         words.join(" "),
         output.trim()
     ))
@@ -219,7 +221,10 @@ mod tests {
         file.write_all(b", not synced").unwrap();
         fs::write(&lost, b"not synced").unwrap();
         disk.cut().unwrap();
-        assert!(file.write_all(b"more").and_then(|()| file.sync_all()).is_err(), "the disk has no power");
+        assert!(
+            file.write_all(b"more").and_then(|()| file.sync_all()).is_err(),
+            "the disk has no power"
+        );
         drop(file);
         disk.remount().unwrap();
         assert_eq!(fs::read(&kept).unwrap(), b"synced");
@@ -235,7 +240,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Disk::new(&dir.path().join("image"), &dir.path().join("disk")).unwrap();
         let mut other = Command::new("unshare");
-        other.args(["--mount", "sh", "-c", "echo; cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        other
+            .args(["--mount", "sh", "-c", "echo; cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut other = other.spawn().unwrap();
         other.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         disk.make_read_only().unwrap();

@@ -45,7 +45,10 @@ fn quoted(text: &str) -> String {
 
 fn head(event: &Event, f: &str) -> String {
     let Event { index, time, process, .. } = event;
-    format!("{{:index {index} :time {time} :process {process} :type :{} :f :{f} :value ", kind(event))
+    format!(
+        "{{:index {index} :time {time} :process {process} :type :{} :f :{f} :value ",
+        kind(event)
+    )
 }
 
 /// Transactions on lists, in the format of `elle.list-append`.
@@ -76,13 +79,15 @@ fn register(event: &Event) -> Option<&'static str> {
 
 /// Other checkers represent a compare-and-set that did not write as a failed operation.
 fn with_failed_cas(event: &Event) -> Event {
-    let found_other = event.f == Function::Cas && event.kind == Kind::Ok && event.swapped == Some(false);
+    let found_other =
+        event.f == Function::Cas && event.kind == Kind::Ok && event.swapped == Some(false);
     if found_other { Event { kind: Kind::Fail, ..event.clone() } } else { event.clone() }
 }
 
 /// Registers with values as `[key value]`, in the format of `jepsen.independent`.
 fn registers(history: &[Event]) -> String {
-    let text = |value: &Option<SharedStr>| value.as_deref().map_or_else(|| "nil".to_owned(), quoted);
+    let text =
+        |value: &Option<SharedStr>| value.as_deref().map_or_else(|| "nil".to_owned(), quoted);
     let line = |event: &Event| {
         let f = register(event)?;
         let event = with_failed_cas(event);
@@ -109,8 +114,10 @@ mod tests {
         ]);
         assert_eq!(
             lists(&history),
-            "{:index 0 :time 0 :process 1 :type :invoke :f :txn :value [[:append \"a\" \"1\"] [:r \"b\" nil]]}\n\
-             {:index 1 :time 0 :process 1 :type :ok :f :txn :value [[:append \"a\" \"1\"] [:r \"b\" [\"2\" \"3\"]]]}\n"
+            "{:index 0 :time 0 :process 1 :type :invoke :f :txn :value [[:append \"a\" \"1\"] [:r \
+             \"b\" nil]]}\n\
+             {:index 1 :time 0 :process 1 :type :ok :f :txn :value [[:append \"a\" \"1\"] [:r \
+             \"b\" [\"2\" \"3\"]]]}\n"
         );
     }
 

@@ -39,8 +39,9 @@ impl FaultProxy {
             device.set_nonblocking(true)?;
             Ok(device)
         };
-        let device = open()
-            .map_err(|error: std::io::Error| format!("/dev/net/tun, which network faults need: {error}"))?;
+        let device = open().map_err(|error: std::io::Error| {
+            format!("/dev/net/tun, which network faults need: {error}")
+        })?;
         let simulator = Arc::new(Mutex::new(LinkSimulator::new(seed)));
         let links = simulator.clone();
         let mut in_transit: BinaryHeap<PacketInTransit> = BinaryHeap::new();
@@ -109,7 +110,8 @@ mod tests {
 
     #[test]
     fn packets_are_corrupted_after_their_headers() {
-        let mut packet = vec![0x45, 0, 0, 32, 0, 0, 0, 0, 64, UDP, 0, 0, 10, 77, 0, 1, 10, 77, 0, 3];
+        let mut packet =
+            vec![0x45, 0, 0, 32, 0, 0, 0, 0, 64, UDP, 0, 0, 10, 77, 0, 1, 10, 77, 0, 3];
         packet.extend([1, 2, 3, 4, 0, 12, 9, 9, b'a', b'b', b'c', b'd']);
         assert_eq!(link_of(&packet), Some((0, 2)));
         assert_eq!((link_of(&packet[..10]), link_of(&[0x60; 40])), (None, None));

@@ -1,4 +1,5 @@
-//! The managers and workers of the workload `fleet`. They are this program, started again with a subcommand.
+//! The managers and workers of the workload `fleet`. They are this program, started again with a
+//! subcommand.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -76,7 +77,8 @@ impl FleetProgram {
 async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
     let node = match args.name.zip(args.listen_addr) {
         Some((name, addr)) => {
-            let mut config = raft_kv::Config::new(&args.data_dir, name, addr).client_addr(args.etcd_addr);
+            let mut config =
+                raft_kv::Config::new(&args.data_dir, name, addr).client_addr(args.etcd_addr);
             if let Some(member) = args.join {
                 config = config.join(std::env::var("RAFT_KV_TOKEN")?, [member]);
             }
@@ -84,14 +86,17 @@ async fn manager(args: ManagerArgs) -> Result<Infallible, BoxError> {
         }
         None => Node::open(&args.data_dir, Default::default(), Default::default()).await?,
     };
-    let _listener =
-        ClientListener::builder(&node).workers(SessionSettings::default().heartbeat(HEARTBEAT)).open()?;
+    let _listener = ClientListener::builder(&node)
+        .workers(SessionSettings::default().heartbeat(HEARTBEAT))
+        .open()?;
     raft_kv_manager_example::schedule(&node);
     println!("{}", json!({ "event": "serving", "id": node.id().to_string() }));
     Err(node.stopped().await.into())
 }
 
-async fn host(HostArgs { host, member_addr, client_addr, token }: HostArgs) -> Result<Infallible, BoxError> {
+async fn host(
+    HostArgs { host, member_addr, client_addr, token }: HostArgs,
+) -> Result<Infallible, BoxError> {
     let mut workers = JoinSet::new();
     for number in 0..WORKERS_PER_HOST {
         let name = format!("w{host}-{number}");
@@ -112,7 +117,8 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
             print(FleetChange::Session { worker: name.clone(), manager: manager.clone() });
         }
         let Some(changes) = changes.ok().transpose()? else { continue };
-        let wanted = |id: &str| agent.tasks().get(id).filter(|task| task.desired == TaskState::Running);
+        let wanted =
+            |id: &str| agent.tasks().get(id).filter(|task| task.desired == TaskState::Running);
         for id in running.clone().into_iter().filter(|id| wanted(id).is_none()) {
             running.remove(&id);
             print(FleetChange::Stop { id });
@@ -123,10 +129,12 @@ async fn work(mut agent: Agent, host: usize, name: String) -> Result<Infallible,
                 && running.insert(id.clone())
             {
                 let image = String::from_utf8_lossy(&task.spec).into();
-                let task = RunningTask { host, service: task.service.clone(), slot: task.slot, image };
+                let task =
+                    RunningTask { host, service: task.service.clone(), slot: task.slot, image };
                 print(FleetChange::Start { id: id.clone(), task });
             }
-            let state = if running.contains(&id) { TaskState::Running } else { TaskState::Shutdown };
+            let state =
+                if running.contains(&id) { TaskState::Running } else { TaskState::Shutdown };
             agent.reporter().report(id, TaskStatus::new(state, SystemTime::now()));
         }
     }

@@ -1,8 +1,8 @@
 //! Runs the pods of a Helm chart as Kubernetes would, without Kubernetes.
 //!
-//! It does what members can notice: each pod has a network namespace of its own and gets a new address
-//! at each start, of which DNS learns late. Claimed volumes outlive pods. Commands, environment, files,
-//! users and probes are those of the manifests.
+//! It does what members can notice: each pod has a network namespace of its own and gets a new
+//! address at each start, of which DNS learns late. Claimed volumes outlive pods. Commands,
+//! environment, files, users and probes are those of the manifests.
 
 mod container;
 mod manifests;
@@ -50,8 +50,8 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Creates a cluster without objects. Its images have the program `binary`, or etcdctl. The process
-    /// must have called [`network::enter`](crate::network::enter).
+    /// Creates a cluster without objects. Its images have the program `binary`, or etcdctl. The
+    /// process must have called [`network::enter`](crate::network::enter).
     ///
     /// # Errors
     /// The machine lacks support.
@@ -87,14 +87,15 @@ impl Kubernetes {
         self.objects.push(object);
     }
 
-    /// Installs or upgrades the chart: runs its hooks, replaces its objects, and waits until the pods
-    /// of its StatefulSet are ready.
+    /// Installs or upgrades the chart: runs its hooks, replaces its objects, and waits until the
+    /// pods of its StatefulSet are ready.
     ///
     /// # Errors
     /// The chart is invalid, or a pod does not become ready.
     pub fn upgrade(&mut self, chart: &Chart, values: &Value) -> Result<(), String> {
         let rendered = chart.render(values, &self.objects, "")?;
-        let is_hook = |object: &Value| object["metadata"]["annotations"]["helm.sh/hook"].is_string();
+        let is_hook =
+            |object: &Value| object["metadata"]["annotations"]["helm.sh/hook"].is_string();
         let (hooks, objects): (Vec<Value>, Vec<Value>) = rendered.into_iter().partition(is_hook);
         for hook in &hooks {
             let name = text(&hook["metadata"]["name"])?;
@@ -103,7 +104,8 @@ impl Kubernetes {
         }
         for object in objects {
             let is_same = |other: &Value| {
-                other["kind"] == object["kind"] && other["metadata"]["name"] == object["metadata"]["name"]
+                other["kind"] == object["kind"]
+                    && other["metadata"]["name"] == object["metadata"]["name"]
             };
             match self.objects.iter().position(is_same) {
                 Some(at) if self.objects[at]["immutable"] == true && self.objects[at] != object => {
@@ -122,14 +124,16 @@ impl Kubernetes {
     /// # Errors
     /// A pod does not end.
     pub fn delete_workloads(&mut self) -> Result<(), String> {
-        let is_workload = |object: &Value| object["kind"] == "StatefulSet" || object["kind"] == "Deployment";
+        let is_workload =
+            |object: &Value| object["kind"] == "StatefulSet" || object["kind"] == "Deployment";
         self.objects.retain(|object| !is_workload(object));
-        let pods: Vec<String> = self.pods.keys().filter(|pod| pod.starts_with("raft-kv-")).cloned().collect();
+        let pods: Vec<String> =
+            self.pods.keys().filter(|pod| pod.starts_with("raft-kv-")).cloned().collect();
         self.stop(&pods)
     }
 
-    /// Does what the controllers do after a change. `are_removed` says whether the members of surplus
-    /// pods were removed from the cluster.
+    /// Does what the controllers do after a change. `are_removed` says whether the members of
+    /// surplus pods were removed from the cluster.
     fn reconcile(&mut self, are_removed: bool) -> Result<(), String> {
         let set = find(&self.objects, "StatefulSet", None)?.clone();
         let (name, spec) = (text(&set["metadata"]["name"])?, &set["spec"]);
@@ -153,7 +157,8 @@ impl Kubernetes {
         let is_deployment = |object: &&Value| object["kind"] == "Deployment";
         let deployments: Vec<Value> = self.objects.iter().filter(is_deployment).cloned().collect();
         for deployment in deployments {
-            let (name, template) = (text(&deployment["metadata"]["name"])?, &deployment["spec"]["template"]);
+            let (name, template) =
+                (text(&deployment["metadata"]["name"])?, &deployment["spec"]["template"]);
             if self.pods.get(name).is_none_or(|pod| pod.template != *template) {
                 self.stop(&[name.to_owned()])?;
                 self.run_pod(name, template)?;
@@ -172,8 +177,8 @@ impl Kubernetes {
         self.start(&[pod.to_owned()], &template)
     }
 
-    /// Restarts the container of a removed member, as the kubelet does when it has exited. It must exit
-    /// again, and not return to the cluster.
+    /// Restarts the container of a removed member, as the kubelet does when it has exited. It must
+    /// exit again, and not return to the cluster.
     fn restart_removed(&mut self, name: &str) -> Result<(), String> {
         let Pod { template, network, .. } = self.pods.get(name).ok_or("there is no such pod")?;
         let spec = &template["spec"];
@@ -236,7 +241,8 @@ impl Kubernetes {
         let probe = &container["readinessProbe"]["httpGet"];
         let is_port = |port: &&Value| port["name"] == probe["port"];
         let port = list(&container["ports"]).find(is_port).ok_or("the probe's port is missing")?;
-        let (addr, path) = (format!("{}:{}", pod.address, port["containerPort"]), text(&probe["path"])?);
+        let (addr, path) =
+            (format!("{}:{}", pod.address, port["containerPort"]), text(&probe["path"])?);
         wait_for(&format!("{name} is ready"), LIMIT, || {
             pod.processes.iter_mut().try_for_each(Process::check_running)?;
             Ok(is_served(&addr, path).unwrap_or(false).then_some(()))
@@ -257,8 +263,8 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Runs a pod until its containers have completed. Its sidecars continue, and so do the containers of
-    /// a Deployment.
+    /// Runs a pod until its containers have completed. Its sidecars continue, and so do the
+    /// containers of a Deployment.
     ///
     /// # Errors
     /// A container fails again and again.
@@ -267,7 +273,9 @@ impl Kubernetes {
         let (spec, mut processes) = (&template["spec"], Vec::new());
         let is_deployment = spec["restartPolicy"].is_null();
         let first = list(&spec["initContainers"]).map(|it| (it, it["restartPolicy"] == "Always"));
-        for (container, continues) in first.chain(list(&spec["containers"]).map(|it| (it, is_deployment))) {
+        for (container, continues) in
+            first.chain(list(&spec["containers"]).map(|it| (it, is_deployment)))
+        {
             let command = self.command(name, spec, container, network)?;
             if continues {
                 processes.push(Process::start(&command)?);
@@ -313,7 +321,8 @@ impl Kubernetes {
         for (name, pod) in &self.pods {
             let labels = &pod.template["metadata"]["labels"];
             for service in self.objects.iter().filter(|object| object["kind"] == "Service") {
-                let selector = service["spec"]["selector"].as_object().ok_or("a Service has no selector")?;
+                let selector =
+                    service["spec"]["selector"].as_object().ok_or("a Service has no selector")?;
                 if selector.iter().all(|(label, value)| labels[label] == *value) {
                     let domain = format!("{}.{DOMAIN}", text(&service["metadata"]["name"])?);
                     let _ = writeln!(hosts, "{} {domain}", pod.address);
@@ -329,7 +338,8 @@ impl Kubernetes {
 
 /// Whether an HTTP server responds with the status 200.
 fn is_served(addr: &str, path: &str) -> io::Result<bool> {
-    let stream = TcpStream::connect_timeout(&addr.parse().map_err(io::Error::other)?, PROBE_TIMEOUT)?;
+    let stream =
+        TcpStream::connect_timeout(&addr.parse().map_err(io::Error::other)?, PROBE_TIMEOUT)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     Ok(http_request(stream, &format!("GET {path}")).0 == 200)
 }

@@ -34,13 +34,17 @@ impl CgroupLimit {
             // up.
             LimitedResource::Memory(bytes) => {
                 let bytes = bytes.to_string();
-                ("memory", [("memory.swappiness", "0".to_owned()), ("memory.limit_in_bytes", bytes)])
+                (
+                    "memory",
+                    [("memory.swappiness", "0".to_owned()), ("memory.limit_in_bytes", bytes)],
+                )
             }
         };
         let limit = Self { folder: format!("/sys/fs/cgroup/{kind}/jepsen-{pid}").into() };
         let failed = |path: &PathBuf, error| {
             format!(
-                "{}: {error}; limits need root permissions and cgroup v1; exclude them with --nemesis",
+                "{}: {error}; limits need root permissions and cgroup v1; exclude them with \
+                 --nemesis",
                 path.display()
             )
         };
@@ -65,8 +69,9 @@ impl CgroupLimit {
                 line.trim().parse().ok()
             }),
         };
-        times
-            .ok_or_else(|| format!("{} does not report whether the limit was reached", self.folder.display()))
+        times.ok_or_else(|| {
+            format!("{} does not report whether the limit was reached", self.folder.display())
+        })
     }
 }
 

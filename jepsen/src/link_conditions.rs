@@ -86,7 +86,8 @@ impl LinkSimulator {
     /// of that.
     pub fn stop_flapping(&mut self) -> Vec<Link> {
         self.links.values_mut().for_each(|state| state.conditions.flap_interval = None);
-        let calm = self.links.iter().filter(|(_, state)| state.conditions == LinkConditions::default());
+        let calm =
+            self.links.iter().filter(|(_, state)| state.conditions == LinkConditions::default());
         let calm: Vec<Link> = calm.map(|(link, _)| *link).collect();
         self.links.retain(|link, _| !calm.contains(link));
         calm
@@ -103,11 +104,14 @@ impl LinkSimulator {
             return vec![Arrival { at: now, corrupted: None }];
         };
         let conditions = state.conditions;
-        if conditions.is_silent(now.duration_since(state.since)) || self.rng.random_bool(conditions.lost) {
+        if conditions.is_silent(now.duration_since(state.since))
+            || self.rng.random_bool(conditions.lost)
+        {
             return Vec::new();
         }
         if let Some(rate) = conditions.rate {
-            let free = state.free.max(now) + Duration::from_secs_f64(bytes as f64 / f64::from(rate.max(1)));
+            let free = state.free.max(now)
+                + Duration::from_secs_f64(bytes as f64 / f64::from(rate.max(1)));
             if free.duration_since(now) > QUEUE {
                 return Vec::new();
             }
@@ -153,7 +157,9 @@ mod tests {
         let arrivals = (0..packets).flat_map(|number| {
             let now = began + number * MS;
             let came = simulator.carry(LINK, 1000, now);
-            came.into_iter().map(move |it| (number, it.at.duration_since(began))).collect::<Vec<_>>()
+            came.into_iter()
+                .map(move |it| (number, it.at.duration_since(began)))
+                .collect::<Vec<_>>()
         });
         let mut all: Vec<(u32, Duration)> = arrivals.collect();
         all.sort_by_key(|(_, at)| *at);
@@ -172,8 +178,10 @@ mod tests {
 
     #[test]
     fn delay_and_jitter_keep_the_order() {
-        let came =
-            carried(LinkConditions { delay: 20 * MS, jitter: 30 * MS, ..LinkConditions::default() }, 500);
+        let came = carried(
+            LinkConditions { delay: 20 * MS, jitter: 30 * MS, ..LinkConditions::default() },
+            500,
+        );
         assert!(came.len() == 500 && in_order(&came));
         assert!(came.iter().all(|(number, at)| *at >= *number * MS + 20 * MS));
         assert!(came.iter().any(|(number, at)| *at >= *number * MS + 40 * MS));
@@ -183,29 +191,39 @@ mod tests {
     fn probabilities_are_respected() {
         let lost = carried(LinkConditions { lost: 0.3, ..LinkConditions::default() }, 1000);
         assert!((600..800).contains(&lost.len()), "{}", lost.len());
-        let duplicated = carried(LinkConditions { duplicated: 0.3, ..LinkConditions::default() }, 1000);
+        let duplicated =
+            carried(LinkConditions { duplicated: 0.3, ..LinkConditions::default() }, 1000);
         assert!((1200..1400).contains(&duplicated.len()), "{}", duplicated.len());
-        let reordered = carried(LinkConditions { reordered: 0.2, ..LinkConditions::default() }, 1000);
+        let reordered =
+            carried(LinkConditions { reordered: 0.2, ..LinkConditions::default() }, 1000);
         assert!(reordered.len() == 1000 && !in_order(&reordered));
         let mut simulator = LinkSimulator::new(1);
-        simulator.set(LINK, LinkConditions { corrupted: 0.5, ..LinkConditions::default() }, Instant::now());
-        let corrupted =
-            (0..1000).filter(|_| simulator.carry(LINK, 1, Instant::now())[0].corrupted.is_some()).count();
+        simulator.set(
+            LINK,
+            LinkConditions { corrupted: 0.5, ..LinkConditions::default() },
+            Instant::now(),
+        );
+        let corrupted = (0..1000)
+            .filter(|_| simulator.carry(LINK, 1, Instant::now())[0].corrupted.is_some())
+            .count();
         assert!((400..600).contains(&corrupted), "{corrupted}");
     }
 
     #[test]
     fn a_slow_link_drops_packets_when_its_queue_is_full() {
         // 1,000,000 bytes per second are sent, ten times the bandwidth.
-        let came = carried(LinkConditions { rate: Some(100_000), ..LinkConditions::default() }, 2000);
+        let came =
+            carried(LinkConditions { rate: Some(100_000), ..LinkConditions::default() }, 2000);
         assert!((200..260).contains(&came.len()), "{}", came.len());
         assert!(came.iter().all(|(number, at)| *at <= *number * MS + QUEUE));
     }
 
     #[test]
     fn a_flapping_link_alternates() {
-        let came =
-            carried(LinkConditions { flap_interval: Some(100 * MS), ..LinkConditions::default() }, 400);
+        let came = carried(
+            LinkConditions { flap_interval: Some(100 * MS), ..LinkConditions::default() },
+            400,
+        );
         let numbers: Vec<u32> = came.iter().map(|(number, _)| *number).collect();
         assert_eq!(numbers, (100..200).chain(300..400).collect::<Vec<_>>());
     }
@@ -216,9 +234,20 @@ mod tests {
         assert_eq!(carried(conditions, 200), carried(conditions, 200));
         let (now, mut simulator) = (Instant::now(), LinkSimulator::new(1));
         simulator.set(LINK, LinkConditions { lost: 1.0, ..conditions }, now);
-        assert_eq!((simulator.carry(LINK, 1, now).len(), simulator.carry((1, 0), 1, now).len()), (0, 1));
-        simulator.set(LINK, LinkConditions { flap_interval: Some(MS), ..LinkConditions::default() }, now);
-        simulator.set((1, 0), LinkConditions { flap_interval: Some(MS), ..LinkConditions::default() }, now);
+        assert_eq!(
+            (simulator.carry(LINK, 1, now).len(), simulator.carry((1, 0), 1, now).len()),
+            (0, 1)
+        );
+        simulator.set(
+            LINK,
+            LinkConditions { flap_interval: Some(MS), ..LinkConditions::default() },
+            now,
+        );
+        simulator.set(
+            (1, 0),
+            LinkConditions { flap_interval: Some(MS), ..LinkConditions::default() },
+            now,
+        );
         assert_eq!(simulator.stop_flapping(), [(1, 0)]);
         assert_eq!(simulator.carry(LINK, 1, now).len(), 0, "what was there before goes on");
         simulator.clear();

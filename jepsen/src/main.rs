@@ -96,7 +96,8 @@ fn main() -> ExitCode {
 
 /// Returns whether all checks passed. An error means that they could not begin.
 fn run_command_line() -> Result<bool, String> {
-    let words = suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
+    let words =
+        suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
     let args = Args::parse_from(words);
     let runtime = || tokio::runtime::Runtime::new().expect("the runtime starts");
     if let Some(program) = args.program {
@@ -111,7 +112,8 @@ fn run_command_line() -> Result<bool, String> {
     }
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let seed = args.seed.unwrap_or(since.as_secs());
-    let fresh = || std::env::temp_dir().join(format!("jepsen-{}-{}", since.as_secs(), std::process::id()));
+    let fresh =
+        || std::env::temp_dir().join(format!("jepsen-{}-{}", since.as_secs(), std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(fresh);
     let members = usize::from(args.nodes) + usize::from(args.witness);
     let faults = nemesis::named(&args.nemesis, members, args.other_bin.is_some())
@@ -144,7 +146,11 @@ fn run_command_line() -> Result<bool, String> {
     let began = Instant::now();
     let runtime = runtime();
     let ended = runtime.block_on(async { until_signal(run(&options)).await });
-    println!("jepsen: {} members, seed {seed}, {:.0} s", options.nodes, began.elapsed().as_secs_f64());
+    println!(
+        "jepsen: {} members, seed {seed}, {:.0} s",
+        options.nodes,
+        began.elapsed().as_secs_f64()
+    );
     let good = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}")).is_ok_and(show);
     if good && args.dir.is_none() {
         let _ = std::fs::remove_dir_all(&dir);
@@ -166,7 +172,8 @@ fn write_report(
     let words: Vec<&str> = options.workloads.iter().map(|workload| workload.name).collect();
     let title = report::ReportTitle {
         command: format!(
-            "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} --clients {} --think {}{}{}",
+            "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} \
+             --clients {} --think {}{}{}",
             options.binary.display(),
             options.seed,
             options.nodes,
@@ -197,7 +204,10 @@ fn check(path: &Path, to: Option<&Path>, canary: bool) -> Result<bool, String> {
 /// Prints the verdicts and returns whether all checks passed.
 fn show(verdicts: &[Verdict]) -> bool {
     for Verdict { property, checked, violations } in verdicts {
-        println!("  {}  {property}: {checked}", if violations.is_empty() { "ok    " } else { "FAILED" });
+        println!(
+            "  {}  {property}: {checked}",
+            if violations.is_empty() { "ok    " } else { "FAILED" }
+        );
         for violation in violations.iter().take(SHOWN) {
             println!("          {violation}");
         }

@@ -49,7 +49,8 @@ pub fn enter(network: bool) -> Result<(), String> {
 
 fn unsupported(why: &str) -> String {
     format!(
-        "{why}; network faults need root permissions, namespaces and iproute2; exclude them with --nemesis"
+        "{why}; network faults need root permissions, namespaces and iproute2; exclude them with \
+         --nemesis"
     )
 }
 
@@ -176,7 +177,8 @@ impl Network {
     /// # Errors
     /// The kernel rejected the change.
     pub fn stop_flapping(&mut self) -> Result<(), String> {
-        let mut calm = self.proxy.as_ref().map(|it| it.simulator.lock().stop_flapping()).unwrap_or_default();
+        let mut calm =
+            self.proxy.as_ref().map(|it| it.simulator.lock().stop_flapping()).unwrap_or_default();
         calm.retain(|link| self.proxied.remove(link));
         calm.into_iter().try_for_each(|link| self.update_neighbor(link))
     }
@@ -206,7 +208,8 @@ impl Network {
             ("conf/switch/send_redirects", "0"),
         ] {
             let path = format!("/proc/sys/net/ipv4/{name}");
-            std::fs::write(&path, value).map_err(|error| unsupported(&format!("{path}: {error}")))?;
+            std::fs::write(&path, value)
+                .map_err(|error| unsupported(&format!("{path}: {error}")))?;
         }
         ip(&format!("route add 10.77.0.0/24 dev {DEVICE} table {ROUTING_TABLE}"))?;
         // This rule comes after the table of local addresses, through which members reach clients.

@@ -27,12 +27,19 @@ pub fn report(recorder: &Recorder) -> JoinSet<()> {
     reporting
 }
 
-fn line((before, then): &(Duration, RunProgress), (now, progress): &(Duration, RunProgress)) -> String {
+fn line(
+    (before, then): &(Duration, RunProgress),
+    (now, progress): &(Duration, RunProgress),
+) -> String {
     let rate = (progress.done - then.done) as f64 / (*now - *before).as_secs_f64().max(0.001);
-    let active_faults =
-        if progress.active_faults.is_empty() { "none".to_owned() } else { progress.active_faults.join(", ") };
+    let active_faults = if progress.active_faults.is_empty() {
+        "none".to_owned()
+    } else {
+        progress.active_faults.join(", ")
+    };
     format!(
-        "{:5.1} s  {rate:.0} operations/s, {} done, {} rejected, {} unknown; active faults: {active_faults}",
+        "{:5.1} s  {rate:.0} operations/s, {} done, {} rejected, {} unknown; active faults: \
+         {active_faults}",
         now.as_secs_f64(),
         progress.done,
         progress.rejected,
@@ -46,11 +53,13 @@ mod tests {
 
     #[test]
     fn a_line_shows_the_current_rate() {
-        let at =
-            |seconds, done| (Duration::from_secs(seconds), RunProgress { done, ..RunProgress::default() });
+        let at = |seconds, done| {
+            (Duration::from_secs(seconds), RunProgress { done, ..RunProgress::default() })
+        };
         let text = line(&at(5, 100), &at(10, 600));
         assert!(
-            text.contains("10.0 s  100 operations/s, 600 done") && text.ends_with("active faults: none"),
+            text.contains("10.0 s  100 operations/s, 600 done")
+                && text.ends_with("active faults: none"),
             "{text}"
         );
         let mut now = at(10, 600);

@@ -31,14 +31,19 @@ pub struct ReportTitle {
 
 /// Renders the report.
 pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> String {
-    let red = title.failed.is_some() || verdicts.iter().any(|verdict| !verdict.violations.is_empty());
+    let red =
+        title.failed.is_some() || verdicts.iter().any(|verdict| !verdict.violations.is_empty());
     let (class, heading) = if red {
         ("bad", "A check failed, or the run was not completed")
     } else {
         ("good", "All checks passed")
     };
     let mut out = begin("jepsen");
-    let _ = write!(out, "<h1 class=\"{class}\">{heading}</h1><p><code>{}</code></p>", escape(&title.command));
+    let _ = write!(
+        out,
+        "<h1 class=\"{class}\">{heading}</h1><p><code>{}</code></p>",
+        escape(&title.command)
+    );
     if let Some(why) = &title.failed {
         let _ = write!(out, "<pre class=\"bad\">{}</pre>", escape(why));
     }
@@ -49,8 +54,10 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
         let (class, result) =
             if verdict.violations.is_empty() { ("good", "passed") } else { ("bad", "failed") };
         let (property, checked) = (escape(verdict.property), escape(&verdict.checked));
-        let _ =
-            write!(out, "<tr><td class=\"{class}\">{result}</td><td>{property}</td><td>{checked}</td></tr>");
+        let _ = write!(
+            out,
+            "<tr><td class=\"{class}\">{result}</td><td>{property}</td><td>{checked}</td></tr>"
+        );
     }
     out += "</table>";
     out += &kinds(&operations);
@@ -71,14 +78,18 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
 /// The index of the event that a violation refers to, by its number (`event N`) or by a key.
 fn referenced_event(history: &[Event], violation: &str) -> Option<usize> {
     let words: Vec<&str> = violation.split_whitespace().collect();
-    let number =
-        |word: &str| word.trim_matches(|symbol: char| !symbol.is_ascii_digit()).parse::<usize>().ok();
-    let numbers = words.windows(2).filter(|pair| pair[0].ends_with("event") || pair[0].ends_with("events"));
+    let number = |word: &str| {
+        word.trim_matches(|symbol: char| !symbol.is_ascii_digit()).parse::<usize>().ok()
+    };
+    let numbers =
+        words.windows(2).filter(|pair| pair[0].ends_with("event") || pair[0].ends_with("events"));
     let at = numbers.filter_map(|pair| number(pair[1])).find(|at| *at < history.len());
     at.or_else(|| {
         let plain = |word: &&str| word.trim_matches([',', ':', ';', '"']).to_owned();
         let words: BTreeSet<String> = words.iter().map(plain).collect();
-        history.iter().rposition(|event| event.key.as_ref().is_some_and(|key| words.contains(key.as_str())))
+        history
+            .iter()
+            .rposition(|event| event.key.as_ref().is_some_and(|key| words.contains(key.as_str())))
     })
 }
 
@@ -194,11 +205,16 @@ fn plots(history: &[Event], operations: &[Operation]) -> String {
     for times in &mut times {
         times.sort_by(f64::total_cmp);
     }
-    let counted = |place: usize| -> Vec<f64> { rates.iter().map(|all| all[place] as f64).collect() };
-    let at = |part: f64| -> Vec<f64> { times.iter().map(|times| percentile(times, part)).collect() };
+    let counted =
+        |place: usize| -> Vec<f64> { rates.iter().map(|all| all[place] as f64).collect() };
+    let at =
+        |part: f64| -> Vec<f64> { times.iter().map(|times| percentile(times, part)).collect() };
     let bands = bands(history);
-    let rate =
-        [("done", "#2a7", counted(0)), ("rejected", "#c90", counted(1)), ("unknown", "#c33", counted(2))];
+    let rate = [
+        ("done", "#2a7", counted(0)),
+        ("rejected", "#c90", counted(1)),
+        ("unknown", "#c33", counted(2)),
+    ];
     let time = [("median", "#27a", at(0.5)), ("maximum", "#a5c", at(1.0))];
     plot("operations per second", length, &bands, &rate)
         + &plot("latency in milliseconds", length, &bands, &time)
@@ -211,21 +227,24 @@ fn plot(title: &str, length: f64, bands: &[(String, f64, f64)], lines: &[PlotLin
     let x = |at: f64| at / length * WIDTH;
     let y = |value: f64| HEIGHT - value / most * HEIGHT;
     let mut out = format!(
-        "<h2>{title}</h2><svg viewBox=\"0 -12 {WIDTH} {}\" width=\"100%\"><text x=\"0\" y=\"-2\">{most:.0}</text>",
+        "<h2>{title}</h2><svg viewBox=\"0 -12 {WIDTH} {}\" width=\"100%\"><text x=\"0\" \
+         y=\"-2\">{most:.0}</text>",
         HEIGHT + 26.0
     );
     for (name, from, to) in bands {
         let _ = write!(
             out,
-            "<rect x=\"{:.1}\" y=\"0\" width=\"{:.1}\" height=\"{HEIGHT}\" fill=\"#eca\" opacity=\"0.5\"><title>{}</title></rect>",
+            "<rect x=\"{:.1}\" y=\"0\" width=\"{:.1}\" height=\"{HEIGHT}\" fill=\"#eca\" \
+             opacity=\"0.5\"><title>{}</title></rect>",
             x(*from),
             (x(*to) - x(*from)).max(1.0),
             escape(name)
         );
     }
     for (number, (name, color, values)) in lines.iter().enumerate() {
-        let point =
-            |(second, value): (usize, &f64)| format!("{:.1},{:.1}", x(second as f64 + 0.5), y(*value));
+        let point = |(second, value): (usize, &f64)| {
+            format!("{:.1},{:.1}", x(second as f64 + 0.5), y(*value))
+        };
         let points: Vec<String> = values.iter().enumerate().map(point).collect();
         let _ = write!(
             out,
@@ -265,9 +284,14 @@ mod tests {
     fn a_page_shows_faults_rates_and_violations() {
         let title = ReportTitle { command: "jepsen --seed 1".into(), failed: None };
         let page = page(&title, &some(), &[verdict(&["event 2: it read <b>"])]);
-        for part in
-            ["A check failed", "kill n1", "polyline", "event 2: it read &lt;b&gt;", "&gt; {", "--seed 1"]
-        {
+        for part in [
+            "A check failed",
+            "kill n1",
+            "polyline",
+            "event 2: it read &lt;b&gt;",
+            "&gt; {",
+            "--seed 1",
+        ] {
             assert!(page.contains(part), "{part}: {page}");
         }
         assert!(!page.contains("<b>"), "text is always escaped");
@@ -285,7 +309,8 @@ mod tests {
             .collect();
         let history = events_of(&lines);
         let shown = surrounding_events(&history, "event 20: outdated");
-        let concerns = |line: &&str| line.contains("\"process\":2") || line.contains("\"key\":\"y\"");
+        let concerns =
+            |line: &&str| line.contains("\"process\":2") || line.contains("\"key\":\"y\"");
         assert!(
             shown.lines().count() == 2 * CONTEXT_EVENTS + 1
                 && shown.lines().all(|line| concerns(&line.replace("&quot;", "\"").as_str())),
@@ -298,7 +323,10 @@ mod tests {
     #[test]
     fn each_kind_of_operation_has_a_line() {
         let page = kinds(&History::of(&some()).operations);
-        assert!(page.contains("<td>read</td><td>1</td><td>0</td><td>0</td><td>1200.0 ms</td>"), "{page}");
+        assert!(
+            page.contains("<td>read</td><td>1</td><td>0</td><td>0</td><td>1200.0 ms</td>"),
+            "{page}"
+        );
     }
 
     #[test]
@@ -306,7 +334,8 @@ mod tests {
         let title = ReportTitle { command: "jepsen".into(), failed: None };
         assert!(page(&title, &some(), &[verdict(&[])]).contains("All checks passed"));
         assert!(
-            page(&ReportTitle { failed: Some("n1 exited".into()), ..title }, &[], &[]).contains("n1 exited")
+            page(&ReportTitle { failed: Some("n1 exited".into()), ..title }, &[], &[])
+                .contains("n1 exited")
         );
     }
 

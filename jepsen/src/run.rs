@@ -72,9 +72,13 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
         other_build: options.other_binary.is_some(),
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
     };
-    let manager =
-        options.has_fleet().then(std::env::current_exe).transpose().map_err(|error| error.to_string())?;
-    let mut cluster = Cluster::start_in(&options.binary, &nodes, options.nodes, resources, manager)?;
+    let manager = options
+        .has_fleet()
+        .then(std::env::current_exe)
+        .transpose()
+        .map_err(|error| error.to_string())?;
+    let mut cluster =
+        Cluster::start_in(&options.binary, &nodes, options.nodes, resources, manager)?;
     if options.witness {
         cluster.join_with(&["--witness"])?;
         cluster.await_voters()?;
@@ -116,7 +120,11 @@ pub async fn until_signal<T>(run: impl Future<Output = Result<T, String>>) -> Re
     }
 }
 
-async fn inject_faults(options: &Options, cluster: &mut Cluster, state: &RunState) -> Result<(), String> {
+async fn inject_faults(
+    options: &Options,
+    cluster: &mut Cluster,
+    state: &RunState,
+) -> Result<(), String> {
     let began = Instant::now();
     sleep(PAUSE_BETWEEN_FAULTS).await;
     if options.faults.is_empty() {
@@ -158,12 +166,18 @@ impl FaultInjector<'_> {
     /// served during it.
     async fn begin(&mut self, fault: &Fault) -> Result<Vec<usize>, String> {
         let leader = leader(self.cluster, &self.state.directory).await;
-        let mut context = FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
+        let mut context =
+            FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
         let victims = tokio::task::block_in_place(|| fault.begin(&mut context, leader))?;
         let members = self.cluster.members();
         let names: Vec<&str> =
             victims.iter().filter_map(|&at| Some(members.get(at)?.name.as_str())).collect();
-        eprintln!("jepsen: {:5.1} s  {} {}", self.began.elapsed().as_secs_f64(), fault.name, names.join(" "));
+        eprintln!(
+            "jepsen: {:5.1} s  {} {}",
+            self.began.elapsed().as_secs_f64(),
+            fault.name,
+            names.join(" ")
+        );
         if fault.leaves_quorum() {
             // The remaining quorum may have to elect a leader first, which takes long on a busy
             // machine.
@@ -174,7 +188,8 @@ impl FaultInjector<'_> {
 
     /// Ends a fault and returns once the cluster serves normally again.
     async fn end(&mut self, fault: &Fault, victims: &[usize]) -> Result<(), String> {
-        let mut context = FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
+        let mut context =
+            FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
         tokio::task::block_in_place(|| {
             fault.end(&mut context, victims)?;
             // Until this member votes again, no other may lose its identity.

@@ -1,6 +1,6 @@
 //! Named test suites: combinations of faults and workloads with a duration.
-//! `cargo xtask test --all` runs every suite once; `cargo xtask soak` repeats them with new seeds. To
-//! add a fault or workload to both, add its name here.
+//! `cargo xtask test --all` runs every suite once; `cargo xtask soak` repeats them with new seeds.
+//! To add a fault or workload to both, add its name here.
 
 /// A named test suite. Its fields are values of command line options.
 #[derive(Clone, Copy, Debug)]
@@ -76,7 +76,8 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "features",
-        about: "locks, tasks, workers, fences and an archive meet rollbacks of all keys, and restores",
+        about: "locks, tasks, workers, fences and an archive meet rollbacks of all keys, and \
+                restores",
         nodes: "3",
         witness: false,
         nemesis: "kill,kill-leader,kill-all,pause-leader,isolate-leader,rotate-ca,rotate-tokens,evict,compact",
@@ -103,7 +104,11 @@ pub const SUITES: &[Suite] = &[
 impl std::fmt::Display for Suite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { name, about, nodes, nemesis, workload, .. } = self;
-        write!(f, "{name:12} {about}: {nodes} members, {SECONDS} s; faults {nemesis}; workloads {workload}")
+        write!(
+            f,
+            "{name:12} {about}: {nodes} members, {SECONDS} s; faults {nemesis}; workloads \
+             {workload}"
+        )
     }
 }
 
@@ -124,7 +129,8 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
         return Err(format!("unknown suite {name:?}; available: {}", known.join(", ")));
     };
     let seconds = given("--seconds").is_none().then_some(["--seconds", SECONDS]);
-    let rest = [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
+    let rest =
+        [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
     words.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
     words.extend(suite.witness.then(|| "--witness".to_owned()));
     Ok(words)
@@ -141,8 +147,9 @@ mod tests {
     fn every_fault_is_in_a_suite() {
         let names: BTreeSet<&str> = SUITES.iter().map(|suite| suite.name).collect();
         assert_eq!(names.len(), SUITES.len());
-        let nodes =
-            |suite: &Suite| suite.nodes.parse::<usize>().expect("a number") + usize::from(suite.witness);
+        let nodes = |suite: &Suite| {
+            suite.nodes.parse::<usize>().expect("a number") + usize::from(suite.witness)
+        };
         let faults = |suite: &Suite| {
             nemesis::named(suite.nemesis, nodes(suite), false).expect("the faults of a suite exist")
         };

@@ -51,7 +51,9 @@ fn a_cut_direction_is_silent_and_no_other() {
         .unwrap();
     check(&network, 0, 1, true);
     check(&network, 1, 0, true);
-    network.set_conditions(&[(0, 1)], LinkConditions { lost: 1.0, ..LinkConditions::default() }, 1).unwrap();
+    network
+        .set_conditions(&[(0, 1)], LinkConditions { lost: 1.0, ..LinkConditions::default() }, 1)
+        .unwrap();
     check(&network, 0, 1, false);
     check(&network, 1, 2, true);
     // A cut and conditions on the same link end independently.

@@ -25,20 +25,20 @@
 //! * [`Error`] says whether a request was rejected, certainly not done, or has an unknown outcome.
 //! * [`orchestration`]: objects, tasks and controllers of an orchestrator, on top of the store.
 //! * [`locks`]: sessions, locks and elections. [`testing`]: a cluster in one line.
-//! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`], [`history`] and
-//!   [`repair`] protect the data.
+//! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`],
+//!   [`history`] and [`repair`] protect the data.
 //! * [`logging`]: a log that can't stop the member.
 //! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
 //!
-//! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`. The crate
-//! `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and wrong clocks become unit
-//! tests.
+//! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`.
+//! The crate `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and
+//! wrong clocks become unit tests.
 //!
-//! Building it needs a C++ compiler and libclang, for RocksDB. A panic in one of the member's own threads aborts the
-//! process.
+//! Building it needs a C++ compiler and libclang, for RocksDB. A panic in one of the member's own
+//! threads aborts the process.
 
-// This crate connects the inner crates in `crates/` to threads, disk and network. Each module imports
-// only from those below it:
+// This crate connects the inner crates in `crates/` to threads, disk and network. Each module
+// imports only from those below it:
 //
 //   tests          several members in one process
 //   testing        a cluster for the tests of users
@@ -85,9 +85,9 @@ pub use raft_kv_net::pki::Credentials;
 pub use raft_kv_remote::enroll::enroll;
 pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 pub use raft_kv_types::{
-    ClusterId, Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue,
-    Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Role, Term,
-    Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
+    ClusterId, Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange,
+    KeyValue, Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    Revision, Role, Term, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
 pub use service::node::Node;
 
@@ -141,16 +141,18 @@ pub mod certificates {
     pub use raft_kv_remote::renewal::renew_once;
     pub use raft_kv_remote::renewal_status::RenewalStatus;
     pub use raft_kv_types::{
-        AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode, CustomRoot, DataKeyId,
-        IssuedFor, KeyDigest, Purge, PurgeReport, Replacement, ReportedNode, RootDigest, RotationPhase,
-        Secret, SecretString, TokenRecord,
+        AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode, CustomRoot,
+        DataKeyId, IssuedFor, KeyDigest, Purge, PurgeReport, Replacement, ReportedNode, RootDigest,
+        RotationPhase, Secret, SecretString, TokenRecord,
     };
 }
 
 /// The members of a cluster and their roles.
 pub mod cluster {
     pub use raft_kv_types::error::MemberField;
-    pub use raft_kv_types::{ClusterVersion, Index, Member, MemberKind, MemberRecord, MemberRole, RaftRole};
+    pub use raft_kv_types::{
+        ClusterVersion, Index, Member, MemberKind, MemberRecord, MemberRole, RaftRole,
+    };
 }
 
 /// The less common settings of a member, and checks that a program can make before it starts one.
@@ -170,9 +172,10 @@ pub mod config {
 pub mod history {
     pub use crate::client::NewPoint;
     pub use raft_kv_types::{
-        Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes, HistoryPage,
-        HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin, PointSchedule, Retention,
-        RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback, StateClass, UndoPreview, UndoRequest,
+        Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes,
+        HistoryPage, HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin,
+        PointSchedule, Retention, RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
+        StateClass, UndoPreview, UndoRequest,
     };
 }
 
@@ -183,8 +186,8 @@ pub mod kv {
     pub use crate::service::handlers::watch_set::{RevisionPart, WatchSet};
     pub use raft_kv_store::read::RangeMeasure;
     pub use raft_kv_types::{
-        CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef, LeaseStatus,
-        RevisionEvents, SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
+        CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef,
+        LeaseStatus, RevisionEvents, SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
     };
 }
 

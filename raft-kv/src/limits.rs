@@ -1,6 +1,6 @@
-//! All limits of the product. A request that exceeds a limit gets a typed error or must wait; it never
-//! causes a crash. Each inner crate defines those that it enforces, and checks them against each other
-//! at compile time.
+//! All limits of the product. A request that exceeds a limit gets a typed error or must wait; it
+//! never causes a crash. Each inner crate defines those that it enforces, and checks them against
+//! each other at compile time.
 //!
 //! The manual's page *Limits* is generated from these files: a `//` line is a heading there.
 
@@ -25,16 +25,16 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
-/// Watches and other streams leave a member that may be further behind the cluster than this and than three
-/// election timeouts, unless it has a `max-lag` of its own.
+/// Watches and other streams leave a member that may be further behind the cluster than this and
+/// than three election timeouts, unless it has a `max-lag` of its own.
 pub const MAX_STREAM_LAG: Duration = Duration::from_secs(5);
 /// A member that lags still serves a new stream for this long.
 pub const MIN_STREAM_DURATION: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent reads of history for watchers on one node. Each holds about
 /// [`WATCH_BATCH_BYTES`].
 pub const MAX_WATCH_READS: usize = 8;
-/// A search of the history notes at most this many revisions for a watcher, divided by the number of the node's
-/// watchers. It continues when they are delivered.
+/// A search of the history notes at most this many revisions for a watcher, divided by the number
+/// of the node's watchers. It continues when they are delivered.
 pub const MAX_WATCH_MATCHES: usize = 4 * 1024 * 1024;
 /// Maximum number of concurrent range reads and read-only transactions in one process; further ones
 /// wait.
@@ -58,7 +58,8 @@ pub const MAX_RANGE_CHUNK_KEYS: usize = 10_240;
 
 // Members, nodes and certificates
 
-/// How long a member with a cluster token listens for members of an existing cluster before it helps to create one.
+/// How long a member with a cluster token listens for members of an existing cluster before it
+/// helps to create one.
 pub const LISTEN_BEFORE_CREATE: Duration = Duration::from_secs(5);
 /// How long a join token is valid if no other time was requested.
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(24 * 3600);
@@ -90,8 +91,8 @@ pub const MAX_TOKEN_BYTES: usize = 1024;
 pub const AUTH_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
 /// The shortest such time that can be set.
 pub const MIN_AUTH_TOKEN_TTL: Duration = Duration::from_secs(1);
-/// Maximum number of tokens of one user whose last use a member remembers, besides those of open streams. The
-/// time of the others counts from their login.
+/// Maximum number of tokens of one user whose last use a member remembers, besides those of open
+/// streams. The time of the others counts from their login.
 pub const MAX_TOKENS_PER_USER: usize = 10_000;
 /// Maximum number of concurrent password checks; further ones wait. However many logins one caller
 /// sends, those of another one wait for a single check.
@@ -114,7 +115,8 @@ pub const WRONG_PASSWORD_DECAY: Duration = Duration::from_millis(100);
 /// Free space that a member reserves on its disk, in bytes. The log, the part of the state that is
 /// still in memory, and deletions need it while disk space is low.
 pub const DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
-/// The Raft log may take one of this many parts of the disk. So may the history, unless its size is chosen.
+/// The Raft log may take one of this many parts of the disk. So may the history, unless its size is
+/// chosen.
 pub const DISK_SHARES: u64 = 8;
 
 // Tasks and state
@@ -162,7 +164,8 @@ pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub const MAX_WORKER_REQUEST_BYTES: usize = 128 * 1024 * 1024;
 /// Requests up to this size pass larger ones that wait for their turn, in bytes.
 pub const SMALL_REQUEST_BYTES: usize = 16 * 1024;
-/// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can use half of it.
+/// Maximum size of the larger writes that one node replicates at a time, in bytes. One caller can
+/// use half of it.
 pub const MAX_LARGE_WRITE_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of copies of the whole state, for backups and snapshots, that one node sends to
 /// clients at the same time. One caller can have half of them.
@@ -182,11 +185,11 @@ pub const MAX_UNACCEPTED_CLIENTS: i32 = 4096;
 /// disconnected.
 pub const UNUSED_CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of TLS handshakes of the etcd API that are served at the same time; further ones
-/// wait for their turn. One address can use half of them. As many again are served for this machine,
-/// and for addresses where a valid certificate was used.
+/// wait for their turn. One address can use half of them. As many again are served for this
+/// machine, and for addresses where a valid certificate was used.
 pub const MAX_CLIENT_HANDSHAKES: usize = 256;
-/// A TLS handshake of the etcd API that takes longer than this can continue, but no longer counts as
-/// being served.
+/// A TLS handshake of the etcd API that takes longer than this can continue, but no longer counts
+/// as being served.
 pub const CLIENT_HANDSHAKE_TURN: Duration = Duration::from_millis(100);
 /// Timeout of a TLS handshake of the etcd API, without the time that it waits for its turn.
 pub const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -194,10 +197,11 @@ pub const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_CLIENT_STREAMS: u32 = 16 * 1024;
 /// Maximum size of a request's headers, in bytes.
 pub const MAX_CLIENT_HEADER_BYTES: u32 = 64 * 1024;
-/// Timeout for receiving the headers of an HTTP/1.1 request, from their first byte. Idle connections stay open.
+/// Timeout for receiving the headers of an HTTP/1.1 request, from their first byte. Idle
+/// connections stay open.
 pub const CLIENT_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of connections for probes and metrics without a certificate. If there are more, the
-/// oldest is closed.
+/// Maximum number of connections for probes and metrics without a certificate. If there are more,
+/// the oldest is closed.
 pub const MAX_PROBE_CONNECTIONS: usize = 128;
 /// Timeout of a connection for probes and metrics, which serves a single request.
 pub const PROBE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -212,10 +216,11 @@ pub const MAX_JSON_VALUES: usize = 64 * 1024;
 /// Maximum size of the large responses and watch events that are being sent by one node's etcd API,
 /// in bytes. One caller can use half of it, and one connection a quarter.
 pub const MAX_PENDING_RESPONSE_BYTES: usize = 512 * 1024 * 1024;
-/// Responses up to this size never wait for larger ones, in bytes. They have a budget of their own, a quarter
-/// as large.
+/// Responses up to this size never wait for larger ones, in bytes. They have a budget of their own,
+/// a quarter as large.
 pub const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
-/// Responses up to this size never wait, in bytes. The maximum number of streams limits their total.
+/// Responses up to this size never wait, in bytes. The maximum number of streams limits their
+/// total.
 pub const UNCOUNTED_RESPONSE_BYTES: usize = 4 * 1024;
 /// How long a large response that cannot be requested again waits for capacity before it is
 /// dropped, if such responses already wait for a quarter of it.
@@ -226,11 +231,11 @@ pub const RESPONSE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shortest and longest interval of progress notifications to idle watches.
 pub const WATCH_PROGRESS_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3600));
-/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger one ends the watch as
-/// compacted.
+/// Maximum size of one revision for an etcd watch without fragments, in bytes. A larger one ends
+/// the watch as compacted.
 pub const MAX_WATCH_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
-/// The same for a watch through the JSON gateway, which holds a whole response in memory. It counts the size in
-/// protobuf, in bytes.
+/// The same for a watch through the JSON gateway, which holds a whole response in memory. It counts
+/// the size in protobuf, in bytes.
 pub const MAX_JSON_WATCH_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 /// A watch stream does not keep history in memory if its client has not read from it for this long.
 pub const WATCH_STALL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -264,8 +269,8 @@ pub const PARTIAL_SNAPSHOT_RETENTION: Duration = Duration::from_secs(600);
 
 /// How often the leader compares the keys of all members.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
-/// An archive or an incremental backup is written only while the clocks of its client and of a member differ by at
-/// most this much. A restore rejects backups that are further in the future.
+/// An archive or an incremental backup is written only while the clocks of its client and of a
+/// member differ by at most this much. A restore rejects backups that are further in the future.
 pub const MAX_BACKUP_CLOCK_SKEW: Duration = Duration::from_secs(10);
 /// Rate at which a member reads its disk to detect corrupted data, in bytes per second.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 2 * 1024 * 1024;
@@ -278,7 +283,8 @@ pub const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 pub const WAITING_REQUEST_BYTES: usize = 2 * 1024;
 /// Maximum size of received frames that wait for the Raft thread, in bytes.
 pub const MAX_INBOX_BYTES: usize = 32 * 1024 * 1024;
-/// Default memory of a member, in bytes. With less, the limits for requests and responses in progress shrink.
+/// Default memory of a member, in bytes. With less, the limits for requests and responses in
+/// progress shrink.
 pub const DEFAULT_MEMORY_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 /// Minimum memory of a member, in bytes.
 pub const MIN_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
@@ -297,7 +303,10 @@ const _: () = {
     assert!(MAX_CLIENT_MESSAGE_BYTES <= MAX_WORKER_REQUEST_BYTES / 8);
     assert!(2 * MAX_KEY_BYTES / WATCHER_KEY_BYTES < MAX_WATCHERS / 8);
     assert!(MAX_WAITING_REQUESTS * WAITING_REQUEST_BYTES <= MAX_WAITING_BYTES);
-    assert!(SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES && MAX_RANGE_BYTES < MAX_PENDING_RESPONSE_BYTES / 2);
+    assert!(
+        SMALL_RESPONSE_BYTES < WATCH_BATCH_BYTES
+            && MAX_RANGE_BYTES < MAX_PENDING_RESPONSE_BYTES / 2
+    );
     // A response that waits for those of stalled clients gets its turn in time.
     assert!(RESPONSE_STALL_TIMEOUT.as_millis() < DEFAULT_REQUEST_TIMEOUT.as_millis());
     // A received snapshot and the copy for a backup can be open besides the database in use.

@@ -5,10 +5,9 @@
 //! report their status. Each call is one transaction with one revision, so that an object changes
 //! together with its indexes or not at all. The state machine below knows nothing of these types.
 //!
-//! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are a
-//! [`Client`] and the system clock; in the simulator they are a simulated
-//! client and simulated time. The code must never read a clock, generate a random number or wait in
-//! any other way.
+//! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are
+//! a [`Client`] and the system clock; in the simulator they are a simulated client and simulated
+//! time. The code must never read a clock, generate a random number or wait in any other way.
 //!
 //! | to | use |
 //! |---|---|
@@ -74,18 +73,19 @@ use bytes::Bytes;
 pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
-    Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
-    ChangedItem, Clock, Controller, ControllerStatus, Fence, FollowTarget, Index, KeyValueStore, Kind,
-    Labels, LeaderContext, ListPage, Listing, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator,
-    Page, Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, Unreadable, WatchStream, Worker,
-    WorkerState, describe, is_index_key, run_while_leader, session,
+    Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream,
+    Changed, ChangedItem, Clock, Controller, ControllerStatus, Fence, FollowTarget, Index,
+    KeyValueStore, Kind, Labels, LeaderContext, ListPage, Listing, Next, Object, ObjectBy,
+    ObjectCounts, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus,
+    Transaction, Typed, Unreadable, WatchStream, Worker, WorkerState, describe, is_index_key,
+    run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
-    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, SecretBytes, Txn, TxnResponse, WatchBatch,
-    WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, SecretBytes, Txn, TxnResponse,
+    WatchBatch, WatchRequest,
 };
 pub use system_clock::SystemClock;
 
@@ -93,7 +93,8 @@ use crate::client::{Client, Watch};
 use crate::service::node::Node;
 use raft_kv_remote::outgoing::unexpected;
 
-/// What a [`Controller`] works with. It has all methods of an [`Orchestrator`], with fenced writes, and:
+/// What a [`Controller`] works with. It has all methods of an [`Orchestrator`], with fenced writes,
+/// and:
 ///
 /// - `state()`: the [`CachedState`] when the call began;
 /// - `placements()`: the least loaded worker for each new task;
@@ -112,20 +113,20 @@ use raft_kv_remote::outgoing::unexpected;
 /// }
 /// ```
 ///
-/// The state does not show the writes of this call; that of the next one does. Once another member has taken over,
-/// writes fail with [`Rejection::Fenced`]. The call can then be dropped at any `await`, so make changes that belong
-/// together in one [transaction](Orchestrator::transact).
+/// The state does not show the writes of this call; that of the next one does. Once another member
+/// has taken over, writes fail with [`Rejection::Fenced`]. The call can then be dropped at any
+/// `await`, so make changes that belong together in one [transaction](Orchestrator::transact).
 pub type Leader<S = Client, C = SystemClock> = raft_kv_orchestration::Leader<S, C>;
 
 impl Node {
-    /// The tasks and state in this member's cluster. Keep it and clone it: clones share what they need to repeat
-    /// a transaction.
+    /// The tasks and state in this member's cluster. Keep it and clone it: clones share what they
+    /// need to repeat a transaction.
     pub fn orchestrator(&self) -> Orchestrator<Client, SystemClock> {
         Orchestrator::new(self.client(), SystemClock)
     }
 
-    /// A controller that runs while this member leads. Use the same `name` on all members. Its failures become
-    /// alerts and metrics.
+    /// A controller that runs while this member leads. Use the same `name` on all members. Its
+    /// failures become alerts and metrics.
     pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
         let controller = Controller::new(name, self.orchestrator(), self.leadership());
         self.service().member.controllers.lock().push(Box::new(controller.observer()));
@@ -144,7 +145,11 @@ impl KeyValueStore for Client {
         Client::txn(self, request).await
     }
 
-    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    async fn txn_once(
+        &self,
+        key: IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
         Client::txn_once(self, key, request).await
     }
 
@@ -172,14 +177,20 @@ impl KeyValueStore for Client {
     }
 
     async fn seal_secret(&self, id: &str, plain: Bytes) -> Result<Bytes, Error> {
-        let (_, sealed) =
-            self.send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } }).await?;
+        let (_, sealed) = self
+            .send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } })
+            .await?;
         sealed.map(|sealed| sealed.bytes).map_err(|why| unexpected(&why))
     }
 
-    async fn open_secret(&self, id: &str, sealed: Bytes) -> Result<Result<Bytes, Unreadable>, Error> {
-        let (_, plain) =
-            self.send(call::OpenSecret { id: id.into(), sealed: SecretBytes { bytes: sealed } }).await?;
+    async fn open_secret(
+        &self,
+        id: &str,
+        sealed: Bytes,
+    ) -> Result<Result<Bytes, Unreadable>, Error> {
+        let (_, plain) = self
+            .send(call::OpenSecret { id: id.into(), sealed: SecretBytes { bytes: sealed } })
+            .await?;
         Ok(plain.map(|plain| plain.bytes))
     }
 }

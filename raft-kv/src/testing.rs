@@ -42,12 +42,14 @@ pub struct TestCluster {
     dir: TempDir,
 }
 
-/// Starts a cluster, and waits until all its members vote. Each has a free port for a `ClientListener`.
+/// Starts a cluster, and waits until all its members vote. Each has a free port for a
+/// `ClientListener`.
 ///
 /// # Errors
 /// What has kept a member from starting or voting for a minute.
 pub async fn cluster(members: usize) -> std::io::Result<TestCluster> {
-    let mut cluster = TestCluster { nodes: Vec::new(), addrs: Vec::new(), dir: tempfile::tempdir()? };
+    let mut cluster =
+        TestCluster { nodes: Vec::new(), addrs: Vec::new(), dir: tempfile::tempdir()? };
     for number in 0..members {
         let deadline = Instant::now() + TIMEOUT;
         // Another process can take the free port first.
@@ -89,12 +91,16 @@ impl TestCluster {
     /// If there is no leader for a minute.
     pub async fn leader(&self) -> usize {
         let deadline = Instant::now() + TIMEOUT;
-        let leads = |node: &Option<Node>| node.as_ref().is_some_and(|node| node.leadership().borrow().ready);
+        let leads = |node: &Option<Node>| {
+            node.as_ref().is_some_and(|node| node.leadership().borrow().ready)
+        };
         loop {
             if let Some(number) = self.nodes.iter().position(leads) {
                 return number;
             }
-            pause_before(deadline).await.expect("there is no leader; a majority of the members must run");
+            pause_before(deadline)
+                .await
+                .expect("there is no leader; a majority of the members must run");
         }
     }
 
@@ -139,7 +145,8 @@ impl TestCluster {
     }
 
     async fn voters(&self) -> usize {
-        let members = self.node(0).client().members().await.map(|(_, members)| members).unwrap_or_default();
+        let members =
+            self.node(0).client().members().await.map(|(_, members)| members).unwrap_or_default();
         members.iter().filter(|member| member.role == MemberRole::Voter).count()
     }
 }

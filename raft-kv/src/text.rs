@@ -12,6 +12,9 @@ mod tests {
 
     #[test]
     fn characters_are_not_split() {
-        assert_eq!([0, 1, 2, 3, 9].map(|max_bytes| shortened("aü", max_bytes)), ["", "a", "a", "aü", "aü"]);
+        assert_eq!(
+            [0, 1, 2, 3, 9].map(|max_bytes| shortened("aü", max_bytes)),
+            ["", "a", "a", "aü", "aü"]
+        );
     }
 }

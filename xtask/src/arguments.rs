@@ -24,7 +24,9 @@ impl Arguments {
                 parsed.flags.push(name.to_owned());
             } else if options.contains(&name) {
                 let value = inline.or_else(|| words.next().cloned());
-                let value = value.filter(|value| !value.is_empty()).ok_or(format!("{name} needs a value"))?;
+                let value = value
+                    .filter(|value| !value.is_empty())
+                    .ok_or(format!("{name} needs a value"))?;
                 if parsed.values.insert(name.to_owned(), value).is_some() {
                     return Err(format!("{name} is given more than once"));
                 }

@@ -52,8 +52,8 @@ pub struct TestBuild {
 impl TestBuild {
     /// Builds all tests, examples and programs of a tier.
     ///
-    /// Both builds write the file that the process tests start as `raft-kv`. Therefore call this again
-    /// after [`shipped`]; cargo then only restores the file.
+    /// Both builds write the file that the process tests start as `raft-kv`. Therefore call this
+    /// again after [`shipped`]; cargo then only restores the file.
     pub fn new(workspace: &Workspace, tier: Tier) -> Result<Self, String> {
         prepare(workspace, Optimize::Little)?;
         let mut command = cargo_test(workspace, tier);
@@ -80,7 +80,8 @@ impl TestBuild {
             }
         }
         let Some(path) = message["executable"].as_str() else { return };
-        let list = match (message["target"]["kind"][0].as_str(), message["profile"]["test"] == true) {
+        let list = match (message["target"]["kind"][0].as_str(), message["profile"]["test"] == true)
+        {
             (Some("bench"), _) | (Some("example"), false) => &mut self.examples,
             (_, true) => &mut self.tests,
             (_, false) => &mut self.programs,
@@ -90,10 +91,13 @@ impl TestBuild {
         list.push(Program { name: text(&message["target"]["name"]), path: path.into(), package });
     }
 
-    /// The path of a program. Cargo builds the programs of each package that has a directory `tests`.
+    /// The path of a program. Cargo builds the programs of each package that has a directory
+    /// `tests`.
     pub fn program(&self, name: &str) -> Result<&Path, String> {
         let found = self.programs.iter().find(|program| program.name == name);
-        found.map(|program| program.path.as_path()).ok_or(format!("cargo has not built the program {name}"))
+        found
+            .map(|program| program.path.as_path())
+            .ok_or(format!("cargo has not built the program {name}"))
     }
 }
 
@@ -113,8 +117,8 @@ fn unoptimized(workspace: &Workspace, subcommand: &str, integrations: Integratio
     command
 }
 
-/// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the compiler
-/// of the workspace's own crates, so that the lints need no build of their own.
+/// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the
+/// compiler of the workspace's own crates, so that the lints need no build of their own.
 pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
     let integrations = if tier == Tier::Test { Integrations::Without } else { Integrations::With };
     let mut command = unoptimized(workspace, "test", integrations);
@@ -124,8 +128,8 @@ pub fn cargo_test(workspace: &Workspace, tier: Tier) -> Command {
     command
 }
 
-/// Builds `raft-kv` and the example `orchestrator` without test hooks. Returns the path of `raft-kv`
-/// in a directory that contains both, and that the build with test hooks does not change.
+/// Builds `raft-kv` and the example `orchestrator` without test hooks. Returns the path of
+/// `raft-kv` in a directory that contains both, and that the build with test hooks does not change.
 pub fn shipped(workspace: &Workspace, integrations: Integrations) -> Result<PathBuf, String> {
     const PROGRAMS: [&str; 2] = ["raft-kv", "orchestrator"];
     prepare(workspace, Optimize::Little)?;
@@ -141,7 +145,10 @@ pub fn shipped(workspace: &Workspace, integrations: Integrations) -> Result<Path
         }
         fs::hard_link(workspace.target.join("debug").join(program), link)
     };
-    PROGRAMS.into_iter().try_for_each(link).map_err(|error| format!("{}: {error}", directory.display()))?;
+    PROGRAMS
+        .into_iter()
+        .try_for_each(link)
+        .map_err(|error| format!("{}: {error}", directory.display()))?;
     Ok(directory.join("raft-kv"))
 }
 
@@ -154,7 +161,10 @@ pub fn shipped_estimate(workspace: &Workspace) -> String {
     let crates = minutes(CRATES_CORE_MINUTES);
     if !workspace.rocksdb(Optimize::Little).exists() {
         let rocksdb = minutes(ROCKSDB_CORE_MINUTES);
-        format!("about {} minutes this first time, of which RocksDB takes {rocksdb}", rocksdb + crates)
+        format!(
+            "about {} minutes this first time, of which RocksDB takes {rocksdb}",
+            rocksdb + crates
+        )
     } else if !workspace.target.join("shipped").exists() {
         format!("about {crates} minutes this first time")
     } else {
@@ -178,18 +188,25 @@ pub fn of_newest_fixture(workspace: &Workspace) -> Result<PathBuf, String> {
     if !program.exists() {
         // With a target directory of its own: cargo would take its builds for newer ones.
         let root = directory.join("checkout");
-        let earlier = Workspace { target: root.join("target"), root, cache: workspace.cache.clone() };
+        let earlier =
+            Workspace { target: root.join("target"), root, cache: workspace.cache.clone() };
         files::create(&earlier.root)?;
-        git(&["archive", "--output", &earlier.root.join("sources.tar").to_string_lossy(), &commit])?;
+        git(&[
+            "archive",
+            "--output",
+            &earlier.root.join("sources.tar").to_string_lossy(),
+            &commit,
+        ])?;
         run(Command::new("tar").current_dir(&earlier.root).args(["-xf", "sources.tar"]))?;
-        fs::rename(shipped(&earlier, Integrations::Without)?, &program).map_err(files::at(&program))?;
+        fs::rename(shipped(&earlier, Integrations::Without)?, &program)
+            .map_err(files::at(&program))?;
         files::remove(&earlier.root)?;
     }
     Ok(program)
 }
 
-/// Whether a program contains the name of the variable that selects a crash point. One feature turns
-/// on crash points and mutations.
+/// Whether a program contains the name of the variable that selects a crash point. One feature
+/// turns on crash points and mutations.
 pub fn has_test_hooks(program: &Path) -> Result<bool, String> {
     let found = Command::new("grep").args(["-qaF", "RAFT_KV_CRASH_AT"]).arg(program).status();
     match found.map_err(|error| format!("grep: {error}"))?.code() {
@@ -258,16 +275,23 @@ mod tests {
     #[test]
     fn messages_of_cargo_are_sorted() {
         let mut built = TestBuild::default();
-        for (name, kind, test) in [("a", "lib", true), ("b", "example", false), ("c", "bin", false)] {
+        for (name, kind, test) in [("a", "lib", true), ("b", "example", false), ("c", "bin", false)]
+        {
             let message = json!({
                 "manifest_path": "p/Cargo.toml", "executable": name,
                 "target": { "name": name, "kind": [kind] }, "profile": { "test": test },
             });
             built.read(&message.to_string());
-            built.read(r#"{"message": {"level": "warning", "rendered": "unused"}, "executable": null}"#);
+            built.read(
+                r#"{"message": {"level": "warning", "rendered": "unused"}, "executable": null}"#,
+            );
         }
-        let program = |name: &str| Program { name: name.to_owned(), path: name.into(), package: "p".into() };
-        assert_eq!((&built.tests[..], &built.examples[..]), (&[program("a")][..], &[program("b")][..]));
+        let program =
+            |name: &str| Program { name: name.to_owned(), path: name.into(), package: "p".into() };
+        assert_eq!(
+            (&built.tests[..], &built.examples[..]),
+            (&[program("a")][..], &[program("b")][..])
+        );
         assert_eq!(built.program("c"), Ok(Path::new("c")));
         assert_eq!(built.warnings, ["unused"]);
     }

@@ -11,8 +11,11 @@ use crate::workspace::{Workspace, run_or};
 use crate::{check, files};
 
 /// Without the web server and the file watcher.
-const MDBOOK: Tool =
-    Tool { name: "mdbook", version: "0.5.4", options: &["--no-default-features", "--features", "search"] };
+const MDBOOK: Tool = Tool {
+    name: "mdbook",
+    version: "0.5.4",
+    options: &["--no-default-features", "--features", "search"],
+};
 
 /// A newer version of a crate can compile and still behave differently.
 const CLUSTER_TEST: &str = r#"#[tokio::test(flavor = "multi_thread")]
@@ -28,16 +31,21 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     MDBOOK.install(workspace)?;
     let site = workspace.target.join("book");
     let mut mdbook = MDBOOK.command(workspace);
-    run_or(mdbook.args(["build", "docs", "--dest-dir"]).arg(&site), "mdbook failed; its output is above")?;
+    run_or(
+        mdbook.args(["build", "docs", "--dest-dir"]).arg(&site),
+        "mdbook failed; its output is above",
+    )?;
     Ok(site.join("index.html"))
 }
 
-/// Writes the programs of the documentation into a project of its own, which gets the newest versions of
-/// all crates, as that of a reader would. Returns the command that builds them, and starts a cluster.
+/// Writes the programs of the documentation into a project of its own, which gets the newest
+/// versions of all crates, as that of a reader would. Returns the command that builds them, and
+/// starts a cluster.
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
-        let page = if page == "README" { "README.md".into() } else { format!("docs/src/{page}.md") };
+        let page =
+            if page == "README" { "README.md".into() } else { format!("docs/src/{page}.md") };
         let found = code_blocks(&read(&page)?)
             .into_iter()
             .find(|(info, code)| info.starts_with(language) && code.contains(part));
@@ -64,7 +72,10 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     write("src/tasks.rs", &block("orchestrate/tasks", "rust", "Orchestrator")?)?;
     write("src/worker.rs", &block("orchestrate/workers", "rust", "Agent")?)?;
     let scheduler = block("orchestrate/services", "rust", "controller")?;
-    write("src/lib.rs", &format!("pub mod listener;\npub mod tasks;\npub mod worker;\n\n{scheduler}"))?;
+    write(
+        "src/lib.rs",
+        &format!("pub mod listener;\npub mod tasks;\npub mod worker;\n\n{scheduler}"),
+    )?;
     write("tests/cluster.rs", CLUSTER_TEST)?;
     write("tests/simulation.rs", &block("orchestrate/testing", "rust", "Simulation")?)?;
     let mut command = workspace.cargo();
@@ -99,8 +110,12 @@ mod tests {
 
     #[test]
     fn code_blocks_have_a_language() {
-        let text = "a\n```rust,ignore\nfn a() {\n}\n```\n1. b\n\n   ```toml\n   [c]\n   ```\nd `e`\n";
+        let text =
+            "a\n```rust,ignore\nfn a() {\n}\n```\n1. b\n\n   ```toml\n   [c]\n   ```\nd `e`\n";
         let expect = [("rust,ignore", "fn a() {\n}\n"), ("toml", "[c]\n")];
-        assert_eq!(code_blocks(text), expect.map(|(info, code)| (info.to_owned(), code.to_owned())));
+        assert_eq!(
+            code_blocks(text),
+            expect.map(|(info, code)| (info.to_owned(), code.to_owned()))
+        );
     }
 }

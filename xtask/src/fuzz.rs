@@ -57,14 +57,20 @@ impl Run {
             None => "ok".to_owned(),
             Some(why) => format!("FAILED: {why}"),
         };
-        format!("{target:16} {executions:>10} executions, {coverage:>6} locations, {corpus:>5} inputs  {end}")
+        format!(
+            "{target:16} {executions:>10} executions, {coverage:>6} locations, {corpus:>5} inputs  \
+             {end}"
+        )
     }
 }
 
 /// Runs `cargo xtask fuzz`.
 pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments =
-        Arguments::parse(words, &["--list", "--keep"], &["--seconds", "--target", "--replay", "--jobs"])?;
+    let arguments = Arguments::parse(
+        words,
+        &["--list", "--keep"],
+        &["--seconds", "--target", "--replay", "--jobs"],
+    )?;
     let all = targets(&workspace.root)?;
     if arguments.flag("--list") {
         all.iter().for_each(|name| println!("{name}"));
@@ -76,7 +82,9 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     };
     let fuzzer = Fuzzer::build(workspace)?;
     if let Some(input) = arguments.value("--replay") {
-        let [target] = &chosen[..] else { return Err("--replay requires exactly one --target".to_owned()) };
+        let [target] = &chosen[..] else {
+            return Err("--replay requires exactly one --target".to_owned());
+        };
         return fuzzer.replay(target, Path::new(input));
     }
     if arguments.flag("--keep") {
@@ -106,10 +114,15 @@ pub fn cores() -> u64 {
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
     let folder = root.join("fuzz/corpus");
     let entries = fs::read_dir(&folder).map_err(files::at(&folder))?;
-    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".tar")?.to_owned());
+    let name =
+        |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".tar")?.to_owned());
     let mut names: Vec<String> = entries.flatten().filter_map(name).collect();
     names.sort();
-    if names.is_empty() { Err(format!("{} contains no targets", folder.display())) } else { Ok(names) }
+    if names.is_empty() {
+        Err(format!("{} contains no targets", folder.display()))
+    } else {
+        Ok(names)
+    }
 }
 
 fn choose(all: &[String], list: &str) -> Result<Vec<String>, String> {
@@ -137,7 +150,15 @@ impl Fuzzer {
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");
         let mut command = workspace.cargo();
         command.env("CARGO_TARGET_DIR", workspace.target.join("fuzz"));
-        command.args(["build", "-p", "raft-kv-fuzz", "--features", "libfuzzer-sys", "--bin", "fuzzer"]);
+        command.args([
+            "build",
+            "-p",
+            "raft-kv-fuzz",
+            "--features",
+            "libfuzzer-sys",
+            "--bin",
+            "fuzzer",
+        ]);
         command.args(["--profile", "fuzz", "--target", &host, "--config"]);
         command.arg(format!("target.'cfg(all())'.rustflags=[{flags}]"));
         run_or(&mut command, "building the fuzz targets failed; cargo's output is above")?;
@@ -153,7 +174,8 @@ impl Fuzzer {
         let waiting = Mutex::new(targets.iter());
         let next = || waiting.lock().ok()?.next();
         let run = |target: &String| {
-            let not_run = |why| Run { target: target.clone(), failure: Some(why), ..Run::default() };
+            let not_run =
+                |why| Run { target: target.clone(), failure: Some(why), ..Run::default() };
             self.run(target, seconds).unwrap_or_else(not_run)
         };
         let worker = || -> Vec<Run> {
@@ -161,7 +183,10 @@ impl Fuzzer {
         };
         let mut runs: Vec<Run> = thread::scope(|scope| {
             let workers: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
-            workers.into_iter().flat_map(|worker| worker.join().expect("a worker does not panic")).collect()
+            workers
+                .into_iter()
+                .flat_map(|worker| worker.join().expect("a worker does not panic"))
+                .collect()
         });
         runs.sort_by(|one, other| one.target.cmp(&other.target));
         runs
@@ -203,17 +228,21 @@ impl Fuzzer {
         command.arg(format!("-max_total_time={seconds}")).arg("-print_final_stats=1");
         command.arg(format!("-artifact_prefix={}/", failed.display()));
         command.arg(&corpus).stdin(Stdio::null()).stdout(Stdio::null());
-        let status = command.stderr(output).status().map_err(|error| format!("{target}: {error}"))?;
+        let status =
+            command.stderr(output).status().map_err(|error| format!("{target}: {error}"))?;
         let bytes = fs::read(&log).map_err(files::at(&log))?;
         let mut run = read_log(target, &String::from_utf8_lossy(&bytes));
         if !status.success() {
             let input = run.failure.take().map_or_else(
                 || format!("{status}"),
-                |input| format!("{input}; replay: cargo xtask fuzz --target {target} --replay {input}"),
+                |input| {
+                    format!("{input}; replay: cargo xtask fuzz --target {target} --replay {input}")
+                },
             );
             run.failure = Some(format!("{input}; its output is in {}", log.display()));
         } else if run.executions == 0 {
-            run.failure = Some(format!("no input was executed; its output is in {}", log.display()));
+            run.failure =
+                Some(format!("no input was executed; its output is in {}", log.display()));
         }
         Ok(run)
     }
@@ -227,7 +256,10 @@ impl Fuzzer {
     /// known inputs.
     fn keep(&self, target: &str) -> Result<(), String> {
         let (corpus, fresh) = (self.corpus(target)?, self.folder("kept", target)?);
-        run_or(self.command(target).arg("-merge=1").args([&fresh, &corpus]), "merging the inputs failed")?;
+        run_or(
+            self.command(target).arg("-merge=1").args([&fresh, &corpus]),
+            "merging the inputs failed",
+        )?;
         self.tar(
             &["-c", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner", "."],
             target,
@@ -270,7 +302,8 @@ mod tests {
                     #4096\tpulse  cov: 20 ft: 31 corp: 7/90b lim: 4 exec/s: 2048 rss: 41Mb\n\
                     #9000\tDONE   cov: 21 ft: 32 corp: 8/99b lim: 8 exec/s: 900 rss: 42Mb\n\
                     stat::number_of_executed_units: 9000\nstat::peak_rss_mb: 42\n";
-        let expect = Run { target: "t".into(), executions: 9000, coverage: 21, corpus: 8, failure: None };
+        let expect =
+            Run { target: "t".into(), executions: 9000, coverage: 21, corpus: 8, failure: None };
         assert_eq!(read_log("t", text), expect);
         assert!(expect.line().ends_with("ok"));
     }

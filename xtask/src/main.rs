@@ -145,7 +145,9 @@ fn run(words: Vec<String>) -> Result<(), String> {
         "setup" => {
             Arguments::parse(rest, &[], &[])?;
             progress::showing("building", || builds::prepare(&workspace, Optimize::Little))?;
-            eprintln!("RocksDB is ready. To let cargo use it in this shell: eval \"$(cargo xtask env)\"");
+            eprintln!(
+                "RocksDB is ready. To let cargo use it in this shell: eval \"$(cargo xtask env)\""
+            );
             Ok(())
         }
         "env" => {

@@ -42,8 +42,11 @@ pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, Strin
         let package = program.package.strip_prefix(&workspace.root).unwrap_or(&program.package);
         let mut command = workspace.program(&program.path);
         command.current_dir(&program.package).env("CARGO_MANIFEST_DIR", &program.package);
-        command.args(name.into_iter().flat_map(|name| ["--exact", name, "--include-ignored", "--nocapture"]));
-        let full = format!("{} {} {}", package.display(), program.name, name.unwrap_or("(example)"));
+        command.args(
+            name.into_iter().flat_map(|name| ["--exact", name, "--include-ignored", "--nocapture"]),
+        );
+        let full =
+            format!("{} {} {}", package.display(), program.name, name.unwrap_or("(example)"));
         // Without a cache, a test that needs etcd fails even on a machine that has Go.
         let cache = match needs_tools {
             true => workspace.cache.clone(),
@@ -56,11 +59,15 @@ pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, Strin
     let examples = build.examples.iter().filter(|example| !example.package.ends_with("fuzz"));
     let mut tests: Vec<Test> = examples.map(|example| test(example, None, false)).collect();
     for program in &build.tests {
-        let list = |which| run(workspace.program(&program.path).args(["--list", "--format", "terse", which]));
+        let list = |which| {
+            run(workspace.program(&program.path).args(["--list", "--format", "terse", which]))
+        };
         let ignored = list("--ignored")?;
         for line in list("--include-ignored")?.lines() {
             let needs_tools = ignored.lines().any(|other| other == line);
-            tests.extend(line.strip_suffix(": test").map(|name| test(program, Some(name), needs_tools)));
+            tests.extend(
+                line.strip_suffix(": test").map(|name| test(program, Some(name), needs_tools)),
+            );
         }
     }
     Ok(tests)
@@ -75,8 +82,9 @@ struct Ended {
     processor_time: Duration,
 }
 
-/// Runs the tests. Prints the output of those that fail, and the slowest ones. In `directory`, `test-times.json`
-/// has the times of each test in its last run, and `test-logs` the logs of those that have failed.
+/// Runs the tests. Prints the output of those that fail, and the slowest ones. In `directory`,
+/// `test-times.json` has the times of each test in its last run, and `test-logs` the logs of those
+/// that have failed.
 pub fn run_all(mut tests: Vec<Test>, directory: &Path) -> Result<TestSummary, String> {
     if tests.is_empty() {
         return Err("there is no such test".to_owned());
@@ -94,8 +102,11 @@ pub fn run_all(mut tests: Vec<Test>, directory: &Path) -> Result<TestSummary, St
     let next = || waiting.lock().ok()?.next();
     let worker = || {
         while let Some((number, test)) = next() {
-            let ended =
-                run_one(test, &logs.join(format!("{}-{}-{number}", now(), std::process::id())), TIMEOUT);
+            let ended = run_one(
+                test,
+                &logs.join(format!("{}-{}-{number}", now(), std::process::id())),
+                TIMEOUT,
+            );
             let mut results = results.lock().expect("no worker panics");
             results.push(ended);
             if results.len() % count.div_ceil(10) == 0 {
@@ -108,7 +119,10 @@ pub fn run_all(mut tests: Vec<Test>, directory: &Path) -> Result<TestSummary, St
     let mut results: Vec<Ended> =
         results.into_inner().expect("no worker panics").into_iter().collect::<Result<_, _>>()?;
     results.sort_by_key(|ended| Reverse(ended.took));
-    println!("the slowest tests, with their time and their CPU time; all are in {}:", times.display());
+    println!(
+        "the slowest tests, with their time and their CPU time; all are in {}:",
+        times.display()
+    );
     let mut total = TestSummary::default();
     for (rank, Ended { name, summary, took, processor_time }) in results.into_iter().enumerate() {
         if rank < SLOWEST || summary.passed == 0 {
@@ -140,7 +154,8 @@ fn slots() -> usize {
 fn state_of(child: u32) -> Result<(bool, Duration), String> {
     let stat = files::read(Path::new(&format!("/proc/{child}/stat")))?;
     // From the third field in `man proc_pid_stat`; the name before it can contain anything.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
+    let fields: Vec<&str> =
+        stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks: u32 = fields[11..15].iter().filter_map(|field| field.parse::<u32>().ok()).sum();
     let state = fields[0];
     let threads = fields[17];
@@ -157,7 +172,9 @@ fn run_one(mut test: Test, logs: &Path, timeout: Duration) -> Result<Ended, Stri
         if has_exited || began.elapsed() >= timeout {
             break used;
         }
-        thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(100)));
+        thread::sleep(
+            (began.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(100)),
+        );
     };
     let summary = verdict(&test, process).unwrap_or_else(|output| {
         println!("FAILED  {}\n{output}\nits logs are in {}\n", test.name, logs.display());
@@ -181,7 +198,9 @@ fn verdict(test: &Test, mut process: Process) -> Result<TestSummary, String> {
     let counted = stdout.lines().rev().find_map(TestSummary::parse);
     match (status, counted) {
         (Some(status), _) if status.success() && test.is_example => Ok(TestSummary::PASSED),
-        (Some(status), Some(counted)) if status.success() && counted.passed + counted.skipped == 1 => {
+        (Some(status), Some(counted))
+            if status.success() && counted.passed + counted.skipped == 1 =>
+        {
             Ok(counted)
         }
         (Some(status), _) => Err(format!("{stdout}{stderr}the test has not passed ({status})")),
@@ -209,7 +228,9 @@ mod tests {
         let tests = [PASSES, ignored, absent, "exit 0", &format!("{PASSES}; exit 1")].map(test);
         let total = run_all(tests.into(), times.path());
         assert_eq!(total, Ok(TestSummary { passed: 1, failed: 3, skipped: 1 }));
-        assert!(fs::read_to_string(times.path().join("test-times.json")).unwrap().contains("exit 0"));
+        assert!(
+            fs::read_to_string(times.path().join("test-times.json")).unwrap().contains("exit 0")
+        );
         assert_eq!(fs::read_dir(times.path().join("test-logs")).unwrap().count(), 3);
         assert!(run_all(vec![], times.path()).is_err());
     }

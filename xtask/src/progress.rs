@@ -1,4 +1,5 @@
-//! Shows that a long step is still running, also while the program that it waits for prints nothing.
+//! Shows that a long step is still running, also while the program that it waits for prints
+//! nothing.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;

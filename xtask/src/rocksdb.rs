@@ -1,6 +1,6 @@
 //! Builds RocksDB from the sources in the crate `librocksdb-sys`, which then links the library
-//! instead of compiling it. Compiling the source files in large groups takes a fraction of the time that
-//! the crate itself needs, because most of it goes into the headers that they share.
+//! instead of compiling it. Compiling the source files in large groups takes a fraction of the time
+//! that the crate itself needs, because most of it goes into the headers that they share.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +15,8 @@ use crate::workspace::{Optimize, Workspace, run};
 const GROUP_KIB: usize = 2 * 1024 * 1024;
 /// The least number of groups.
 const MIN_GROUPS: usize = 4;
-/// The number of groups with full optimization. It decides what is inlined, so it is the same on every machine.
+/// The number of groups with full optimization. It decides what is inlined, so it is the same on
+/// every machine.
 const MAX_GROUPS: usize = 25;
 
 /// The parts of RocksDB's directory `utilities` that a database refers to. The others, a fifth of
@@ -80,14 +81,14 @@ fn check_given(directory: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "ROCKSDB_LIB_DIR is {}, which has neither librocksdb.a nor librocksdb.so; correct it, or unset it to \
-         build RocksDB",
+        "ROCKSDB_LIB_DIR is {}, which has neither librocksdb.a nor librocksdb.so; correct it, or \
+         unset it to build RocksDB",
         directory.display()
     ))
 }
 
-/// Makes the linker find the static versions of the C++ library and of the unwinder before the shared
-/// ones, which may be older or missing on the machine that runs the program.
+/// Makes the linker find the static versions of the C++ library and of the unwinder before the
+/// shared ones, which may be older or missing on the machine that runs the program.
 fn link_runtime_statically(directory: &Path) -> Result<(), String> {
     let library = run(Command::new("g++").arg("-print-file-name=libstdc++.a"))?;
     if !Path::new(&library).is_absolute() {
@@ -96,15 +97,25 @@ fn link_runtime_statically(directory: &Path) -> Result<(), String> {
     }
     let source = include_str!("old_glibc.c");
     let archive = directory.join("libold_glibc.a");
-    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source) || !archive.exists()
+    if fs::read_to_string(directory.join("old_glibc.c")).ok().as_deref() != Some(source)
+        || !archive.exists()
     {
         // After an error of the compiler, the next run must not take the old one for the new one.
         if archive.exists() {
             fs::remove_file(&archive).map_err(files::at(&archive))?;
         }
         files::write(&directory.join("old_glibc.c"), source)?;
-        run(Command::new("gcc").current_dir(directory).args(["-O2", "-fPIC", "-c", "old_glibc.c"]))?;
-        run(Command::new("ar").current_dir(directory).args(["crs", "libold_glibc.a", "old_glibc.o"]))?;
+        run(Command::new("gcc").current_dir(directory).args([
+            "-O2",
+            "-fPIC",
+            "-c",
+            "old_glibc.c",
+        ]))?;
+        run(Command::new("ar").current_dir(directory).args([
+            "crs",
+            "libold_glibc.a",
+            "old_glibc.o",
+        ]))?;
     }
     // The linker follows these texts like a library.
     let texts = [
@@ -129,7 +140,11 @@ fn build(workspace: &Workspace, directory: &Path, optimize: Optimize) -> Result<
     let built = sources.compile(&scratch, optimize).and_then(|()| {
         // Another build may have been quicker; its library is as good.
         fs::rename(&scratch, directory).or_else(|error| {
-            if directory.exists() { Ok(()) } else { Err(format!("{}: {error}", directory.display())) }
+            if directory.exists() {
+                Ok(())
+            } else {
+                Err(format!("{}: {error}", directory.display()))
+            }
         })
     });
     files::remove(&scratch)?;
@@ -152,7 +167,9 @@ impl Sources {
             let package = packages.iter().find(|package| package["name"] == name);
             let manifest = package.and_then(|package| package["manifest_path"].as_str());
             let directory = manifest.and_then(|manifest| Path::new(manifest).parent());
-            directory.map(Path::to_owned).ok_or(format!("cargo metadata does not list the crate {name}"))
+            directory
+                .map(Path::to_owned)
+                .ok_or(format!("cargo metadata does not list the crate {name}"))
         };
         Ok(Self { rocksdb: source("librocksdb-sys")?, zstd: source("zstd-sys")? })
     }
@@ -176,17 +193,25 @@ impl Sources {
         let worker = || std::iter::from_fn(next).try_for_each(compile);
         thread::scope(|scope| {
             let workers: Vec<_> = (0..cores).map(|_| scope.spawn(worker)).collect();
-            workers.into_iter().try_for_each(|worker| worker.join().expect("a compile thread does not panic"))
+            workers
+                .into_iter()
+                .try_for_each(|worker| worker.join().expect("a compile thread does not panic"))
         })?;
         let objects = (0..groups.len()).map(|number| format!("{number}.o"));
         run(Command::new("ar").current_dir(scratch).args(["crs", "librocksdb.a"]).args(objects))?;
-        let built = (0..groups.len()).flat_map(|number| [format!("{number}.cc"), format!("{number}.o")]);
+        let built =
+            (0..groups.len()).flat_map(|number| [format!("{number}.cc"), format!("{number}.o")]);
         built
             .map(|name| scratch.join(name))
             .try_for_each(|path| fs::remove_file(&path).map_err(files::at(&path)))
     }
 
-    fn compile_group(&self, scratch: &Path, number: usize, optimize: Optimize) -> Result<(), String> {
+    fn compile_group(
+        &self,
+        scratch: &Path,
+        number: usize,
+        optimize: Optimize,
+    ) -> Result<(), String> {
         let mut compiler = Command::new("g++");
         compiler.current_dir(scratch).args(OPTIONS).arg(optimize.flag());
         // The instructions that .cargo/config.toml allows: RocksDB's checksums need them to be
@@ -198,7 +223,8 @@ impl Sources {
             compiler.arg("-I").arg(self.rocksdb.join(directory));
         }
         compiler.arg("-I").arg(self.zstd.join("zstd/lib"));
-        run(compiler.arg("-c").arg(format!("{number}.cc")).arg("-o").arg(format!("{number}.o"))).map(drop)
+        run(compiler.arg("-c").arg(format!("{number}.cc")).arg("-o").arg(format!("{number}.o")))
+            .map(drop)
     }
 }
 
@@ -207,10 +233,13 @@ fn usable_cores() -> usize {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let available = memory.split_whitespace().skip_while(|word| *word != "MemAvailable:").nth(1);
-    available.and_then(|kib| kib.parse::<usize>().ok()).map_or(cores, |kib| (kib / GROUP_KIB).clamp(1, cores))
+    available
+        .and_then(|kib| kib.parse::<usize>().ok())
+        .map_or(cores, |kib| (kib / GROUP_KIB).clamp(1, cores))
 }
 
-/// At most `count` source files that together include those in RocksDB's list, and one for its version.
+/// At most `count` source files that together include those in RocksDB's list, and one for its
+/// version.
 fn groups(list: &str, count: usize) -> Vec<String> {
     let needed = |file: &&str| match file.strip_prefix("utilities/") {
         Some(utility) => UTILITIES.iter().any(|part| utility.starts_with(part)),
@@ -235,7 +264,10 @@ mod tests {
         let list: String = (0..25).map(|number| format!("db/{number}.cc\n")).collect();
         let unused = "util/build_version.cc\nutilities/cassandra/format.cc\n";
         let groups = groups(&(list + unused), 3);
-        assert_eq!(groups.iter().map(|group| group.lines().count()).collect::<Vec<_>>(), [9, 9, 7, 1]);
+        assert_eq!(
+            groups.iter().map(|group| group.lines().count()).collect::<Vec<_>>(),
+            [9, 9, 7, 1]
+        );
         assert!(groups[3].contains("\"build_version.cc\""));
     }
 

@@ -55,8 +55,12 @@ pub const OPENSSL: Need = Need {
     found: || is_installed("openssl"),
     packages: &["openssl"],
 };
-const CURL: Need =
-    Need { what: "curl", why: "the guides use it", found: || is_installed("curl"), packages: &["curl"] };
+const CURL: Need = Need {
+    what: "curl",
+    why: "the guides use it",
+    found: || is_installed("curl"),
+    packages: &["curl"],
+};
 pub const DISK_TOOLS: Need = Need {
     what: "mkfs.ext4, mount and perl",
     why: "members are tested with power failures",
@@ -165,7 +169,8 @@ pub fn install(needs: &[&Need]) -> Result<(), String> {
     if !is_installed("apt-get") {
         let names = missing.iter().map(|need| need.what).collect::<Vec<_>>().join(", ");
         return Err(format!(
-            "apt-get is not available. Install these with your package manager and run the command again: {names}"
+            "apt-get is not available. Install these with your package manager and run the command \
+             again: {names}"
         ));
     }
     let Some(prefix) = privilege() else {
@@ -195,7 +200,11 @@ fn privilege() -> Option<Vec<&'static str>> {
     if is_root() {
         return Some(vec![]);
     }
-    let sudo = Command::new("sudo").args(["-n", "true"]).stdin(Stdio::null()).stderr(Stdio::null()).status();
+    let sudo = Command::new("sudo")
+        .args(["-n", "true"])
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
     sudo.is_ok_and(|status| status.success()).then(|| vec!["sudo", "-n"])
 }
 
@@ -210,8 +219,11 @@ fn effective_user(status: &str) -> Option<u32> {
 }
 
 fn apt(prefix: &[&str], arguments: &[&str]) -> Result<(), String> {
-    let line: Vec<&str> =
-        prefix.iter().copied().chain(["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"]).collect();
+    let line: Vec<&str> = prefix
+        .iter()
+        .copied()
+        .chain(["env", "DEBIAN_FRONTEND=noninteractive", "apt-get"])
+        .collect();
     let shown = format!("apt-get {}", arguments.join(" "));
     let started = Instant::now();
     eprintln!("setup: {shown}");
@@ -222,7 +234,11 @@ fn apt(prefix: &[&str], arguments: &[&str]) -> Result<(), String> {
         .output()
         .map_err(|error| format!("{shown}: {error}"))?;
     if !output.status.success() {
-        eprintln!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        eprintln!(
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        );
         return Err(format!("{shown} failed; its output is above"));
     }
     eprintln!("setup: done in {:.0} s", started.elapsed().as_secs_f64());
@@ -318,14 +334,17 @@ mod tests {
     fn the_manual_command_lists_every_package_once() {
         assert_eq!(
             by_hand(&packages(BUILD, 14)),
-            "sudo apt-get update && sudo apt-get install -y build-essential libclang1-14 libclang-common-14-dev"
+            "sudo apt-get update && sudo apt-get install -y build-essential libclang1-14 \
+             libclang-common-14-dev"
         );
     }
 
     #[test]
     fn patterns_name_directories() {
         let top = tempfile::tempdir().unwrap();
-        for dir in ["usr/lib/llvm-14/lib/clang/14.0.6/include", "usr/lib/llvm-19/lib", "usr/lib/other"] {
+        for dir in
+            ["usr/lib/llvm-14/lib/clang/14.0.6/include", "usr/lib/llvm-19/lib", "usr/lib/other"]
+        {
             fs::create_dir_all(top.path().join(dir)).unwrap();
         }
         assert_eq!(expand(top.path(), "/usr/lib/llvm-*/lib").len(), 2);

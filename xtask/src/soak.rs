@@ -50,10 +50,12 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         .value("--dir")
         .map_or_else(|| workspace.cache.join("soak").join(now().to_string()), PathBuf::from);
     files::create(&dir)?;
-    let suites = Suites::build(workspace, crate::tiers::Tier::Ci, crate::builds::release(workspace)?)?;
+    let suites =
+        Suites::build(workspace, crate::tiers::Tier::Ci, crate::builds::release(workspace)?)?;
     let targets = fuzz::targets(&workspace.root)?;
     let fuzzer = Fuzzer::build(workspace)?;
-    let mut soak = Soak { workspace, dir, began: Instant::now(), totals: BTreeMap::new(), round: 0 };
+    let mut soak =
+        Soak { workspace, dir, began: Instant::now(), totals: BTreeMap::new(), round: 0 };
     println!("soak: {:.2} h, results in {}", hours.as_secs_f64() / 3600.0, soak.dir.display());
     let is_over = |soak: &Soak| soak.began.elapsed() >= hours;
     while !is_over(&soak) {
@@ -67,7 +69,11 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         soak.round += 1;
         soak.save_summary()?;
     }
-    if soak.totals.values().all(|total| total.failed.is_empty()) { Ok(()) } else { Err(String::new()) }
+    if soak.totals.values().all(|total| total.failed.is_empty()) {
+        Ok(())
+    } else {
+        Err(String::new())
+    }
 }
 
 fn hours(given: Option<&str>) -> Result<Duration, String> {
@@ -78,7 +84,13 @@ fn hours(given: Option<&str>) -> Result<Duration, String> {
 }
 
 impl Soak<'_> {
-    fn add(&mut self, what: &'static str, began: Instant, counts: &[(&str, u64)], failed: Vec<String>) {
+    fn add(
+        &mut self,
+        what: &'static str,
+        began: Instant,
+        counts: &[(&str, u64)],
+        failed: Vec<String>,
+    ) {
         for line in &failed {
             println!("FAILED {what}: {line}");
         }
@@ -98,7 +110,14 @@ impl Soak<'_> {
         let log = self.dir.join(format!("sim-{start}.log"));
         let failed = |error: std::io::Error| format!("{}: {error}", log.display());
         let output = File::create(&log).map_err(failed)?;
-        let words = ["--keep-going", "--json", "--seeds", &SEEDS.to_string(), "--start", &start.to_string()];
+        let words = [
+            "--keep-going",
+            "--json",
+            "--seeds",
+            &SEEDS.to_string(),
+            "--start",
+            &start.to_string(),
+        ];
         let status = sim::command(self.workspace, &words)?.stdout(output).status();
         let status = status.map_err(|error| format!("cargo: {error}"))?;
         let text = fs::read_to_string(&log).map_err(failed)?;
@@ -108,7 +127,8 @@ impl Soak<'_> {
         } else if lines.is_empty() {
             lines.push(format!("{status}; its output is in {}", log.display()));
         }
-        let counts: Vec<(&str, u64)> = counts.iter().map(|(name, count)| (name.as_str(), *count)).collect();
+        let counts: Vec<(&str, u64)> =
+            counts.iter().map(|(name, count)| (name.as_str(), *count)).collect();
         self.add("simulator", began, &counts, lines);
         Ok(())
     }
@@ -138,7 +158,8 @@ impl Soak<'_> {
         let runs = fuzzer.run_all(&chosen, FUZZ_SECONDS, 2);
         let executions = runs.iter().map(|run| run.executions).sum();
         let failed = runs.iter().filter(|run| run.failure.is_some()).map(fuzz::Run::line).collect();
-        let counts = [("executions", executions), ("target seconds", FUZZ_SECONDS * runs.len() as u64)];
+        let counts =
+            [("executions", executions), ("target seconds", FUZZ_SECONDS * runs.len() as u64)];
         self.add("fuzzing", began, &counts, failed);
     }
 
@@ -146,7 +167,9 @@ impl Soak<'_> {
     fn save_summary(&self) -> Result<(), String> {
         let table = table(&self.totals, self.began.elapsed());
         println!("{table}");
-        for (name, text) in [("summary.txt", table), ("summary.json", as_json(&self.totals).to_string())] {
+        for (name, text) in
+            [("summary.txt", table), ("summary.json", as_json(&self.totals).to_string())]
+        {
             files::write(&self.dir.join(name), &text)?;
         }
         Ok(())
@@ -155,12 +178,16 @@ impl Soak<'_> {
 
 /// Reads the counters from the simulator's JSON, and the commands that replay failures.
 fn read_simulation(text: &str) -> (BTreeMap<String, u64>, Vec<String>) {
-    let found: Option<Value> =
-        text.lines().filter(|line| line.starts_with('{')).find_map(|line| serde_json::from_str(line).ok());
+    let found: Option<Value> = text
+        .lines()
+        .filter(|line| line.starts_with('{'))
+        .find_map(|line| serde_json::from_str(line).ok());
     let mut counts = BTreeMap::new();
     for name in ["seeds", "simulated_seconds", "ok"] {
         let count = found.as_ref().and_then(|found| found.get(name)?.as_u64());
-        counts.extend(count.map(|count| (name.replace('_', " ").replace("ok", "requests done"), count)));
+        counts.extend(
+            count.map(|count| (name.replace('_', " ").replace("ok", "requests done"), count)),
+        );
     }
     let replay = |line: &str| line.trim().strip_prefix("replay: ").map(str::to_owned);
     let vacuous = |line: &str| line.strip_prefix("FAILED: ").map(str::to_owned);
@@ -197,12 +224,20 @@ mod tests {
 
     #[test]
     fn simulator_output_is_parsed() {
-        let text = "{\"seeds\": 400, \"failed\": 1, \"simulated_seconds\": 9000, \"ok\": 77, \"counts\": {}}\n\
-                    FAILED seed 7: elections: two leaders\n  replay: cargo xtask sim --seed 7\n\
+        let text = "{\"seeds\": 400, \"failed\": 1, \"simulated_seconds\": 9000, \"ok\": 77, \
+                    \"counts\": {}}\n\
+                    FAILED seed 7: elections: two leaders\n  \
+                    replay: cargo xtask sim --seed 7\n\
                     FAILED: in 400 seeds too little happened: elections\n";
         let (counts, failed) = read_simulation(text);
-        assert_eq!((counts["seeds"], counts["simulated seconds"], counts["requests done"]), (400, 9000, 77));
-        assert_eq!(failed, ["cargo xtask sim --seed 7", "in 400 seeds too little happened: elections"]);
+        assert_eq!(
+            (counts["seeds"], counts["simulated seconds"], counts["requests done"]),
+            (400, 9000, 77)
+        );
+        assert_eq!(
+            failed,
+            ["cargo xtask sim --seed 7", "in 400 seeds too little happened: elections"]
+        );
         assert_eq!(read_simulation("error: it does not compile").1, Vec::<String>::new());
     }
 
@@ -210,9 +245,14 @@ mod tests {
     fn the_summary_lists_failures() {
         let failed = vec!["cargo xtask sim --seed 7".to_owned()];
         let counts = BTreeMap::from([("seeds".to_owned(), 400)]);
-        let totals = BTreeMap::from([("simulator", Total { rounds: 1, seconds: 2.0, counts, failed })]);
+        let totals =
+            BTreeMap::from([("simulator", Total { rounds: 1, seconds: 2.0, counts, failed })]);
         let text = table(&totals, Duration::from_secs(3600));
-        assert!(text.contains("1.00 h") && text.contains("400 seeds") && text.contains("FAILED cargo xtask"));
+        assert!(
+            text.contains("1.00 h")
+                && text.contains("400 seeds")
+                && text.contains("FAILED cargo xtask")
+        );
         assert_eq!(as_json(&totals)["simulator"]["counts"]["seeds"], 400);
     }
 

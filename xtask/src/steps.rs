@@ -9,8 +9,8 @@ use crate::arguments::Arguments;
 use crate::builds::{self, Integrations, TestBuild};
 use crate::fuzz::{self, Fuzzer};
 use crate::setup::{
-    self, BROWSER, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS, PROTOC,
-    PYTHON, ROOT, STRACE, VALGRIND,
+    self, BROWSER, DISK_TOOLS, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
+    PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
@@ -29,7 +29,8 @@ const BUILD: &str = "build";
 /// The name of the step that `--filter` selects.
 const TESTS: &str = "tests and examples of the workspace";
 /// The steps that `--bin` selects.
-const FOR_BINARY: &str = "has no hooks,the guide,responses of etcd,every jepsen suite,Porcupine,upgrade from";
+const FOR_BINARY: &str =
+    "has no hooks,the guide,responses of etcd,every jepsen suite,Porcupine,upgrade from";
 
 const TEST: &[Step] = &[
     Step("format", &[], |run| counted(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
@@ -46,14 +47,22 @@ const CI: &[Step] = &[
         counted(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The tests of the simulator have run the seeds below 12.
-    Step("simulator, 24 seeds", &[], |run| counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))),
+    Step("simulator, 24 seeds", &[], |run| {
+        counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))
+    }),
     Step("build as shipped", &[], |run| passed(run.shipped())),
     Step("the shipped program has no hooks", &[], |run| run.hooks()),
     Step("real processes that are killed and paused", &[], |run| {
-        run.against_shipped("jepsen", &["--seconds=10", "--nemesis=kill,pause,kill-leader,kill-all"])
+        run.against_shipped(
+            "jepsen",
+            &["--seconds=10", "--nemesis=kill,pause,kill-leader,kill-all"],
+        )
     }),
     Step("a fleet whose managers are killed and paused", &[], |run| {
-        run.against_shipped("jepsen", &["--workload=fleet", "--seconds=1", "--nemesis=pause,kill-all"])
+        run.against_shipped(
+            "jepsen",
+            &["--workload=fleet", "--seconds=1", "--nemesis=pause,kill-all"],
+        )
     }),
     Step(
         "tests that need tools or root",
@@ -64,10 +73,14 @@ const CI: &[Step] = &[
             run.pool(true)
         },
     ),
-    Step("real processes with partitions and power cuts", &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS], |run| {
-        let faults = "kill,pause,kill-leader,kill-all,power-cut,power-cut-all,isolate,isolate-leader,bridge";
-        run.against_shipped("jepsen", &["--seconds=18", "--nemesis", faults])
-    }),
+    Step(
+        "real processes with partitions and power cuts",
+        &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS],
+        |run| {
+            let faults = "kill,pause,kill-leader,kill-all,power-cut,power-cut-all,isolate,isolate-leader,bridge";
+            run.against_shipped("jepsen", &["--seconds=18", "--nemesis", faults])
+        },
+    ),
     Step("the guides for the first start and for backups", setup::GUIDES, |run| {
         run.guides(&["quickstart", "backup"])
     }),
@@ -94,13 +107,17 @@ const ALL: &[Step] = &[
         run.clients(&["--replica", "rust", "python", "node"])
     }),
     Step("Patroni's leader lock and failover", &[&PYTHON], |run| run.clients(&["patroni"])),
-    Step("Prometheus with the alerts and dashboards of raft-kv and etcd", &[&PYTHON, &JSONNET], |run| {
-        run.clients(&["prometheus"])
-    }),
+    Step(
+        "Prometheus with the alerts and dashboards of raft-kv and etcd",
+        &[&PYTHON, &JSONNET],
+        |run| run.clients(&["prometheus"]),
+    ),
     Step("the console in a browser", &[&PYTHON, &BROWSER], |run| run.clients(&["console"])),
     Step("backups in object storage", &[&PYTHON, &MINIO], |run| run.clients(&["object-storage"])),
     Step("tests for past bugs of etcd", &[&GO], |run| run.clients(&["bugs"])),
-    Step("etcd client for Go during a rollback and CA rotations", &[&GO], |run| run.clients(&["go"])),
+    Step("etcd client for Go during a rollback and CA rotations", &[&GO], |run| {
+        run.clients(&["go"])
+    }),
     Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
     Step("managers and workers in Python and Go", &[&PYTHON, &GO, &PROTOC], |run| {
         run.clients(&["python-managers", "go-managers"])
@@ -123,8 +140,8 @@ const ALL: &[Step] = &[
         let mut command = run.program("jepsen")?;
         command.arg("--bin").arg(run.shipped()?).args(["--workload=fleet", "--nemesis=pause"]);
         let output = command.env("RAFT_KV_MUTATION", stringify!(StayWithHungManager)).output();
-        let verdicts =
-            String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout).into_owned();
+        let verdicts = String::from_utf8_lossy(&output.map_err(|error| error.to_string())?.stdout)
+            .into_owned();
         if verdicts.contains("the healthy task") { Ok(TestSummary::PASSED) } else { Err(verdicts) }
     }),
     Step("upgrade from the commit of the newest fixture", &[], |run| {
@@ -140,13 +157,21 @@ const ALL: &[Step] = &[
     }),
     Step("documentation without warnings", &[], |run| {
         let mut command = run.workspace.cargo();
-        command.args(["doc", "--workspace", "--no-default-features", "--features=integrations", "--no-deps"]);
+        command.args([
+            "doc",
+            "--workspace",
+            "--no-default-features",
+            "--features=integrations",
+            "--no-deps",
+        ]);
         counted(command.env("RUSTDOCFLAGS", "-D warnings"))
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
     Step("simulator, 500 seeds", &[], |run| {
         // It has test hooks, but is optimized. If it read this variable, seeds would fail.
-        counted(sim::command(run.workspace, &["--seeds", "500"])?.env("RAFT_KV_MUTATION", "SkipFsync"))
+        counted(
+            sim::command(run.workspace, &["--seeds", "500"])?.env("RAFT_KV_MUTATION", "SkipFsync"),
+        )
     }),
     Step("simulator with all features together, 300 seeds", &[], |run| {
         counted(&mut sim::command(run.workspace, &["--seeds", "300", "--together"])?)
@@ -162,7 +187,9 @@ const ALL: &[Step] = &[
         let targets = fuzz::targets(&run.workspace.root)?;
         Ok(fuzz::report(&Fuzzer::build(run.workspace)?.run_all(&targets, 20, fuzz::cores())))
     }),
-    Step("licenses, bans, sources and advisories of dependencies", &[], |run| deny::check(run.workspace)),
+    Step("licenses, bans, sources and advisories of dependencies", &[], |run| {
+        deny::check(run.workspace)
+    }),
     Step("instruction counts of the hot paths", &[&VALGRIND], |run| {
         counted(&mut bench::command(run.workspace, &["counts"])?)
     }),
@@ -185,10 +212,13 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         .map(|path| std::fs::canonicalize(path).map_err(files::at(path.as_ref())))
         .transpose()?;
     let (tier, steps) = select(&arguments)?;
-    let run = Run { workspace, tier, binary, filter: arguments.value("--filter").unwrap_or_default() };
+    let run =
+        Run { workspace, tier, binary, filter: arguments.value("--filter").unwrap_or_default() };
     let mut needs = setup::BUILD.to_vec();
     needs.extend((tier == Tier::All).then_some(&PROTOC));
-    needs.extend(steps.iter().filter(|step| setup::unavailable(step.1).is_none()).flat_map(|step| step.1));
+    needs.extend(
+        steps.iter().filter(|step| setup::unavailable(step.1).is_none()).flat_map(|step| step.1),
+    );
     setup::install(&needs)?;
     eprintln!("build cache: {}", workspace.target.display());
 
@@ -199,12 +229,17 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         let (summary, detail) = match setup::unavailable(needs) {
             Some(what) => (TestSummary::SKIPPED, format!("it needs {what}")),
             None if !is_built => (TestSummary::SKIPPED, "a build has failed".to_owned()),
-            None => action(&run).map_or_else(|why| (TestSummary::FAILED, why), |all| (all, all.line())),
+            None => {
+                action(&run).map_or_else(|why| (TestSummary::FAILED, why), |all| (all, all.line()))
+            }
         };
         is_built &= !(name.starts_with(BUILD) && summary.failed > 0);
         total.add(summary);
-        let line =
-            format!("{:8} {:7.1} s  {name}: {detail}", summary.verdict(), started.elapsed().as_secs_f64());
+        let line = format!(
+            "{:8} {:7.1} s  {name}: {detail}",
+            summary.verdict(),
+            started.elapsed().as_secs_f64()
+        );
         eprintln!("== {line}");
         lines.push(line);
     }
@@ -242,7 +277,8 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
         _ => Tier::Test,
     };
     let only = arguments.value("--only").or(arguments.value("--filter").and(Some(TESTS)));
-    let only = only.or(arguments.value("--bin").filter(|_| tier == Tier::Test).and(Some(FOR_BINARY)));
+    let only =
+        only.or(arguments.value("--bin").filter(|_| tier == Tier::Test).and(Some(FOR_BINARY)));
     let tiers = [(Tier::Test, TEST), (Tier::Ci, CI), (Tier::All, ALL)];
     let mut selected = vec![];
     for (own, step) in tiers.iter().flat_map(|(own, steps)| steps.iter().map(|step| (*own, step))) {
@@ -252,7 +288,8 @@ fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
         }
     }
     if selected.is_empty() {
-        let names: Vec<&str> = tiers.iter().flat_map(|(_, steps)| steps.iter().map(|step| step.0)).collect();
+        let names: Vec<&str> =
+            tiers.iter().flat_map(|(_, steps)| steps.iter().map(|step| step.0)).collect();
         return Err(format!("no step has a matching name; available:\n  {}", names.join("\n  ")));
     }
     Ok((tier, selected))
@@ -275,14 +312,19 @@ impl Run<'_> {
 
     /// The program without hooks. In CI, it is that of `up`, which saves a build.
     fn shipped(&self) -> Result<PathBuf, String> {
-        let integrations = if self.tier == Tier::All { Integrations::With } else { Integrations::Without };
+        let integrations =
+            if self.tier == Tier::All { Integrations::With } else { Integrations::Without };
         self.binary.clone().map_or_else(|| builds::shipped(self.workspace, integrations), Ok)
     }
 
     fn lints(&self) -> Outcome {
         let warnings = self.build()?.warnings;
         warnings.iter().for_each(|warning| eprint!("{warning}"));
-        if warnings.is_empty() { Ok(TestSummary::PASSED) } else { Err("the warnings are above".to_owned()) }
+        if warnings.is_empty() {
+            Ok(TestSummary::PASSED)
+        } else {
+            Err("the warnings are above".to_owned())
+        }
     }
 
     /// Runs the tests that need tools, or all others.
@@ -317,15 +359,21 @@ impl Run<'_> {
 
     /// Records a history of registers, and compares Porcupine's verdict with the expected one.
     fn porcupine(&self, server: &Path, mutation: &str, expected: &str) -> Outcome {
-        let dir = self.workspace.target.join(format!("porcupine-{}-{expected}", std::process::id()));
+        let dir =
+            self.workspace.target.join(format!("porcupine-{}-{expected}", std::process::id()));
         let mut jepsen = self.program("jepsen")?;
         jepsen.arg("--bin").arg(server).arg("--dir").arg(&dir).env("RAFT_KV_MUTATION", mutation);
         // Its own verdict does not count here.
-        jepsen.args(["--workload=register", "--nemesis=kill,pause"]).output().map_err(files::at(&dir))?;
+        jepsen
+            .args(["--workload=register", "--nemesis=kill,pause"])
+            .output()
+            .map_err(files::at(&dir))?;
         let checker = dir.join("porcupine");
         test_kit::build_go(&self.workspace.root.join("jepsen/porcupine"), ".", &checker)?;
-        let output =
-            Command::new(&checker).arg(dir.join("history.jsonl")).output().map_err(files::at(&checker))?;
+        let output = Command::new(&checker)
+            .arg(dir.join("history.jsonl"))
+            .output()
+            .map_err(files::at(&checker))?;
         match output.stdout.starts_with(expected.as_bytes()) {
             true => passed(files::remove(&dir)),
             false => Err(format!("the history in {} is not {expected}: {output:?}", dir.display())),
@@ -357,7 +405,8 @@ mod tests {
 
     fn selected(line: &str) -> Result<(Tier, usize), String> {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let arguments = Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
+        let arguments =
+            Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter", "--bin"])?;
         select(&arguments).map(|(tier, steps)| (tier, steps.len()))
     }
 
@@ -383,7 +432,13 @@ mod tests {
 
     #[test]
     fn a_skipped_step_fails_only_the_last_tier() {
-        assert!(is_success(TestSummary::SKIPPED, Tier::Ci) && !is_success(TestSummary::SKIPPED, Tier::All));
-        assert!(is_success(TestSummary::PASSED, Tier::All) && !is_success(TestSummary::FAILED, Tier::Test));
+        assert!(
+            is_success(TestSummary::SKIPPED, Tier::Ci)
+                && !is_success(TestSummary::SKIPPED, Tier::All)
+        );
+        assert!(
+            is_success(TestSummary::PASSED, Tier::All)
+                && !is_success(TestSummary::FAILED, Tier::Test)
+        );
     }
 }

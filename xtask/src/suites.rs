@@ -37,8 +37,11 @@ impl Suites {
         setup::install(setup::SUITES)?;
         let program = TestBuild::new(workspace, tier)?.program("jepsen")?.to_owned();
         let text = run(Command::new(&program).arg("--list-suites"))?;
-        let names: Vec<String> =
-            text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
+        let names: Vec<String> = text
+            .lines()
+            .filter_map(|line| line.split_whitespace().next())
+            .map(str::to_owned)
+            .collect();
         if names.is_empty() {
             Err("jepsen has no suites".to_owned())
         } else {
@@ -101,7 +104,8 @@ fn count(history: impl BufRead) -> SuiteActivity {
             (_, "break") => {
                 activity.faults += 1;
                 let met = event["elements"].as_array().map_or(0, Vec::len);
-                activity.power_cuts += if word("value").starts_with("power-cut") { met as u64 } else { 0 };
+                activity.power_cuts +=
+                    if word("value").starts_with("power-cut") { met as u64 } else { 0 };
             }
             _ => {}
         }
@@ -122,6 +126,9 @@ mod tests {
 {"type":"info","f":"break","value":"kill","elements":["a"],"process":-1}
 {"type":"info","f":"write","process":1}
 half a li"#;
-        assert_eq!(count(history.as_bytes()), SuiteActivity { operations: 1, faults: 2, power_cuts: 3 });
+        assert_eq!(
+            count(history.as_bytes()),
+            SuiteActivity { operations: 1, faults: 2, power_cuts: 3 }
+        );
     }
 }

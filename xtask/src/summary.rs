@@ -25,7 +25,8 @@ impl TestSummary {
     /// Parses libtest's last line: `test result: ok. 5 passed; 0 failed; 0 ignored; …`.
     pub fn parse(line: &str) -> Option<Self> {
         let (_, counts) = line.trim().strip_prefix("test result: ")?.split_once(". ")?;
-        let count = |word| counts.split(';').find_map(|part| part.strip_suffix(word)?.trim().parse().ok());
+        let count =
+            |word| counts.split(';').find_map(|part| part.strip_suffix(word)?.trim().parse().ok());
         Some(Self {
             passed: count("passed")?,
             failed: count("failed")?,
@@ -59,7 +60,8 @@ impl TestSummary {
 /// counts as one.
 pub fn counted(command: &mut Command) -> Result<TestSummary, String> {
     let spawned = command.stdout(Stdio::piped()).spawn();
-    let mut child = spawned.map_err(|error| format!("{}: {error}", command.get_program().display()))?;
+    let mut child =
+        spawned.map_err(|error| format!("{}: {error}", command.get_program().display()))?;
     let mut summary = TestSummary::default();
     let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
     for line in output.split(b'\n').map_while(Result::ok) {
@@ -84,13 +86,15 @@ mod tests {
     use super::*;
 
     fn check(output: &str, code: u8, expect: &str) {
-        let summary = counted(Command::new("sh").args(["-c", &format!("echo '{output}'; exit {code}")]));
+        let summary =
+            counted(Command::new("sh").args(["-c", &format!("echo '{output}'; exit {code}")]));
         assert_eq!(summary.unwrap().line(), expect, "{output}");
     }
 
     #[test]
     fn final_lines_are_summed() {
-        let two = "test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; 2 filtered out; finished in 0.1s\n\
+        let two = "test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; 2 filtered out; \
+                   finished in 0.1s\n\
                    test result: FAILED. 3 passed; 2 failed; 1 ignored; 0 measured; 0 filtered out";
         check(two, 3, "8 passed, 2 failed, 1 skipped");
         check("test result: ok. 4 passed; 0 failed", 0, "4 passed, 0 failed, 0 skipped");

@@ -1,7 +1,8 @@
 //! What each tier of `cargo xtask test` builds, and which tests the first one leaves to `--ci`.
 //!
-//! The first tier runs the unit tests of the product, the simulator, and a few tests of whole members for each
-//! feature. A pattern is a part of a test's name: `DIRECTORY PROGRAM MODULE::FUNCTION`.
+//! The first tier runs the unit tests of the product, the simulator, and a few tests of whole
+//! members for each feature. A pattern is a part of a test's name:
+//! `DIRECTORY PROGRAM MODULE::FUNCTION`.
 
 /// How thorough a run is. Each tier includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -14,8 +15,9 @@ pub enum Tier {
     All,
 }
 
-/// The packages that the first tier does not build, each with the first one that does. All packages of `up` must
-/// stay: without one, cargo compiles some shared crates differently, and so all that depends on them again.
+/// The packages that the first tier does not build, each with the first one that does. All packages
+/// of `up` must stay: without one, cargo compiles some shared crates differently, and so all that
+/// depends on them again.
 const LATER_PACKAGES: &[(&str, Tier)] = &[
     ("raft-kv-benches", Tier::All),
     ("raft-kv-checker", Tier::Ci),
@@ -70,10 +72,17 @@ impl Tier {
     }
 }
 
-/// Fails if a pattern matches none of all `tests`. A renamed test would otherwise leave the first tier unnoticed.
+/// Fails if a pattern matches none of all `tests`. A renamed test would otherwise leave the first
+/// tier unnoticed.
 pub fn check_patterns(tests: &[&str]) -> Result<(), String> {
-    match SLOW.iter().chain(ALWAYS).find(|pattern| !tests.iter().any(|test| test.contains(**pattern))) {
-        Some(pattern) => Err(format!("no test matches {pattern:?}; correct it in xtask/src/tiers.rs")),
+    match SLOW
+        .iter()
+        .chain(ALWAYS)
+        .find(|pattern| !tests.iter().any(|test| test.contains(**pattern)))
+    {
+        Some(pattern) => {
+            Err(format!("no test matches {pattern:?}; correct it in xtask/src/tiers.rs"))
+        }
         None => Ok(()),
     }
 }

@@ -26,7 +26,9 @@ impl Tool {
     /// Whether this version is installed.
     fn is_installed(&self, workspace: &Workspace) -> bool {
         let output = self.command(workspace).arg("--version").output();
-        output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).trim().ends_with(self.version))
+        output.is_ok_and(|output| {
+            String::from_utf8_lossy(&output.stdout).trim().ends_with(self.version)
+        })
     }
 
     /// Installs the tool if necessary.
@@ -42,6 +44,9 @@ impl Tool {
         command.arg("--debug").env("CARGO_PROFILE_DEV_DEBUG", "false");
         command.arg("--root").arg(workspace.cache.join("tools"));
         command.env("CARGO_TARGET_DIR", workspace.cache.join("tools/target"));
-        run_or(&mut command, &format!("{name} {version} can't be installed; cargo's output is above"))
+        run_or(
+            &mut command,
+            &format!("{name} {version} can't be installed; cargo's output is above"),
+        )
     }
 }

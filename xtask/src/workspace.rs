@@ -63,24 +63,29 @@ impl Workspace {
         let mut command = self.program(Path::new(&cargo));
         command.env("CARGO_TARGET_DIR", &self.target);
         command.envs(self.rocksdb_variables(Optimize::Little));
-        command.env_remove("LD_LIBRARY_PATH").env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS");
+        command
+            .env_remove("LD_LIBRARY_PATH")
+            .env_remove("RUSTFLAGS")
+            .env_remove("CARGO_ENCODED_RUSTFLAGS");
         command
     }
 
     /// The variables with which cargo links RocksDB instead of compiling it.
     pub fn rocksdb_variables(&self, optimize: Optimize) -> Vec<(&'static str, OsString)> {
         let directory = self.rocksdb(optimize);
-        let is_static = directory.join("librocksdb.a").exists() || !directory.join("librocksdb.so").exists();
+        let is_static =
+            directory.join("librocksdb.a").exists() || !directory.join("librocksdb.so").exists();
         let mut variables = vec![("ROCKSDB_LIB_DIR", directory.into())];
         variables.extend(is_static.then(|| ("ROCKSDB_STATIC", "1".into())));
         variables
     }
 
-    /// The directory of the user's own RocksDB. One in the cache does not count: it may be of another
-    /// version, or less optimized.
+    /// The directory of the user's own RocksDB. One in the cache does not count: it may be of
+    /// another version, or less optimized.
     pub fn given_rocksdb(&self) -> Option<PathBuf> {
         let given =
-            files::absolute(env::var_os("ROCKSDB_LIB_DIR").filter(|value| !value.is_empty())?).ok()?;
+            files::absolute(env::var_os("ROCKSDB_LIB_DIR").filter(|value| !value.is_empty())?)
+                .ok()?;
         (!given.starts_with(self.cache.join("rocksdb"))).then_some(given)
     }
 
@@ -93,7 +98,8 @@ impl Workspace {
         self.cache.join("rocksdb").join(format!("{}{}", locked_version(&lock), optimize.flag()))
     }
 
-    /// The packages of the workspace and all their dependencies, as `cargo metadata` describes them.
+    /// The packages of the workspace and all their dependencies, as `cargo metadata` describes
+    /// them.
     pub fn packages(&self) -> Result<Vec<Value>, String> {
         let text = run(self.cargo().args(["metadata", "--format-version", "1", "--locked"]))?;
         let mut metadata: Value =
@@ -147,8 +153,10 @@ pub fn now() -> u64 {
 
 /// The version of `librocksdb-sys` in a lock file.
 fn locked_version(lock: &str) -> &str {
-    let package = lock.split("[[package]]").find(|package| package.contains("name = \"librocksdb-sys\""));
-    let version = package.and_then(|package| package.split("version = \"").nth(1)?.split('"').next());
+    let package =
+        lock.split("[[package]]").find(|package| package.contains("name = \"librocksdb-sys\""));
+    let version =
+        package.and_then(|package| package.split("version = \"").nth(1)?.split('"').next());
     version.unwrap_or("unknown")
 }
 
@@ -158,7 +166,11 @@ mod tests {
 
     #[test]
     fn the_version_is_the_locked_one() {
-        let lock = "[[package]]\nname = \"libc\"\nversion = \"0.2\"\n\n[[package]]\nname = \"librocksdb-sys\"\n\
+        let lock = "[[package]]\n\
+                    name = \"libc\"\n\
+                    version = \"0.2\"\n\n\
+                    [[package]]\n\
+                    name = \"librocksdb-sys\"\n\
                     version = \"0.19.0+11.8.1\"\n";
         assert_eq!(locked_version(lock), "0.19.0+11.8.1");
     }

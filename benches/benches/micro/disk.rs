@@ -1,6 +1,6 @@
 //! Components that use the disk: the Raft log with its syncs, and the state machine on RocksDB.
-//! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured. With the
-//! feature `memory` also the state machine on the simulator's store.
+//! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured. With
+//! the feature `memory` also the state machine on the simulator's store.
 
 use std::path::Path;
 
@@ -64,7 +64,11 @@ fn apply(criterion: &mut Criterion) {
     });
 }
 
-fn apply_on<S: StateStore>(criterion: &mut Criterion, store: &str, open: fn(&Path) -> StateMachine<S>) {
+fn apply_on<S: StateStore>(
+    criterion: &mut Criterion,
+    store: &str,
+    open: fn(&Path) -> StateMachine<S>,
+) {
     let mut group = criterion.benchmark_group(format!("state machine {store}: apply an entry"));
     for puts in [1, 64, 256] {
         group.throughput(Throughput::Elements(puts));
@@ -76,7 +80,11 @@ fn apply_on<S: StateStore>(criterion: &mut Criterion, store: &str, open: fn(&Pat
                 index += 1;
                 data::committed(index, index * puts, puts)
             };
-            bencher.iter_batched(entry, |entry| machine.apply(vec![entry]).unwrap(), BatchSize::PerIteration);
+            bencher.iter_batched(
+                entry,
+                |entry| machine.apply(vec![entry]).unwrap(),
+                BatchSize::PerIteration,
+            );
         });
     }
     group.finish();
@@ -95,7 +103,8 @@ fn range(criterion: &mut Criterion) {
     };
     criterion.bench_function("state machine on RocksDB: read 100 of 10000 keys", |bencher| {
         bencher.iter(|| {
-            let (_, found) = machine.store().view(|view| read::range(view, &request)).unwrap().unwrap();
+            let (_, found) =
+                machine.store().view(|view| read::range(view, &request)).unwrap().unwrap();
             assert_eq!(found.kvs.len(), 100);
         });
     });

@@ -52,7 +52,8 @@ fn client(of: &Credentials) -> Arc<ClientConfig> {
 
 fn rustls_alone(of: &Credentials) -> Arc<ServerConfig> {
     let (chain, key) = own(of);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(of), provider()).build().unwrap();
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots(of), provider()).build().unwrap();
     let builder = ServerConfig::builder_with_provider(provider());
     let mut config = builder
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -86,11 +87,14 @@ fn shake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> ServerConnec
 
 fn handshake(criterion: &mut Criterion) {
     let root = RootKey::generate(ClusterId(1), SystemTime::now());
-    let (member, alice) = (credentials(&root, 1, Role::Manager), credentials(&root, 2, Role::Client));
+    let (member, alice) =
+        (credentials(&root, 1, Role::Manager), credentials(&root, 2, Role::Client));
     let client = client(&alice);
     let mut group = criterion.benchmark_group("TLS handshake with client certificates");
     let alone = rustls_alone(&member);
-    group.bench_function("rustls alone", |bencher| bencher.iter(|| black_box(shake(&client, &alone))));
+    group.bench_function("rustls alone", |bencher| {
+        bencher.iter(|| black_box(shake(&client, &alone)))
+    });
     let live = LiveTrust::new(member).unwrap();
     let policy = Default::default();
     let listener = live.https_config(&[], &policy);

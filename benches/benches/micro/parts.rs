@@ -27,9 +27,12 @@ fn consensus(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("consensus");
     let entry = data::proposals(0, 16);
     let messages = Pair::new().propose(entry.clone());
-    let append = messages.into_iter().find(|message| message.entry_count() > 0).expect("an append was sent");
+    let append =
+        messages.into_iter().find(|message| message.entry_count() > 0).expect("an append was sent");
     let encoded = append.to_bytes();
-    group.bench_function("encode an append of 16 puts", |bencher| bencher.iter(|| append.to_bytes()));
+    group.bench_function("encode an append of 16 puts", |bencher| {
+        bencher.iter(|| append.to_bytes())
+    });
     group.bench_function("decode an append of 16 puts", |bencher| {
         bencher.iter(|| PeerMessage::from_bytes(black_box(encoded.clone())).unwrap());
     });

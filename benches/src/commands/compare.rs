@@ -30,8 +30,17 @@ use crate::{data, host};
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
-const PARTS: [&str; 9] =
-    ["baseline", "client", "million", "failover", "idle", DATA_SETS[0].1, DATA_SETS[1].1, "queue", "expiry"];
+const PARTS: [&str; 9] = [
+    "baseline",
+    "client",
+    "million",
+    "failover",
+    "idle",
+    DATA_SETS[0].1,
+    DATA_SETS[1].1,
+    "queue",
+    "expiry",
+];
 /// The servers that `--server` accepts, in the order of the tables.
 const SERVERS: [&str; 2] = ["etcd", "raft-kv"];
 
@@ -85,7 +94,10 @@ impl Args {
     fn workloads(&self) -> Vec<(Workload, u64)> {
         if self.quick && self.only.is_empty() {
             let wanted = |clients: &u64| self.clients.is_empty() || self.clients.contains(clients);
-            return workloads_with_targets().into_iter().filter(|(_, clients)| wanted(clients)).collect();
+            return workloads_with_targets()
+                .into_iter()
+                .filter(|(_, clients)| wanted(clients))
+                .collect();
         }
         let wanted = WORKLOADS.into_iter().filter(|(_, word, _)| self.wants(word));
         let each = |(workload, ..): (Workload, _, _)| {
@@ -100,7 +112,9 @@ impl Args {
 
     /// The servers to measure, as indices into [`SERVERS`].
     fn servers(&self) -> Vec<usize> {
-        (0..SERVERS.len()).filter(|at| self.server.as_ref().is_none_or(|only| only == SERVERS[*at])).collect()
+        (0..SERVERS.len())
+            .filter(|at| self.server.as_ref().is_none_or(|only| only == SERVERS[*at]))
+            .collect()
     }
 
     /// Starts a server with its data in `dir`.
@@ -138,7 +152,8 @@ pub async fn run(args: Args) -> Result {
     let during = args.during();
     for (data, word, name) in DATA_SETS {
         on_new_clusters(&args, word, &mut report, async |server, metrics| {
-            large_data::measure(server, (data, name), dir.path(), args.rounds, during, metrics).await
+            large_data::measure(server, (data, name), dir.path(), args.rounds, during, metrics)
+                .await
         })
         .await?;
     }
@@ -161,10 +176,15 @@ pub async fn run(args: Args) -> Result {
         let path = args.data.dir.join("compare").with_extension(ending);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    eprintln!("compare: saved the report in {}/compare.md, .json and .html", args.data.dir.display());
+    eprintln!(
+        "compare: saved the report in {}/compare.md, .json and .html",
+        args.data.dir.display()
+    );
     match report.excluded().len() {
         0 => Ok(()),
-        excluded => Err(format!("{excluded} measurements failed and are excluded from the report").into()),
+        excluded => {
+            Err(format!("{excluded} measurements failed and are excluded from the report").into())
+        }
     }
 }
 
@@ -192,7 +212,8 @@ async fn baseline(args: &Args, dir: &Path) -> Result<Baseline> {
 
 /// Runs all workloads on the servers in turn, and measures puts through the in-process client.
 async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
-    let row = |(workload, clients)| ComparedWorkload { workload, clients, seen: Default::default() };
+    let row =
+        |(workload, clients)| ComparedWorkload { workload, clients, seen: Default::default() };
     report.rows = args.workloads().into_iter().map(row).collect();
     let mut clusters = Vec::new();
     for server in args.servers().into_iter().filter(|_| !report.rows.is_empty()) {
@@ -210,10 +231,14 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
             ready(cluster).await?;
             let first = cluster.leader().await?;
             let (name, pids) = (cluster.name, cluster.pids());
-            eprintln!("compare: round {round}, {name}: processes {pids:?}, the leader is {}", pids[first]);
+            eprintln!(
+                "compare: round {round}, {name}: processes {pids:?}, the leader is {}",
+                pids[first]
+            );
             for row in &mut report.rows {
                 let seen =
-                    cell(cluster, DataSet::SMALL, first, row.workload, row.clients, args.during()).await;
+                    cell(cluster, DataSet::SMALL, first, row.workload, row.clients, args.during())
+                        .await;
                 eprintln!(
                     "compare: round {round}, {name}: {}: {:.0}/s, {:.1} µs of CPU each {}",
                     row.name(),
@@ -248,7 +273,11 @@ async fn in_process_client(dir: &Path, during: Duration) -> Result<f64> {
     let client = nodes[leader(&nodes).await?].client();
     warm_up(&client, CALLERS).await;
     let seen = put_for(&client, CALLERS, during).await;
-    eprintln!("compare: in-process client: {:.0} puts/s, {} errors", seen.rate(), seen.failed.len());
+    eprintln!(
+        "compare: in-process client: {:.0} puts/s, {} errors",
+        seen.rate(),
+        seen.failed.len()
+    );
     shut_down(nodes).await?;
     if seen.failed.is_empty() {
         Ok(seen.rate())

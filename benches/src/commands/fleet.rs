@@ -1,4 +1,5 @@
-//! `bench fleet`: three processes with the README's manager, and real workers whose tasks do nothing.
+//! `bench fleet`: three processes with the README's manager, and real workers whose tasks do
+//! nothing.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use plotters::prelude::*;
 use raft_kv::certificates::credentials_of;
 use raft_kv::limits::DEFAULT_HEARTBEAT;
-use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState};
+use raft_kv::orchestration::{
+    Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, WorkerState,
+};
 use raft_kv::{Client, RangeRequest, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::CreateObjectRequest;
@@ -64,7 +67,8 @@ pub async fn run(args: Args) -> Result {
     for services in args.tasks.iter().map(|tasks| tasks / REPLICAS) {
         let folder = args.cluster.data.folder("fleet")?;
         let tasks = services * REPLICAS;
-        let usual = (tasks / TASKS_PER_WORKER / HEARTBEATS_PER_SECOND).max(DEFAULT_HEARTBEAT.as_secs());
+        let usual =
+            (tasks / TASKS_PER_WORKER / HEARTBEATS_PER_SECOND).max(DEFAULT_HEARTBEAT.as_secs());
         let heartbeat = args.heartbeat.unwrap_or(usual);
         let mut fleet = Fleet::start(folder.path(), tasks, heartbeat).await?;
         print_json(
@@ -98,8 +102,14 @@ struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     async fn start(dir: &'a Path, tasks: u64, heartbeat: u64) -> Result<Self> {
-        let mut fleet =
-            Self { dir, tasks, heartbeat, managers: Vec::new(), addresses: Vec::new(), hosts: Vec::new() };
+        let mut fleet = Self {
+            dir,
+            tasks,
+            heartbeat,
+            managers: Vec::new(),
+            addresses: Vec::new(),
+            hosts: Vec::new(),
+        };
         let mut join = Vec::new();
         for number in 0..3 {
             let addresses = [free_addr()?, free_addr()?].map(|addr| addr.to_string());
@@ -115,7 +125,8 @@ impl<'a> Fleet<'a> {
     async fn spawn(&self, kind: &str, number: usize, words: Vec<String>) -> Result<Process> {
         let name = format!("{kind}{number}");
         let mut command = Command::new(std::env::current_exe()?);
-        // Each QUIC socket has a buffer of 3 MB, of which it uses little. With this, jemalloc does not touch the rest.
+        // Each QUIC socket has a buffer of 3 MB, of which it uses little. With this, jemalloc does
+        // not touch the rest.
         command.envs((kind == "host").then_some(("MALLOC_CONF", "oversize_threshold:2097152")));
         let mut process = Process::start_in(
             self.dir,
@@ -141,7 +152,10 @@ impl<'a> Fleet<'a> {
     /// How many tasks the living workers have started, and how many they have stopped.
     fn task_counts(&self) -> Result<(u64, u64)> {
         let hosts = self.progress("host", self.hosts.len())?;
-        Ok((hosts.iter().map(|host| host.started).sum(), hosts.iter().map(|host| host.stopped).sum()))
+        Ok((
+            hosts.iter().map(|host| host.started).sum(),
+            hosts.iter().map(|host| host.stopped).sum(),
+        ))
     }
 
     /// The CPU seconds of the managers, and those of the workers.
@@ -151,7 +165,10 @@ impl<'a> Fleet<'a> {
     }
 
     fn peak_megabytes(&self) -> Option<u64> {
-        self.managers.iter().filter_map(|manager| Some(host::peak_bytes(manager.id())? / 1_000_000)).max()
+        self.managers
+            .iter()
+            .filter_map(|manager| Some(host::peak_bytes(manager.id())? / 1_000_000))
+            .max()
     }
 
     /// The rate of 256 clients that overwrite 10,000 keys.
@@ -170,22 +187,35 @@ impl<'a> Fleet<'a> {
         let store = self.store(0).await?;
         let token = store.store().join_token(Role::Worker).await?;
         let workers = self.tasks / TASKS_PER_WORKER;
-        let words = [vec![(workers / HOSTS as u64).to_string(), token], self.addresses.concat()].concat();
-        self.hosts = try_join_all((0..HOSTS).map(|number| self.spawn("host", number, words.clone()))).await?;
+        let words =
+            [vec![(workers / HOSTS as u64).to_string(), token], self.addresses.concat()].concat();
+        self.hosts =
+            try_join_all((0..HOSTS).map(|number| self.spawn("host", number, words.clone())))
+                .await?;
         poll(async || Ok(store.counts().await?.nodes[0] == workers)).await?;
         Ok(
             json!({ "workers": workers, "seconds_to_enroll": seconds_since(began), "manager_mb": self.peak_megabytes() }),
         )
     }
 
-    async fn deploy(&self, manager: usize, names: impl Iterator<Item = String>, replicas: u64) -> Result {
+    async fn deploy(
+        &self,
+        manager: usize,
+        names: impl Iterator<Item = String>,
+        replicas: u64,
+    ) -> Result {
         let (credentials, _) = credentials_of(&self.dir.join(format!("manager{manager}")))?;
         let state = StateClient::new(channel(&self.addresses[manager][1], &credentials).await?);
         let create = async |name: String| {
             let image = String::from_iter((0..SPEC_BYTES).map(|_| rand::random_range('a'..='z')));
             let spec = json!({ "image": image, "replicas": replicas }).to_string();
-            let object = Some(messages::object(Object::new(ObjectKey::new("service", &name), &name, spec)));
-            state.clone().create(CreateObjectRequest { object, ..Default::default() }).await.map(drop)
+            let object =
+                Some(messages::object(Object::new(ObjectKey::new("service", &name), &name, spec)));
+            state
+                .clone()
+                .create(CreateObjectRequest { object, ..Default::default() })
+                .await
+                .map(drop)
         };
         Ok(stream::iter(names).map(Ok).try_for_each_concurrent(64, create).await?)
     }
@@ -205,8 +235,9 @@ impl<'a> Fleet<'a> {
                 && store.store().range(statuses.clone()).await?.1.count as u64 == services)
         })
         .await?;
-        let micros =
-            |at: usize| ((self.processor_seconds()[at] - before[at]) * 1e6 / self.tasks as f64).round();
+        let micros = |at: usize| {
+            ((self.processor_seconds()[at] - before[at]) * 1e6 / self.tasks as f64).round()
+        };
         let result = json!({
             "tasks_per_second": (self.tasks as f64 / seconds_since(began)).round(),
             "cpu_micros_for_a_task": { "managers": micros(0), "workers": micros(1) },
@@ -253,7 +284,8 @@ impl<'a> Fleet<'a> {
         let lost = self.tasks + stopped - before;
         poll(async || Ok(self.task_counts()?.0 > before)).await?;
         let began = Instant::now();
-        poll(async || self.task_counts().map(|(started, stopped)| started >= self.tasks + stopped)).await?;
+        poll(async || self.task_counts().map(|(started, stopped)| started >= self.tasks + stopped))
+            .await?;
         let rate = lost as f64 / seconds_since(began);
         let workers = self.store(0).await?.workers(Page::all()).await?.items;
         Ok(json!({
@@ -267,8 +299,11 @@ impl<'a> Fleet<'a> {
 
     async fn kill_leader(&mut self) -> Result<Value> {
         sleep(IDLE_TIME).await;
-        let leader =
-            self.progress("manager", 3)?.iter().position(|it| it.leads).ok_or("there is no leader")?;
+        let leader = self
+            .progress("manager", 3)?
+            .iter()
+            .position(|it| it.leads)
+            .ok_or("there is no leader")?;
         let other = (leader + 1) % 3;
         let store = self.store(other).await?;
         let began = Instant::now();
@@ -279,7 +314,12 @@ impl<'a> Fleet<'a> {
         };
         let name = retry(LIMIT, deploy).await?;
         let placed = async || {
-            Ok(store.tasks(TaskBy::Service(name.clone()), Page::all()).await?.items.pop().ok_or("no task")?)
+            Ok(store
+                .tasks(TaskBy::Service(name.clone()), Page::all())
+                .await?
+                .items
+                .pop()
+                .ok_or("no task")?)
         };
         retry(LIMIT, placed).await?;
         let seconds = seconds_since(began);

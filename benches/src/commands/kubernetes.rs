@@ -1,5 +1,5 @@
-//! `bench kubernetes`: the load of a large Kubernetes cluster, on etcd and then on raft-kv. Unlike the other
-//! benchmarks, it has a fixed rate, and shows latency, memory and disk space over time.
+//! `bench kubernetes`: the load of a large Kubernetes cluster, on etcd and then on raft-kv. Unlike
+//! the other benchmarks, it has a fixed rate, and shows latency, memory and disk space over time.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -81,7 +81,9 @@ pub async fn run(args: Args) -> Result {
     for (at, name) in MEASURES.iter().enumerate() {
         let cell = |samples: &[Sample]| {
             let spread = Spread::of(&Vec::from_iter(samples.iter().map(|sample| sample[at])));
-            spread.map(|spread| format!("{:.2} ({:.2})", spread.median, spread.max)).unwrap_or_default()
+            spread
+                .map(|spread| format!("{:.2} ({:.2})", spread.median, spread.max))
+                .unwrap_or_default()
         };
         println!("| {name} | {} | {} |", cell(&etcd), cell(&ours));
     }
@@ -97,7 +99,8 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
     let object = |number| put(format!("/registry/pods/{number:09}").into(), OBJECT_BYTES);
     fill_with(&server, 0..args.objects, 4, LoadMode::Hundreds, object).await?;
 
-    let channels: Vec<Channel> = server.endpoints.iter().map(|endpoint| server.channel(endpoint)).collect();
+    let channels: Vec<Channel> =
+        server.endpoints.iter().map(|endpoint| server.channel(endpoint)).collect();
     let mut connections = Vec::new();
     for endpoint in &server.endpoints {
         connections.push(Connection::open(endpoint, server.tls.clone()).await?);
@@ -107,7 +110,8 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
     let node = |(number, connection)| {
         clients.renew(connection, number, start + RENEWAL_INTERVAL * number / args.nodes)
     };
-    let nodes: FuturesUnordered<_> = (0..args.nodes).zip(connections.iter().cycle()).map(node).collect();
+    let nodes: FuturesUnordered<_> =
+        (0..args.nodes).zip(connections.iter().cycle()).map(node).collect();
     let watchers: FuturesUnordered<_> =
         channels.iter().map(|channel| clients.watch(channel, args.nodes)).collect();
     // The clients end only if they fail.
@@ -118,7 +122,9 @@ async fn measure(args: &Args, server: Server, dir: &Path) -> Result<Vec<Sample>>
         failed = clients.list(&channels, args.objects) => failed,
         failed = clients.compact(&channels[0]) => failed,
     };
-    failed.and(Err("a client has ended".into())).map_err(|why| format!("{}: {why}", server.name).into())
+    failed
+        .and(Err("a client has ended".into()))
+        .map_err(|why| format!("{}: {why}", server.name).into())
 }
 
 fn put(key: Bytes, bytes: usize) -> PutRequest {
@@ -149,10 +155,14 @@ impl Clients {
                 ..Compare::default()
             };
             let write = RequestOp { request: Some(Op::RequestPut(put(key.clone(), NODE_BYTES))) };
-            let request = TxnRequest { compare: vec![unchanged], success: vec![write], failure: vec![] };
+            let request =
+                TxnRequest { compare: vec![unchanged], success: vec![write], failure: vec![] };
             let response: TxnResponse = connection.call("/etcdserverpb.KV/Txn", request).await?;
-            revision =
-                response.header.filter(|_| response.succeeded).ok_or("a comparison has failed")?.revision;
+            revision = response
+                .header
+                .filter(|_| response.succeeded)
+                .ok_or("a comparison has failed")?
+                .revision;
             self.revision.set(revision);
             self.renewals.borrow_mut().push(micros(due.elapsed()));
             due += RENEWAL_INTERVAL;
@@ -172,11 +182,17 @@ impl Clients {
         let mut responses =
             client.watch(stream::iter([request]).chain(stream::pending())).await?.into_inner();
         let mut last = None;
-        while let Some(response) = responses.message().await?.filter(|response| !response.canceled) {
-            for revision in response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision) {
+        while let Some(response) = responses.message().await?.filter(|response| !response.canceled)
+        {
+            for revision in
+                response.events.iter().flat_map(|event| &event.kv).map(|kv| kv.mod_revision)
+            {
                 let has_gap = last.replace(revision).is_some_and(|last| revision > last + 1);
                 if has_gap || self.revision.get() > revision + i64::from(nodes) {
-                    return Err(format!("a watcher has lost events or lags, at revision {revision}").into());
+                    return Err(format!(
+                        "a watcher has lost events or lags, at revision {revision}"
+                    )
+                    .into());
                 }
             }
         }
@@ -203,7 +219,8 @@ impl Clients {
                     request.revision = page.header.ok_or("a page has no header")?.revision;
                 }
                 listed += page.kvs.len() as u64;
-                request.key = [&page.kvs.last().ok_or("objects are missing")?.key[..], &[0]].concat().into();
+                request.key =
+                    [&page.kvs.last().ok_or("objects are missing")?.key[..], &[0]].concat().into();
             }
             self.last_list.set(began.elapsed());
             self.listing_since.set(None);
@@ -238,7 +255,8 @@ impl Clients {
                 quantile(&renewals, 0.5),
                 quantile(&renewals, 0.99),
                 self.last_list.get().max(listing).as_secs_f64(),
-                server.processor_time().saturating_sub(before).as_secs_f64() / SAMPLE_SECONDS as f64,
+                server.processor_time().saturating_sub(before).as_secs_f64()
+                    / SAMPLE_SECONDS as f64,
                 server.resident().iter().sum::<u64>() as f64 / 1e6,
                 host::folder_bytes(dir)? as f64 / 1e6,
             ];
@@ -263,7 +281,8 @@ fn plot(file: &Path, etcd: &[Sample], ours: &[Sample]) -> Result {
             .build_cartesian_2d(0..ours.len() as u64 * SAMPLE_SECONDS, 0.0..highest * 1.05)?;
         chart.configure_mesh().disable_mesh().x_labels(6).y_labels(6).draw()?;
         for (samples, color) in [(etcd, RGBColor(140, 140, 140)), (ours, RGBColor(20, 100, 200))] {
-            let points = (1..).zip(samples).map(|(number, sample)| (number * SAMPLE_SECONDS, sample[at]));
+            let points =
+                (1..).zip(samples).map(|(number, sample)| (number * SAMPLE_SECONDS, sample[at]));
             chart.draw_series(LineSeries::new(points, color.stroke_width(2)))?;
         }
     }

@@ -32,8 +32,8 @@ impl Measurement {
     /// # Errors
     /// The measurement has failed, or a signal has ended it.
     pub fn run(self) -> Result {
-        // Members in this process need a thread for each processor. Mere clients get half of them: with
-        // more threads, they would mostly wake each other and interrupt the members.
+        // Members in this process need a thread for each processor. Mere clients get half of them:
+        // with more threads, they would mostly wake each other and interrupt the members.
         let all = std::thread::available_parallelism().map_or(1, usize::from);
         let half = all.div_ceil(2);
         match self {

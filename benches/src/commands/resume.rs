@@ -20,7 +20,8 @@ use crate::program::ClusterArgs;
 const CONNECTIONS: usize = 50;
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Measures how fast watchers of keys and prefixes catch up with a long history, in etcd and raft-kv
+/// Measures how fast watchers of keys and prefixes catch up with a long history, in etcd and
+/// raft-kv
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -57,11 +58,13 @@ impl Watchers {
 pub async fn run(args: Args) -> Result {
     let dir = args.cluster.data.folder("resume-")?;
     let etcd = measure(&args, Server::etcd("etcd", &dir.path().join("etcd"))?).await?;
-    let ours = measure(&args, Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?).await?;
+    let ours =
+        measure(&args, Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?).await?;
     println!(
         "| seconds until all have caught up (CPU time of the members) | etcd | raft-kv |\n|---|---:|---:|"
     );
-    for (at, name) in ["one event for each watcher", "every change is an event"].iter().enumerate() {
+    for (at, name) in ["one event for each watcher", "every change is an event"].iter().enumerate()
+    {
         println!("| {name} | {} | {} |", etcd[at], ours[at]);
     }
     Ok(())
@@ -84,7 +87,8 @@ async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
         server.stop(0)?;
         server.start_again(0)?;
         ready(&server).await?;
-        let channels = Vec::from_iter((0..CONNECTIONS).map(|_| server.channel(&server.endpoints[0])));
+        let channels =
+            Vec::from_iter((0..CONNECTIONS).map(|_| server.channel(&server.endpoints[0])));
         let watch = |(number, channel)| {
             let key = watchers.key(number);
             catch_up(
@@ -105,10 +109,15 @@ async fn measure(args: &Args, mut server: Server) -> Result<Vec<String>> {
     Ok(cells)
 }
 
-/// Watches a range with one key from the first revision, and checks that its versions arrive in order.
+/// Watches a range with one key from the first revision, and checks that its versions arrive in
+/// order.
 async fn catch_up(channel: &Channel, range: KeyRange, events: u64) -> Result {
-    let create =
-        WatchCreateRequest { key: range.key, range_end: range.end, start_revision: 1, ..Default::default() };
+    let create = WatchCreateRequest {
+        key: range.key,
+        range_end: range.end,
+        start_revision: 1,
+        ..Default::default()
+    };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = stream::iter([request]).chain(stream::pending());
     let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);

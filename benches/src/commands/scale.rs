@@ -1,5 +1,5 @@
-//! `bench scale`: loads very many keys, and measures what might depend on their number: writes, memory, disk
-//! space, the compaction of the history, a restart, and an empty member that joins.
+//! `bench scale`: loads very many keys, and measures what might depend on their number: writes,
+//! memory, disk space, the compaction of the history, a restart, and an empty member that joins.
 
 use std::ops::Range;
 use std::path::Path;
@@ -24,8 +24,8 @@ const LOAD_BYTES: u64 = 8 << 20;
 const OVERWRITES: u64 = 1_000_000;
 /// The load is measured in this many parts, to show whether writes become slower.
 const PARTS: u64 = 10;
-/// A prime number above the highest number of keys. Its multiples visit each key once, with a part of
-/// the whole key space in every batch.
+/// A prime number above the highest number of keys. Its multiples visit each key once, with a part
+/// of the whole key space in every batch.
 const STRIDE: u64 = 1_618_033_999;
 /// A compaction that takes longer has failed.
 const COMPACT_LIMIT: Duration = Duration::from_secs(3600);
@@ -38,7 +38,8 @@ pub struct Args {
     /// Number of keys
     #[arg(long, default_value_t = 100_000_000, value_parser = clap::value_parser!(u64).range(PARTS..=1_000_000_000))]
     keys: u64,
-    /// Load the keys in scattered order instead of ascending order, which takes several times as long
+    /// Load the keys in scattered order instead of ascending order, which takes several times as
+    /// long
     #[arg(long)]
     scattered: bool,
     /// Size of each value in bytes
@@ -66,13 +67,21 @@ impl Args {
     }
 
     /// Prints the line of a step that has processed this many keys.
-    fn report(&self, server: &Server, dir: &Path, step: &str, keys: Option<u64>, took: Duration) -> Result {
+    fn report(
+        &self,
+        server: &Server,
+        dir: &Path,
+        step: &str,
+        keys: Option<u64>,
+        took: Duration,
+    ) -> Result {
         let pids = server.pids();
         let memory = pids.iter().filter_map(|pid| host::peak_bytes(*pid)).max().unwrap_or(0) >> 20;
         pids.iter().for_each(|pid| host::forget_peak(*pid));
         let disk = host::folder_bytes(dir)? >> 20;
         let took = took.as_secs_f64();
-        let rate = keys.map_or_else(|| "-".to_owned(), |keys| format!("{:.0}", keys as f64 / took.max(1e-9)));
+        let rate = keys
+            .map_or_else(|| "-".to_owned(), |keys| format!("{:.0}", keys as f64 / took.max(1e-9)));
         println!("| {step} | {took:.2} | {rate} | {memory} | {disk} |");
         match self.max_memory {
             Some(most) if memory > most => {
@@ -127,7 +136,8 @@ async fn compact(server: &Server) -> Result<Duration> {
         match client.compact(CompactionRequest { revision, physical: true }).await {
             Ok(_) => return Ok(began.elapsed()),
             // A request waits for some seconds only. The members continue in the meantime.
-            Err(status) if status.message().contains("timed out") && began.elapsed() < COMPACT_LIMIT => {}
+            Err(status)
+                if status.message().contains("timed out") && began.elapsed() < COMPACT_LIMIT => {}
             Err(status) => return Err(format!("compaction: {status}").into()),
         }
     }
@@ -142,7 +152,8 @@ mod tests {
     #[test]
     fn every_key_is_loaded_once() {
         for keys in [10, 999, 10_000] {
-            let loaded: BTreeSet<u64> = (0..keys).map(|number| key_at(number, STRIDE, keys)).collect();
+            let loaded: BTreeSet<u64> =
+                (0..keys).map(|number| key_at(number, STRIDE, keys)).collect();
             assert!(loaded.len() as u64 == keys && loaded.last() == Some(&(keys - 1)), "{keys}");
         }
     }

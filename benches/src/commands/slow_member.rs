@@ -1,5 +1,5 @@
-//! `bench slow-member`: what clients lose while members are slow instead of dead. Each fault is injected into a new
-//! cluster of etcd, and then into one of raft-kv.
+//! `bench slow-member`: what clients lose while members are slow instead of dead. Each fault is
+//! injected into a new cluster of etcd, and then into one of raft-kv.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,14 +25,16 @@ use crate::wait::retry;
 /// The number of leases, and their TTL in seconds. Each is renewed once a second.
 const LEASES: u64 = 10;
 const TTL: i64 = 5;
-/// The number of writers. The first gives up a request after a second, the second after two, and so on.
+/// The number of writers. The first gives up a request after a second, the second after two, and so
+/// on.
 const WRITERS: u64 = 6;
 /// A slow member runs for the first time, and is suspended for the second.
 const DUTY_CYCLE: (Duration, Duration) = (Duration::from_millis(6), Duration::from_millis(54));
 /// Maximum time until the cluster serves again.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Measures the longest gap between writes and the lost leases while members of etcd and raft-kv are slow
+/// Measures the longest gap between writes and the lost leases while members of etcd and raft-kv
+/// are slow
 #[derive(clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -49,7 +51,8 @@ enum Fault {
     HungDisk,
     /// Each sync of the leader takes 2 s.
     SlowDisk,
-    /// Both followers run a tenth of the time while large transactions arrive. Then the leader is killed.
+    /// Both followers run a tenth of the time while large transactions arrive. Then the leader is
+    /// killed.
     SlowFollowers,
 }
 
@@ -67,10 +70,13 @@ pub async fn run(args: Args) -> Result {
         let dir = args.cluster.data.folder("slow-member-")?;
         let etcd = measure(Server::etcd("etcd", &dir.path().join("etcd"))?, fault, time).await?;
         let ours =
-            measure(Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?, fault, time).await?;
+            measure(Server::raft_kv(&args.cluster.bin, &dir.path().join("raft-kv"))?, fault, time)
+                .await?;
         rows.push(json!({ "fault": fault, "etcd": etcd, "raft_kv": ours }));
     }
-    print_json(&json!({ "host": before, "seconds": args.seconds, "leases": LEASES, "faults": rows }))
+    print_json(
+        &json!({ "host": before, "seconds": args.seconds, "leases": LEASES, "faults": rows }),
+    )
 }
 
 async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Losses> {
@@ -79,7 +85,9 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
     let others = [1, 2].map(|step| (leader + step) % MEMBERS);
     let channels = others.map(|index| server.channel(&server.endpoints[index]));
     for id in 1..=LEASES as i64 {
-        LeaseClient::new(channels[0].clone()).lease_grant(LeaseGrantRequest { id, ttl: TTL }).await?;
+        LeaseClient::new(channels[0].clone())
+            .lease_grant(LeaseGrantRequest { id, ttl: TTL })
+            .await?;
     }
     let either = channels.clone();
     let renewers = Load::start(LEASES, Duration::from_secs(1), move |lease, number| {
@@ -94,7 +102,11 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
     let pids = server.pids();
     match fault {
         Fault::HungDisk | Fault::SlowDisk => {
-            let delay = if matches!(fault, Fault::HungDisk) { "delay_enter=1000s" } else { "delay_enter=2s" };
+            let delay = if matches!(fault, Fault::HungDisk) {
+                "delay_enter=1000s"
+            } else {
+                "delay_enter=2s"
+            };
             let _tracer = inject_into_syncs(pids[leader], delay)?;
             sleep(time).await;
         }
@@ -119,10 +131,14 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
 
     let mut leases_lost = 0;
     for id in 1..=LEASES as i64 {
-        leases_lost += u64::from(retry(LIMIT, async || renew(channels[0].clone(), id).await).await? <= 0);
+        leases_lost +=
+            u64::from(retry(LIMIT, async || renew(channels[0].clone(), id).await).await? <= 0);
     }
     renewers.stop().await;
-    Ok(Losses { longest_write_gap_seconds: writers.stop().await.longest_gap().as_secs_f64(), leases_lost })
+    Ok(Losses {
+        longest_write_gap_seconds: writers.stop().await.longest_gap().as_secs_f64(),
+        leases_lost,
+    })
 }
 
 async fn write(channel: Channel, limit: Duration) -> Result {

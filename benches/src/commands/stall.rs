@@ -1,6 +1,6 @@
-//! `bench stall`: how long other requests wait during a rollback, in a cluster of three members in one
-//! process. Clients put their own keys and read them linearizably, before and during the rollback.
-//! Also measures peak memory, elections and timer delays of the process.
+//! `bench stall`: how long other requests wait during a rollback, in a cluster of three members in
+//! one process. Clients put their own keys and read them linearizably, before and during the
+//! rollback. Also measures peak memory, elections and timer delays of the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -99,8 +99,8 @@ pub async fn run(args: Args) -> Result {
     )
 }
 
-/// The peak resident bytes and the longest timer delay until `over` is set. It needs its own thread,
-/// like the threads of the members: a heartbeat may be as late as this timer.
+/// The peak resident bytes and the longest timer delay until `over` is set. It needs its own
+/// thread, like the threads of the members: a heartbeat may be as late as this timer.
 fn monitor(over: &AtomicBool) -> (u64, Duration) {
     let (mut peak, mut late) = (0, Duration::ZERO);
     while !over.load(Ordering::Relaxed) {
@@ -128,7 +128,9 @@ async fn leadership_changes(node: &Node, over: &AtomicBool) -> u64 {
 /// Runs `work` while clients write and read; also returns their longest waits.
 async fn run_with_clients<R>(client: &Client, work: impl Future<Output = R>) -> (R, Value) {
     let (writer, reader) = (client.clone(), client.clone());
-    let puts = Load::start(CALLERS, PAUSE, move |caller, _| put(writer.clone(), format!("other/{caller}")));
+    let puts = Load::start(CALLERS, PAUSE, move |caller, _| {
+        put(writer.clone(), format!("other/{caller}"))
+    });
     let gets = Load::start(CALLERS, PAUSE, move |caller, _| {
         let reader = reader.clone();
         async move { reader.get(format!("other/{caller}")).await }

@@ -19,7 +19,9 @@ use raft_kv_server::listener::http_builder;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
+};
 use serde_json::json;
 use test_kit::Process;
 use tokio_rustls::TlsAcceptor;
@@ -76,7 +78,10 @@ pub fn round_trips_per_second(dir: &Path, during: Duration) -> Result<f64> {
     let addr = listener.local_addr()?;
     std::thread::spawn(move || {
         let Ok((stream, _)) = listener.accept() else { return };
-        let (Ok(()), Ok(session)) = (stream.set_nodelay(true), ServerConnection::new(server)) else { return };
+        let (Ok(()), Ok(session)) = (stream.set_nodelay(true), ServerConnection::new(server))
+        else {
+            return;
+        };
         let mut stream = StreamOwned::new(session, stream);
         let mut message = [0; MESSAGE_BYTES];
         while stream.read_exact(&mut message).is_ok() && stream.write_all(&message).is_ok() {}
@@ -139,7 +144,9 @@ pub async fn serve_noop(dir: &Path) -> Result {
                     answer.await
                 }
             });
-            let _ = http_builder(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
+            let _ = http_builder(TokioExecutor::new())
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
@@ -166,7 +173,10 @@ impl Kv for NoopKv {
         Ok(Response::new(pb::PutResponse::default()))
     }
 
-    async fn delete_range(&self, _: Request<pb::DeleteRangeRequest>) -> Answer<pb::DeleteRangeResponse> {
+    async fn delete_range(
+        &self,
+        _: Request<pb::DeleteRangeRequest>,
+    ) -> Answer<pb::DeleteRangeResponse> {
         Ok(Response::new(pb::DeleteRangeResponse::default()))
     }
 

@@ -59,9 +59,17 @@ impl Server {
         cluster
             .run_json(0, &["cert", "issue", "bench", "--out", &out.to_string_lossy()])
             .map_err(String::from)?;
-        let tls = tls_config(&out.join("cacert.pem"), Some((&out.join("cert.pem"), &out.join("key.pem"))))?;
+        let tls = tls_config(
+            &out.join("cacert.pem"),
+            Some((&out.join("cert.pem"), &out.join("key.pem"))),
+        )?;
         let endpoints = endpoints(cluster.members().iter().map(|member| &member.etcd_addr))?;
-        Ok(Self { name: "raft-kv", endpoints, tls, processes: Processes::RaftKv(Box::new(cluster)) })
+        Ok(Self {
+            name: "raft-kv",
+            endpoints,
+            tls,
+            processes: Processes::RaftKv(Box::new(cluster)),
+        })
     }
 
     /// Starts three members of etcd with their data in `dir`, which must be empty.
@@ -92,7 +100,9 @@ impl Server {
     /// The process IDs of the running members.
     pub fn pids(&self) -> Vec<u32> {
         match &self.processes {
-            Processes::RaftKv(cluster) => cluster.members().iter().filter_map(Member::pid).collect(),
+            Processes::RaftKv(cluster) => {
+                cluster.members().iter().filter_map(Member::pid).collect()
+            }
             Processes::Etcd(etcd) => {
                 etcd.members.iter().flat_map(|it| &it.process).map(Process::id).collect()
             }
@@ -166,10 +176,13 @@ impl Server {
         let url = match &mut self.processes {
             Processes::RaftKv(cluster) => {
                 // This blocks until a process has finished.
-                let joined = tokio::task::block_in_place(|| cluster.begin_join(&cluster.join_token(0)?))?;
+                let joined =
+                    tokio::task::block_in_place(|| cluster.begin_join(&cluster.join_token(0)?))?;
                 cluster.members()[joined].etcd_addr.clone()
             }
-            Processes::Etcd(etcd) => etcd.join(channel(&self.endpoints, 0, Some(self.tls.clone()))).await?,
+            Processes::Etcd(etcd) => {
+                etcd.join(channel(&self.endpoints, 0, Some(self.tls.clone()))).await?
+            }
             Processes::Noop(_) => return Err(NO_MEMBERS.into()),
         };
         Ok(self.channel(&EtcdEndpoint::parse(&url)?))
@@ -183,10 +196,12 @@ impl Server {
         let find = async || {
             let mut why = String::new();
             for (index, endpoint) in self.endpoints.iter().enumerate() {
-                match MaintenanceClient::new(self.channel(endpoint)).status(StatusRequest {}).await {
+                match MaintenanceClient::new(self.channel(endpoint)).status(StatusRequest {}).await
+                {
                     Ok(status) => {
                         let status = status.into_inner();
-                        if status.leader != 0 && status.header.is_some_and(|it| it.member_id == status.leader)
+                        if status.leader != 0
+                            && status.header.is_some_and(|it| it.member_id == status.leader)
                         {
                             return Ok(index);
                         }

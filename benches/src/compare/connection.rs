@@ -1,8 +1,8 @@
 //! A gRPC connection for calls with one short request and one response.
 //!
-//! The clients share the processors with the server that they measure, and an HTTP/2 library costs them
-//! as much as a read costs raft-kv. So this module writes the frames itself (RFC 9113), as a library
-//! would. It does not decode headers: a call has succeeded if its response has a message.
+//! The clients share the processors with the server that they measure, and an HTTP/2 library costs
+//! them as much as a read costs raft-kv. So this module writes the frames itself (RFC 9113), as a
+//! library would. It does not decode headers: a call has succeeded if its response has a message.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -84,8 +84,8 @@ impl Connection {
         let (caller, response) = oneshot::channel();
         self.0.send(Call { path, request, response: BytesMut::new(), caller }).map_err(failed)?;
         let response = response.await.map_err(|_| failed("the connection has failed"))?;
-        let message =
-            single_message(&response).ok_or_else(|| failed(format!("the server rejected {path}")))?;
+        let message = single_message(&response)
+            .ok_or_else(|| failed(format!("the server rejected {path}")))?;
         R::decode(message).map_err(failed)
     }
 }
@@ -107,10 +107,19 @@ struct Http2 {
 
 impl Http2 {
     fn new() -> Self {
-        let mut new =
-            Self { output: PREFACE.into(), next_stream: 1, send_window: DEFAULT_WINDOW, ..Self::default() };
+        let mut new = Self {
+            output: PREFACE.into(),
+            next_stream: 1,
+            send_window: DEFAULT_WINDOW,
+            ..Self::default()
+        };
         let window = RECEIVE_WINDOW.to_be_bytes();
-        new.send(SETTINGS, 0, 0, &[&SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window].concat());
+        new.send(
+            SETTINGS,
+            0,
+            0,
+            &[&SETTINGS_INITIAL_WINDOW_SIZE.to_be_bytes()[..], &window].concat(),
+        );
         new.send(WINDOW_UPDATE, 0, 0, &window);
         new
     }

@@ -23,7 +23,8 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "key".into(), range_end: "kez".into(), ..RangeRequest::default() }
 }
 
-/// Passes `items` through a queue, and compacts the history. Then one client puts at the end, and reads and deletes the first.
+/// Passes `items` through a queue, and compacts the history. Then one client puts at the end, and
+/// reads and deletes the first.
 ///
 /// # Errors
 /// The first request that failed.
@@ -33,9 +34,13 @@ pub async fn queue(server: &Server, items: u64, during: Duration, metrics: &mut 
     let mut revision = 0;
     for first in (0..items).step_by(QUEUE_STEP as usize) {
         let end = items.min(first + QUEUE_STEP);
-        fill_with(server, first..end, 4, LoadMode::Hundreds, |number| put_request(key(number))).await?;
-        let deleted =
-            client.delete_range(DeleteRangeRequest { key: key(first), range_end: key(end), prev_kv: false });
+        fill_with(server, first..end, 4, LoadMode::Hundreds, |number| put_request(key(number)))
+            .await?;
+        let deleted = client.delete_range(DeleteRangeRequest {
+            key: key(first),
+            range_end: key(end),
+            prev_kv: false,
+        });
         revision = deleted.await?.into_inner().header.ok_or("the response has no header")?.revision;
     }
     client.compact(CompactionRequest { revision, physical: true }).await?;
@@ -43,7 +48,8 @@ pub async fn queue(server: &Server, items: u64, during: Duration, metrics: &mut 
     let mut done = 0;
     while began.elapsed() < during {
         client.put(put_request(key(items + done))).await?;
-        let first = client.range(RangeRequest { limit: 1, ..all_keys() }).await?.into_inner().kvs.pop();
+        let first =
+            client.range(RangeRequest { limit: 1, ..all_keys() }).await?.into_inner().kvs.pop();
         let key = first.ok_or("the queue is empty")?.key;
         client.delete_range(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }).await?;
         done += 1;

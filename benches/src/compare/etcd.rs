@@ -54,7 +54,8 @@ impl Etcd {
     /// Adds an empty member through `channel`, and starts it. Returns its URL for clients.
     pub async fn join(&mut self, channel: Channel) -> Result<String> {
         let new = EtcdMember::new()?;
-        let add = MemberAddRequest { peer_ur_ls: vec![new.peer.clone()], ..MemberAddRequest::default() };
+        let add =
+            MemberAddRequest { peer_ur_ls: vec![new.peer.clone()], ..MemberAddRequest::default() };
         ClusterClient::new(channel)
             .member_add(add)
             .await
@@ -68,8 +69,11 @@ impl Etcd {
     /// state.
     pub fn launch(&mut self, index: usize, state: &str) -> Result {
         let file = |name: &str| self.dir.join(name);
-        let all =
-            self.members.iter().enumerate().map(|(number, member)| format!("n{number}={}", member.peer));
+        let all = self
+            .members
+            .iter()
+            .enumerate()
+            .map(|(number, member)| format!("n{number}={}", member.peer));
         let (all, member) = (all.collect::<Vec<_>>().join(","), &self.members[index]);
         let name = format!("n{index}");
         let mut command = test_kit::etcd(&name, &file(&name), &member.client, &member.peer, &all)?;
@@ -103,10 +107,14 @@ pub fn certificates(dir: &Path) -> Result {
     let mut params = CertificateParams::new(Vec::<String>::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "root");
-    let root = CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
+    let root = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()])?.signed_by(&key, &root)?;
-    for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())] {
+    for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())]
+    {
         fs::write(dir.join(name), text).map_err(|error| format!("{name}: {error}"))?;
     }
     Ok(())

@@ -51,11 +51,12 @@ fn plots(report: &Report) -> String {
             let [etcd, ours] = row.pair(of).of;
             Dots { name: row.name(), groups: vec![(ETCD, etcd), (OURS, ours)] }
         });
-        let noop =
-            report.baseline.noop.iter().filter(|_| with_baseline).map(|(workload, clients, seen)| Dots {
+        let noop = report.baseline.noop.iter().filter(|_| with_baseline).map(
+            |(workload, clients, seen)| Dots {
                 name: format!("server that does nothing: {}, {clients}", workload.name()),
                 groups: vec![(BASELINE, vec![of(seen)])],
-            });
+            },
+        );
         both.chain(noop).collect()
     };
     let [one, two] = report.names;
@@ -71,7 +72,8 @@ fn plots(report: &Report) -> String {
 
 /// Plots dots on a logarithmic scale; empty if there are none.
 fn plot(title: &str, colors: &[(&str, &str)], lines: &[Dots]) -> String {
-    let values = || lines.iter().flat_map(|line| &line.groups).flat_map(|(_, values)| values).copied();
+    let values =
+        || lines.iter().flat_map(|line| &line.groups).flat_map(|(_, values)| values).copied();
     let positive = || values().filter(|value| *value > 0.0);
     let (least, most) = (positive().fold(f64::MAX, f64::min), positive().fold(0.0, f64::max));
     if most == 0.0 {

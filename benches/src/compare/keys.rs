@@ -53,7 +53,8 @@ pub fn put_request(key: Bytes) -> PutRequest {
 pub async fn ready(server: &Server) -> Result {
     for endpoint in &server.endpoints {
         let mut client = KvClient::new(server.channel(endpoint));
-        let served = retry(SERVE_LIMIT, async || Ok(client.put(put_request("ready".into())).await?)).await;
+        let served =
+            retry(SERVE_LIMIT, async || Ok(client.put(put_request("ready".into())).await?)).await;
         served.map_err(|status| format!("{} does not serve: {status}", server.name))?;
     }
     Ok(())
@@ -111,8 +112,9 @@ pub async fn fill_with(
         }
     };
     let requests = numbers.step_by(step as usize).zip(channels.iter().cycle()).map(send);
-    // No request begins more than `clients` requests after the oldest open one. Independent clients would load
-    // at the pace of the fastest member, until the slowest is so far behind that its clients time out.
+    // No request begins more than `clients` requests after the oldest open one. Independent clients
+    // would load at the pace of the fastest member, until the slowest is so far behind that its
+    // clients time out.
     let sent = stream::iter(requests).buffered(clients as usize).try_collect::<()>().await;
     sent.map_err(|status| format!("{}, loading: {status}", server.name))?;
     Ok(began.elapsed())
@@ -128,11 +130,13 @@ pub async fn caught_up(cluster: Channel, new: Channel) -> Result {
         (aim, has) => Err(format!("it has revision {has} of {aim}").into()),
     };
     let waited = retry(LEVEL_LIMIT, has_all).await;
-    Ok(waited.map_err(|why| format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))?)
+    Ok(waited
+        .map_err(|why| format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))?)
 }
 
 pub(super) async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
-    let request = RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
+    let request =
+        RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
     let found = KvClient::new(channel.clone()).range(request).await?.into_inner();
     if found.count != 1 {
         return Err("the first key does not exist yet".into());

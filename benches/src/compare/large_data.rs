@@ -23,8 +23,9 @@ const CLIENTS: u64 = 256;
 /// A round of writes takes so many times as long as one of reads.
 const WRITE_FACTOR: u32 = 4;
 
-/// Loads the keys, overwrites random ones in a round of warm-up and in `rounds` more, and then reads them. As in Kubernetes,
-/// each round begins with a compaction of the history before the previous one.
+/// Loads the keys, overwrites random ones in a round of warm-up and in `rounds` more, and then
+/// reads them. As in Kubernetes, each round begins with a compaction of the history before the
+/// previous one.
 ///
 /// # Errors
 /// The first request that failed.
@@ -62,7 +63,10 @@ pub async fn measure(
     }
     for _ in 0..rounds {
         record("linearizable gets/s", run(Workload::Get, CLIENTS, during).await?.rate());
-        record("ranges of 100 keys/s", run(Workload::Range(100), RANGE_CLIENTS, during).await?.rate());
+        record(
+            "ranges of 100 keys/s",
+            run(Workload::Range(100), RANGE_CLIENTS, during).await?.rate(),
+        );
     }
     Ok(())
 }

@@ -85,7 +85,12 @@ async fn load(cluster: &Server, dir: &Path, keys: u64, metrics: &mut Metrics) ->
     tokio::time::sleep(REST).await;
     match (written, disk_written_bytes(dir)) {
         (Ok(before), Ok(after)) => {
-            note(cluster, WRITTEN, vec![after.saturating_sub(before) as f64 / keys as f64], metrics);
+            note(
+                cluster,
+                WRITTEN,
+                vec![after.saturating_sub(before) as f64 / keys as f64],
+                metrics,
+            );
         }
         (Err(why), _) | (_, Err(why)) => {
             eprintln!("compare: can't determine the bytes written to disk: {why}")

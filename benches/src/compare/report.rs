@@ -45,11 +45,18 @@ impl Report {
         let [one, two] = self.names;
         let mut table = Table::new(&["measurement", one, two, "ratio", "target", "met"]);
         for target in self.targets() {
-            let [one, two] = target.compared.of.each_ref().map(|values| median(values, places(values)));
+            let [one, two] =
+                target.compared.of.each_ref().map(|values| median(values, places(values)));
             let reached = if target.is_reached() { "yes" } else { "no" };
             let ratio = shown(target.compared.ratio(), 2);
-            let cells =
-                [target.compared.what.clone(), one, two, ratio, target.target.to_string(), reached.into()];
+            let cells = [
+                target.compared.what.clone(),
+                one,
+                two,
+                ratio,
+                target.target.to_string(),
+                reached.into(),
+            ];
             table.rows.push(cells.to_vec());
         }
         table
@@ -102,13 +109,17 @@ impl Report {
     /// All numbers of the measurements with many keys, and puts through the in-process client.
     fn pairs(&self) -> Vec<Comparison> {
         let known = self.metrics.iter().max_by_key(|metrics| metrics.len()).into_iter().flatten();
-        known.filter_map(|(metric, _)| self.metric(*metric)).chain(self.in_process_client()).collect()
+        known
+            .filter_map(|(metric, _)| self.metric(*metric))
+            .chain(self.in_process_client())
+            .collect()
     }
 
     fn facts_table(&self) -> Table {
         let mut table = Table::new(&["measurement", self.names[0], self.names[1], "ratio"]);
         for pair in self.pairs() {
-            let [one, two] = pair.of.each_ref().map(|values| shown(Spread::of(values), places(values)));
+            let [one, two] =
+                pair.of.each_ref().map(|values| shown(Spread::of(values), places(values)));
             table.rows.push(vec![pair.what.clone(), one, two, shown(pair.ratio(), 2)]);
         }
         table
@@ -125,7 +136,8 @@ impl Report {
         alone("fdatasync of this disk", self.baseline.syncs);
         alone("round trip over loopback and TLS", self.baseline.round_trips);
         for (workload, clients, seen) in &self.baseline.noop {
-            let what = format!("a gRPC server that does nothing: {}, {clients} clients", workload.name());
+            let what =
+                format!("a gRPC server that does nothing: {}, {clients} clients", workload.name());
             let (rate, cost) = (format!("{:.0}", seen.rate()), format!("{:.1}", seen.cost()));
             table.rows.push(vec![what, rate, cost, format!("{:.3}", seen.median())]);
         }
@@ -162,7 +174,8 @@ impl Report {
             let (first, second) = (sides(&row.seen[0]), sides(&row.seen[1]));
             json!({ "workload": row.workload.name(), "clients": row.clients, one: first, two: second })
         };
-        let metric = |pair: &Comparison| json!({ "what": pair.what, one: pair.of[0], two: pair.of[1] });
+        let metric =
+            |pair: &Comparison| json!({ "what": pair.what, one: pair.of[0], two: pair.of[1] });
         let target = |target: &Target| {
             json!({
                 "what": target.compared.what,
@@ -209,7 +222,10 @@ pub(super) mod tests {
 
     /// Two rounds of one workload; in the second one a server failed.
     pub(crate) fn some() -> Report {
-        let seen = [vec![seen(100, None), seen(200, None)], vec![seen(500, None), seen(9, Some("<late>"))]];
+        let seen = [
+            vec![seen(100, None), seen(200, None)],
+            vec![seen(500, None), seen(9, Some("<late>"))],
+        ];
         Report {
             about: json!({ "rounds": 2 }),
             names: ["etcd", "raft-kv"],
@@ -228,10 +244,12 @@ pub(super) mod tests {
         assert_eq!(report.excluded(), ["put, 256 clients, round 2: raft-kv: <late>"]);
         let text = report.markdown();
         for line in [
-            "| put | 256 | 100 | 500 | 5.00 | 10.0 | 10.0 | 1.00 | 1.0, 1.0 | 1.0, 1.0 | 2.0, 2.0 | 0, 0 |",
+            "| put | 256 | 100 | 500 | 5.00 | 10.0 | 10.0 | 1.00 | 1.0, 1.0 | 1.0, 1.0 | 2.0, 2.0 \
+             | 0, 0 |",
             "| put, 256 clients: per second | 100 | 500 | 5.00 | ≥ 6.00 | no |",
             "| restart, s | 3.00 | 0.20 | 0.07 (0.05 to 0.10) | ≤ 0.20 | yes |",
-            "| puts/s of the in-process client, 256 concurrent | 100 | 2000 | 20.00 | ≥ 10.00 | yes |",
+            "| puts/s of the in-process client, 256 concurrent | 100 | 2000 | 20.00 | ≥ 10.00 | \
+             yes |",
             "- put, 256 clients, round 2: raft-kv: <late>",
         ] {
             assert!(text.lines().any(|shown| shown == line), "{line}\n{text}");

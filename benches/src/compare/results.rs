@@ -47,8 +47,9 @@ impl ComparedWorkload {
 
     /// One number from every round in which neither server failed.
     pub fn pair(&self, of: fn(&CellResult) -> f64) -> Comparison {
-        let erred =
-            |round: usize| self.seen.iter().any(|seen| seen.get(round).is_some_and(|it| it.error.is_some()));
+        let erred = |round: usize| {
+            self.seen.iter().any(|seen| seen.get(round).is_some_and(|it| it.error.is_some()))
+        };
         let good = |seen: &Vec<CellResult>| {
             let rounds = seen.iter().enumerate().filter(|(round, _)| !erred(*round));
             rounds.map(|(_, seen)| of(seen)).collect()
@@ -85,7 +86,8 @@ impl Report {
         let mut excluded = Vec::new();
         for row in &self.rows {
             for (name, seen) in self.names.iter().zip(&row.seen) {
-                for (round, error) in (1..).zip(seen).filter_map(|(n, seen)| Some((n, seen.error.as_ref()?)))
+                for (round, error) in
+                    (1..).zip(seen).filter_map(|(n, seen)| Some((n, seen.error.as_ref()?)))
                 {
                     excluded.push(format!("{}, round {round}: {name}: {error}", row.name()));
                 }
@@ -108,9 +110,11 @@ impl Report {
 
     /// Puts through the in-process client, compared with etcd and the same number of clients.
     pub fn in_process_client(&self) -> Option<Comparison> {
-        let row = self.rows.iter().find(|row| row.workload == Workload::Put && row.clients == CALLERS);
+        let row =
+            self.rows.iter().find(|row| row.workload == Workload::Put && row.clients == CALLERS);
         let etcd = row.map(|row| row.pair(CellResult::rate).of[0].clone()).unwrap_or_default();
         let what = format!("puts/s of the in-process client, {CALLERS} concurrent");
-        (!self.in_process.is_empty()).then(|| Comparison { what, of: [etcd, self.in_process.clone()] })
+        (!self.in_process.is_empty())
+            .then(|| Comparison { what, of: [etcd, self.in_process.clone()] })
     }
 }

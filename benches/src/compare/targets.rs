@@ -112,7 +112,8 @@ const IN_PROCESS_CLIENT: Bound = AtLeast(10.0);
 
 /// The workloads that have a target, with their numbers of clients.
 pub fn workloads_with_targets() -> Vec<(Workload, u64)> {
-    let mut workloads: Vec<_> = CELLS.iter().map(|(workload, clients, ..)| (*workload, *clients)).collect();
+    let mut workloads: Vec<_> =
+        CELLS.iter().map(|(workload, clients, ..)| (*workload, *clients)).collect();
     workloads.dedup();
     workloads
 }
@@ -125,8 +126,9 @@ pub fn targets(report: &Report) -> Vec<Target> {
         target,
         is_ratio: false,
     };
-    let row =
-        |workload, clients| report.rows.iter().find(|row| row.workload == workload && row.clients == clients);
+    let row = |workload, clients| {
+        report.rows.iter().find(|row| row.workload == workload && row.clients == clients)
+    };
     let mut targets = Vec::new();
     for (workload, clients, (unit, of), target) in CELLS {
         if let Some(row) = row(*workload, *clients) {
@@ -164,7 +166,8 @@ pub fn targets(report: &Report) -> Vec<Target> {
 /// allocate more for responses than its own limit for them.
 fn answers_in_memory(report: &Report) -> Option<f64> {
     let ranges = report.rows.iter().filter(|row| row.workload == Workload::Range(KEYS));
-    let grown = ranges.flat_map(|row| &row.seen[1]).map(|seen| seen.grown as f64 / f64::from(1 << 20));
+    let grown =
+        ranges.flat_map(|row| &row.seen[1]).map(|seen| seen.grown as f64 / f64::from(1 << 20));
     grown.max_by(f64::total_cmp)
 }
 
@@ -195,7 +198,10 @@ mod tests {
         assert_eq!(workloads.len(), 9, "{workloads:?}");
         for (at, (workload, clients)) in workloads.iter().enumerate() {
             assert!(!workloads[at + 1..].contains(&(*workload, *clients)));
-            assert!(workload.clients(&[]).contains(clients), "the full comparison omits {workload:?}");
+            assert!(
+                workload.clients(&[]).contains(clients),
+                "the full comparison omits {workload:?}"
+            );
         }
     }
 }

@@ -51,8 +51,10 @@ impl EventOrder {
         let number = |at: usize| value.get(at..at + 8)?.try_into().map(u64::from_be_bytes).ok();
         let said = number(0).zip(number(8));
         let (writer, number) = said.ok_or_else(|| "an event without a put".to_owned())?;
-        let next =
-            self.next.get_mut(writer as usize).ok_or_else(|| format!("there is no writer {writer}"))?;
+        let next = self
+            .next
+            .get_mut(writer as usize)
+            .ok_or_else(|| format!("there is no writer {writer}"))?;
         if number != *next {
             return Err(format!("received put {number} of writer {writer}, expected {next}"));
         }
@@ -96,7 +98,8 @@ pub async fn fan_out(server: &Server, first: usize, watchers: u64, during: Durat
         writing.spawn(write(of(writer as u64), writer, watchers, window, shared.clone()));
     }
     let mut seen = window.meter(server, || shared.events.load(Ordering::Relaxed)).await;
-    seen.error = writing.join_all().await.into_iter().find_map(Result::err).map(|status| status.to_string());
+    seen.error =
+        writing.join_all().await.into_iter().find_map(Result::err).map(|status| status.to_string());
     if seen.error.is_none() {
         let due = shared.written.load(Ordering::Relaxed) * watchers;
         let all_came = || shared.events.load(Ordering::Relaxed) == due;
@@ -107,7 +110,11 @@ pub async fn fan_out(server: &Server, first: usize, watchers: u64, during: Durat
 
 /// Waits until `so` returns true. Fails if a watcher or writer reports an error, or after a time
 /// limit.
-async fn until(shared: &WatchProgress, so: impl Fn() -> bool, otherwise: &str) -> Result<(), String> {
+async fn until(
+    shared: &WatchProgress,
+    so: impl Fn() -> bool,
+    otherwise: &str,
+) -> Result<(), String> {
     let limit = Instant::now() + LAST_ANSWERS;
     while !so() {
         if let Some(wrong) = shared.wrong.get() {
@@ -123,9 +130,11 @@ async fn until(shared: &WatchProgress, so: impl Fn() -> bool, otherwise: &str) -
 
 async fn listen(channel: Channel, shared: &WatchProgress) -> Result<(), String> {
     let ended_by = |status: Status| format!("a watch ended: {status}");
-    let create = WatchCreateRequest { key: "watch".into(), range_end: "watci".into(), ..Default::default() };
+    let create =
+        WatchCreateRequest { key: "watch".into(), range_end: "watci".into(), ..Default::default() };
     let (ask, asked) = mpsc::channel(1);
-    let _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
+    let _ =
+        ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
     let stream = WatchClient::new(channel).watch(ReceiverStream::new(asked)).await;
     let mut stream = stream.map_err(ended_by)?.into_inner();
     let mut order = EventOrder::default();
@@ -160,7 +169,9 @@ async fn write(
             continue;
         }
         let key = format!("watch{writer:02}").into();
-        client.put(PutRequest { key, value: value(writer, number), ..PutRequest::default() }).await?;
+        client
+            .put(PutRequest { key, value: value(writer, number), ..PutRequest::default() })
+            .await?;
         shared.written.fetch_add(1, Ordering::Relaxed);
         number += 1;
     }
@@ -175,9 +186,9 @@ mod tests {
     fn lost_duplicate_and_reordered_events_are_detected() {
         let check = |events: &[(i64, usize, u64)], expect: Result<(), &str>| {
             let mut order = EventOrder::default();
-            let took = events
-                .iter()
-                .try_for_each(|(revision, writer, number)| order.take(*revision, &value(*writer, *number)));
+            let took = events.iter().try_for_each(|(revision, writer, number)| {
+                order.take(*revision, &value(*writer, *number))
+            });
             assert_eq!(took, expect.map_err(str::to_owned));
         };
         check(&[(5, 0, 0), (6, 3, 0), (8, 0, 1)], Ok(()));
@@ -185,6 +196,9 @@ mod tests {
         check(&[(5, 0, 0), (6, 0, 0)], Err("received put 0 of writer 0, expected 1"));
         check(&[(5, 0, 0), (4, 1, 0)], Err("revision 4 arrived after 5"));
         check(&[(5, 16, 0)], Err("there is no writer 16"));
-        assert_eq!(EventOrder::default().take(1, b"short"), Err("an event without a put".to_owned()));
+        assert_eq!(
+            EventOrder::default().take(1, b"short"),
+            Err("an event without a put".to_owned())
+        );
     }
 }

@@ -107,7 +107,11 @@ impl Window {
         let processor = server.processor_time().saturating_sub(processor);
         let switches = server.context_switches().saturating_sub(switches);
         let peaks = pids.iter().map(|pid| host::peak_bytes(*pid).unwrap_or(0));
-        let grown = peaks.zip(resident).map(|(peak, before)| peak.saturating_sub(before)).max().unwrap_or(0);
+        let grown = peaks
+            .zip(resident)
+            .map(|(peak, before)| peak.saturating_sub(before))
+            .max()
+            .unwrap_or(0);
         CellResult { done, took, processor, switches, grown, ..CellResult::default() }
     }
 }
@@ -135,8 +139,9 @@ mod tests {
     fn requests_count_partially_at_the_window_borders() {
         let (from, second) = (Instant::now(), Duration::from_secs(1));
         let window = Window { from, until: from + 2 * second };
-        let check =
-            |began: Instant, ended: Instant, expect: f64| assert_eq!(window.part(began, ended), expect);
+        let check = |began: Instant, ended: Instant, expect: f64| {
+            assert_eq!(window.part(began, ended), expect)
+        };
         check(from, from + second, 1.0);
         check(from + second, from + 5 * second, 0.25);
         check(from - second, from + 3 * second, 0.5);

@@ -10,8 +10,8 @@ use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::response_op::Response as Done;
 use raft_kv_grpc::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
-    TxnResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RequestOp,
+    TxnRequest, TxnResponse,
 };
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -54,7 +54,11 @@ impl DataSet {
 
     /// A put of the key with this number.
     pub fn put(self, number: u64) -> PutRequest {
-        PutRequest { key: key(number), value: data::value_of(self.value_bytes), ..PutRequest::default() }
+        PutRequest {
+            key: key(number),
+            value: data::value_of(self.value_bytes),
+            ..PutRequest::default()
+        }
     }
 }
 
@@ -129,12 +133,17 @@ pub async fn cell(
     let open = |endpoint| Connection::open(endpoint, server.tls.clone());
     let opened = match try_join_all(spread(server, first, clients).map(open)).await {
         Ok(opened) => opened,
-        Err(status) => return CellResult { error: Some(status.to_string()), ..CellResult::default() },
+        Err(status) => {
+            return CellResult { error: Some(status.to_string()), ..CellResult::default() };
+        }
     };
     let window = Window::new(during);
     let mut tasks = JoinSet::new();
-    for (number, (connection, channel)) in (0..clients).zip(opened.into_iter().zip(channels).cycle()) {
-        let client = LoadClient { data, connection, channel, number, revision: 0, keep_alive_stream: None };
+    for (number, (connection, channel)) in
+        (0..clients).zip(opened.into_iter().zip(channels).cycle())
+    {
+        let client =
+            LoadClient { data, connection, channel, number, revision: 0, keep_alive_stream: None };
         tasks.spawn(client.run(workload, window));
     }
     let mut all = window.meter(server, || 0).await;
@@ -202,7 +211,9 @@ impl LoadClient {
             Workload::Put => self.put(number).await,
             Workload::Get | Workload::Mixed => self.range(number, 1, false).await,
             Workload::GetSerializable => self.range(number, 1, true).await,
-            Workload::Range(keys) => self.range(number.min(self.data.keys - keys), keys, false).await,
+            Workload::Range(keys) => {
+                self.range(number.min(self.data.keys - keys), keys, false).await
+            }
             Workload::CompareAndSet => self.compare_and_set().await,
             Workload::Lease => {
                 let request = LeaseRevokeRequest { id: self.grant_lease().await? };
@@ -215,18 +226,27 @@ impl LoadClient {
     }
 
     async fn put(&mut self, number: u64) -> Result<(), Status> {
-        self.connection.call::<PutResponse>("/etcdserverpb.KV/Put", self.data.put(number)).await.map(drop)
+        self.connection
+            .call::<PutResponse>("/etcdserverpb.KV/Put", self.data.put(number))
+            .await
+            .map(drop)
     }
 
     async fn grant_lease(&mut self) -> Result<i64, Status> {
         let request = LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS };
-        Ok(self.connection.call::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", request).await?.id)
+        Ok(self
+            .connection
+            .call::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", request)
+            .await?
+            .id)
     }
 
     async fn range(&mut self, from: u64, keys: u64, serializable: bool) -> Result<(), Status> {
         let range_end = if keys == 1 { Default::default() } else { key(from + keys) };
-        let request = RangeRequest { key: key(from), range_end, serializable, ..RangeRequest::default() };
-        let found = self.connection.call::<RangeKeys>("/etcdserverpb.KV/Range", request).await?.kvs.len();
+        let request =
+            RangeRequest { key: key(from), range_end, serializable, ..RangeRequest::default() };
+        let found =
+            self.connection.call::<RangeKeys>("/etcdserverpb.KV/Range", request).await?.kvs.len();
         if found as u64 == keys {
             Ok(())
         } else {
@@ -271,12 +291,14 @@ impl LoadClient {
             let (ask, asked) = mpsc::channel(1);
             // Some servers only respond to a stream after its first message.
             let _ = ask.send(LeaseKeepAliveRequest { id: lease }).await;
-            let mut answers = client.lease_keep_alive(ReceiverStream::new(asked)).await?.into_inner();
+            let mut answers =
+                client.lease_keep_alive(ReceiverStream::new(asked)).await?.into_inner();
             answers.message().await?;
             self.keep_alive_stream = Some(KeepAliveStream { lease, ask, answers });
         }
         let Some(keep_alive_stream) = &mut self.keep_alive_stream else { return Ok(()) };
-        let _ = keep_alive_stream.ask.send(LeaseKeepAliveRequest { id: keep_alive_stream.lease }).await;
+        let _ =
+            keep_alive_stream.ask.send(LeaseKeepAliveRequest { id: keep_alive_stream.lease }).await;
         match keep_alive_stream.answers.message().await? {
             Some(answer) if answer.ttl > 0 => Ok(()),
             other => Err(Status::data_loss(format!("the lease has expired: {other:?}"))),
@@ -303,7 +325,9 @@ mod tests {
     fn workload_names_are_unique() {
         for (at, (workload, word, name)) in WORKLOADS.iter().enumerate() {
             assert_eq!(workload.name(), *name);
-            assert!(WORKLOADS[at + 1..].iter().all(|(_, other, shown)| other != word && shown != name));
+            assert!(
+                WORKLOADS[at + 1..].iter().all(|(_, other, shown)| other != word && shown != name)
+            );
         }
     }
 }

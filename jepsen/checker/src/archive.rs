@@ -2,9 +2,10 @@
 //!
 //! - A root, node, token, user or role that was revoked never returns to the original cluster.
 //! - A cluster that is restored from an archive has the revision and the records of that time.
-//! - What was revoked later is named, and stays revoked. Only a replaced root may force the operator to
-//!   undo it, and at least one restore to an earlier time must have kept it.
-//! - Users keep their passwords. Managers keep their certificates, but have to acquire their fence again.
+//! - What was revoked later is named, and stays revoked. Only a replaced root may force the
+//!   operator to undo it, and at least one restore to an earlier time must have kept it.
+//! - Users keep their passwords. Managers keep their certificates, but have to acquire their fence
+//!   again.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,9 @@ pub fn check(history: &History) -> Verdict {
     for event in history.done(Function::Records) {
         let now: Records = event.detail().unwrap_or_default();
         let back = now.keys().filter(|name| revoked.remove(*name));
-        violations.extend(back.map(|name| format!("{}: {name} was revoked, and has returned", event.name())));
+        violations.extend(
+            back.map(|name| format!("{}: {name} was revoked, and has returned", event.name())),
+        );
         revoked.extend(before.into_keys().filter(|name| !now.contains_key(name)));
         before = now;
     }
@@ -30,13 +33,18 @@ pub fn check(history: &History) -> Verdict {
         if archive.restored.is_some() && !archive.is_undone {
             kept += revoked_later(&archive).count();
         }
-        violations.extend(differences(event, &archive).iter().map(|why| format!("{}: {why}", event.name())));
+        violations.extend(
+            differences(event, &archive).iter().map(|why| format!("{}: {why}", event.name())),
+        );
     }
     if revoked.is_empty() || kept == 0 {
-        violations
-            .push("no restore that was compared had to keep a revocation, which proves nothing".to_owned());
+        violations.push(
+            "no restore that was compared had to keep a revocation, which proves nothing"
+                .to_owned(),
+        );
     }
-    let checked = format!("{} revocations; {restores} restores, which had to keep {kept}", revoked.len());
+    let checked =
+        format!("{} revocations; {restores} restores, which had to keep {kept}", revoked.len());
     Verdict {
         property: "an archive restores the whole cluster, and nothing revoked returns",
         checked,
@@ -52,17 +60,23 @@ fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
     let ArchiveDetail { between: (from, to), then, last, named, is_undone, .. } = archive;
     let (mut found, revision) = (Vec::new(), event.found_at.unwrap_or(0));
     if revision < *from || to.is_some_and(|to| revision > to) {
-        found.push(format!("it has revision {revision}, but that time was after {from} and before {to:?}"));
+        found.push(format!(
+            "it has revision {revision}, but that time was after {from} and before {to:?}"
+        ));
     }
     match archive.writes {
         Some((true, _)) => found.push("a fence of the original cluster is still valid".to_owned()),
         Some((_, false)) => found.push("a manager can't acquire its fence again".to_owned()),
         _ => {}
     }
-    found.extend(archive.locked_out.iter().map(|name| format!("the password of user {name} is rejected")));
+    found.extend(
+        archive.locked_out.iter().map(|name| format!("the password of user {name} is rejected")),
+    );
     let Some(restored) = &archive.restored else { return found };
     if *is_undone && !revoked_later(archive).any(|name| name.starts_with("root ")) {
-        found.push("it could not keep the later revocations, although no root was replaced".to_owned());
+        found.push(
+            "it could not keep the later revocations, although no root was replaced".to_owned(),
+        );
     }
     for name in then.keys().chain(restored.keys()).collect::<BTreeSet<_>>() {
         let (was, is) = (then.get(name), restored.get(name));
@@ -72,8 +86,12 @@ fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
             found.push(format!("{name} was revoked later, but the restore does not say so"));
         }
         match is_revoked && !is_undone {
-            true if is.is_some() => found.push(format!("{name} was revoked later, and has returned")),
-            false if was != is => found.push(format!("{name} was {was:?}, but was restored as {is:?}")),
+            true if is.is_some() => {
+                found.push(format!("{name} was revoked later, and has returned"))
+            }
+            false if was != is => {
+                found.push(format!("{name} was {was:?}, but was restored as {is:?}"))
+            }
             _ => {}
         }
     }
@@ -90,7 +108,10 @@ mod tests {
     }
 
     fn reading(names: &[&str]) -> String {
-        format!(r#""process":1,"type":"ok","f":"records","detail":{}"#, serde_json::json!(records(names)))
+        format!(
+            r#""process":1,"type":"ok","f":"records","detail":{}"#,
+            serde_json::json!(records(names))
+        )
     }
 
     /// Revision 5 is restored. The token of that time was revoked later. `change` makes a mistake.
@@ -108,7 +129,8 @@ mod tests {
         };
         change(&mut archive);
         let detail = serde_json::json!({"archive": archive});
-        let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":5,"detail":{detail}"#);
+        let restore =
+            format!(r#""process":1,"type":"ok","f":"restore","found_at":5,"detail":{detail}"#);
         vec![reading(&then), reading(&last), restore]
     }
 
@@ -119,7 +141,11 @@ mod tests {
         expect(check, &lines(|it| it.between.1 = Some(4)), Some("it has revision 5"));
         expect(check, &lines(|it| it.restored = Some(records(&[]))), Some("quota was Some"));
         expect(check, &lines(|it| it.restored = Some(it.last.clone())), Some("token t2 was None"));
-        expect(check, &lines(|it| drop(it.then.insert("quota".into(), "1".into()))), Some("quota was"));
+        expect(
+            check,
+            &lines(|it| drop(it.then.insert("quota".into(), "1".into()))),
+            Some("quota was"),
+        );
         expect(check, &lines(|it| it.writes = Some((true, true))), Some("still valid"));
         expect(check, &lines(|it| it.writes = Some((false, false))), Some("can't acquire"));
         expect(check, &lines(|it| it.locked_out.push("u1".into())), Some("password of user u1"));
@@ -140,7 +166,8 @@ mod tests {
 
     #[test]
     fn one_restore_must_keep_revocations_and_only_a_replaced_root_excuses_the_others() {
-        let undone: fn(&mut ArchiveDetail) = |it| (it.restored, it.is_undone) = (Some(it.then.clone()), true);
+        let undone: fn(&mut ArchiveDetail) =
+            |it| (it.restored, it.is_undone) = (Some(it.then.clone()), true);
         let rotated: fn(&mut ArchiveDetail) = |it| {
             it.then.insert("root r1".into(), String::new());
             it.named.push("root r1 was replaced".into());

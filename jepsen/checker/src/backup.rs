@@ -1,7 +1,7 @@
 //! Checks that a cluster restored from a backup has exactly the keys of the backup's revision,
-//! according to the watchers of the original cluster. They keep their leases, and end with them. Only the
-//! fences change, because they are closed. A backup must also contain everything acknowledged before it
-//! was requested.
+//! according to the watchers of the original cluster. They keep their leases, and end with them.
+//! Only the fences change, because they are closed. A backup must also contain everything
+//! acknowledged before it was requested.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub fn check(history: &History) -> Verdict {
         let (begin, revision) = (backup.invoke.index, end.revision.unwrap_or(0));
         if observed > revision {
             violations.push(format!(
-                "event {begin}: the backup has revision {revision}, but {observed} was already acknowledged"
+                "event {begin}: the backup has revision {revision}, but {observed} was already \
+                 acknowledged"
             ));
         }
     }
@@ -77,8 +78,9 @@ mod tests {
     use crate::{expect, observed, observed_leased};
 
     fn check(rows: &str, violation: Option<&str>) {
-        let restore =
-            format!(r#""process":1,"type":"ok","f":"restore","found_at":4,"detail":{{"keys":[{rows}]}}"#);
+        let restore = format!(
+            r#""process":1,"type":"ok","f":"restore","found_at":4,"detail":{{"keys":[{rows}]}}"#
+        );
         let lines = [
             observed("a", Some("1"), 2),
             observed("b", Some("2"), 3),
@@ -102,8 +104,10 @@ mod tests {
         let check = |fence: &str, lease: i64, outliving: &str, violation| {
             let keys = format!(r#"[["_rk/f/m",{fence},0],["k","1",3,3,1,{lease}]]"#);
             let detail = format!(r#"{{"keys":{keys},"outliving":[{outliving}]}}"#);
-            let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":3,"detail":{detail}"#);
-            let lines = [observed("_rk/f/m", Some("open"), 2), observed_leased("k", "1", 3), restore];
+            let restore =
+                format!(r#""process":1,"type":"ok","f":"restore","found_at":3,"detail":{detail}"#);
+            let lines =
+                [observed("_rk/f/m", Some("open"), 2), observed_leased("k", "1", 3), restore];
             expect(super::check, &lines, violation);
         };
         let closed = r#""closed",2,1000,2"#;

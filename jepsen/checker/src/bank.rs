@@ -18,7 +18,8 @@ pub fn check(history: &History) -> Verdict {
         let held = match end.f {
             Function::Balances => {
                 reads += 1;
-                end.detail().and_then(|held: BTreeMap<String, i64>| check_total(held.values().copied()))
+                end.detail()
+                    .and_then(|held: BTreeMap<String, i64>| check_total(held.values().copied()))
             }
             Function::Transfer => {
                 transfers += 1;
@@ -36,8 +37,10 @@ pub fn check(history: &History) -> Verdict {
             accounts.insert(account, amount.and_then(|text| text.parse().ok()).unwrap_or(0));
         }
         if let Err(why) = check_total(accounts.values().copied()) {
-            violations
-                .push(format!("event {}: watchers received revision {revision}: {why}", log.event(revision)));
+            violations.push(format!(
+                "event {}: watchers received revision {revision}: {why}",
+                log.event(revision)
+            ));
             // All later revisions would be wrong as well.
             break;
         }
@@ -49,9 +52,14 @@ pub fn check(history: &History) -> Verdict {
 fn check_total(amounts: impl Iterator<Item = i64>) -> Result<(), String> {
     let amounts: Vec<i64> = amounts.collect();
     let sum: i64 = amounts.iter().sum();
-    if amounts.len() != ACCOUNTS as usize || sum != TOTAL || amounts.iter().any(|amount| *amount < 0) {
+    if amounts.len() != ACCOUNTS as usize
+        || sum != TOTAL
+        || amounts.iter().any(|amount| *amount < 0)
+    {
         let count = amounts.len();
-        return Err(format!("{count} accounts hold {sum} ({amounts:?}); expected {TOTAL} in {ACCOUNTS}"));
+        return Err(format!(
+            "{count} accounts hold {sum} ({amounts:?}); expected {TOTAL} in {ACCOUNTS}"
+        ));
     }
     Ok(())
 }
@@ -67,7 +75,9 @@ fn check_transfer(log: &ChangeLog, end: &Event) -> Result<(), String> {
     if same {
         Ok(())
     } else {
-        Err(format!("it reported {after:?} at revision {revision}, but watchers received {observed:?}"))
+        Err(format!(
+            "it reported {after:?} at revision {revision}, but watchers received {observed:?}"
+        ))
     }
 }
 
@@ -101,7 +111,8 @@ mod tests {
         check_with(&balances(30, 170), None);
         check_with(&balances(30, 100), Some("8 accounts hold 730"));
         check_with(&balances(-10, 210), Some("accounts hold 800 ([-10"));
-        let nothing = r#""process":1,"type":"ok","f":"balances","revision":2,"detail":{}"#.to_owned();
+        let nothing =
+            r#""process":1,"type":"ok","f":"balances","revision":2,"detail":{}"#.to_owned();
         check_with(&[balances(1, 1)[0].clone(), nothing], Some("0 accounts hold 0"));
     }
 

@@ -1,5 +1,5 @@
-//! The classes of keys, as the documentation defines them. They are repeated here, so that a mistake
-//! in the store's own table is found.
+//! The classes of keys, as the documentation defines them. They are repeated here, so that a
+//! mistake in the store's own table is found.
 
 /// The key of the store's own fence, with which those of all others begin.
 pub const FENCES: &str = "_rk/f";

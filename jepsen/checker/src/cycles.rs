@@ -30,8 +30,11 @@ pub fn check(history: &History) -> Verdict {
     let property = "transactions are strictly serializable";
     let transactions: Vec<&Operation> =
         history.operations.iter().filter(|op| op.invoke.f == Function::Txn).collect();
-    let mut dependencies =
-        DependencyBuilder { transactions: &transactions, edges: Vec::new(), violations: Vec::new() };
+    let mut dependencies = DependencyBuilder {
+        transactions: &transactions,
+        edges: Vec::new(),
+        violations: Vec::new(),
+    };
     let lists = dependencies.collect_lists();
     dependencies.add_list_order(&lists);
     dependencies.add_real_time_order();
@@ -90,7 +93,10 @@ impl<'a> DependencyBuilder<'a> {
                 if let ListStep::Append { k, v } = step
                     && lists.entry(k).or_default().writers.insert(v, at).is_some()
                 {
-                    self.violation(at, format_args!("{v} is appended to {k} twice: bug in the workload"));
+                    self.violation(
+                        at,
+                        format_args!("{v} is appended to {k} twice: bug in the workload"),
+                    );
                 }
             }
             let Some(end) = operation.done() else { continue };
@@ -103,7 +109,10 @@ impl<'a> DependencyBuilder<'a> {
                         let mine = own.get(k.as_str()).map(Vec::as_slice).unwrap_or_default();
                         let (before, after) = list.split_at(list.len().saturating_sub(mine.len()));
                         if after != mine {
-                            self.violation(at, format_args!("it does not see its own elements in {k}"));
+                            self.violation(
+                                at,
+                                format_args!("it does not see its own elements in {k}"),
+                            );
                             continue;
                         }
                         let list = lists.entry(k).or_default();
@@ -134,11 +143,15 @@ impl<'a> DependencyBuilder<'a> {
         let done = self.done(lists);
         for (key, list) in lists.iter().filter(|(_, list)| !list.readers.is_empty()) {
             let mut seen = BTreeSet::new();
-            if let Some(twice) = list.longest.iter().find(|element| !seen.insert(element.as_str())) {
+            if let Some(twice) = list.longest.iter().find(|element| !seen.insert(element.as_str()))
+            {
                 self.violations.push(format!("{key} contains {twice} twice"));
             }
-            let writers: Vec<Option<usize>> =
-                list.longest.iter().map(|element| list.writers.get(element.as_str()).copied()).collect();
+            let writers: Vec<Option<usize>> = list
+                .longest
+                .iter()
+                .map(|element| list.writers.get(element.as_str()).copied())
+                .collect();
             for (pair, elements) in writers.windows(2).zip(list.longest.windows(2)) {
                 if let [Some(one), Some(other)] = pair {
                     self.edge(*one, *other, Dependency::WriteWrite);
@@ -156,7 +169,8 @@ impl<'a> DependencyBuilder<'a> {
             }
             // Elements that were certainly appended but are in no list that was read come after all
             // readers.
-            let unread = list.writers.iter().filter(|(element, at)| done[**at] && !seen.contains(*element));
+            let unread =
+                list.writers.iter().filter(|(element, at)| done[**at] && !seen.contains(*element));
             let unread: Vec<usize> = unread.map(|(_, at)| *at).collect();
             for (reader, read) in &list.readers {
                 self.add_reader_order(*reader, key, read, list.longest, &writers);
@@ -167,8 +181,7 @@ impl<'a> DependencyBuilder<'a> {
 
     /// The position of the step that appends the element.
     fn append_position(&self, at: usize, key: &str, element: &SharedStr) -> Option<usize> {
-        let appends =
-            |step: &ListStep| matches!(step, ListStep::Append { k, v } if k.as_str() == key && v == element);
+        let appends = |step: &ListStep| matches!(step, ListStep::Append { k, v } if k.as_str() == key && v == element);
         self.transactions[at].invoke.txn.iter().position(appends)
     }
 
@@ -181,7 +194,10 @@ impl<'a> DependencyBuilder<'a> {
         writers: &[Option<usize>],
     ) {
         if !list.starts_with(read) {
-            self.violation(reader, format_args!("what it read of {key} is not a prefix of what others read"));
+            self.violation(
+                reader,
+                format_args!("what it read of {key} is not a prefix of what others read"),
+            );
             return;
         }
         if let Some(next) = writers.get(read.len()).copied().flatten() {
@@ -189,7 +205,9 @@ impl<'a> DependencyBuilder<'a> {
         }
         for (element, writer) in read.iter().zip(writers) {
             match writer {
-                None => self.violation(reader, format_args!("{element} in {key} was never appended")),
+                None => {
+                    self.violation(reader, format_args!("{element} in {key} was never appended"))
+                }
                 Some(writer) if self.transactions[*writer].outcome() == Kind::Fail => {
                     self.violation(
                         reader,
@@ -214,7 +232,11 @@ impl<'a> DependencyBuilder<'a> {
     /// and the last point precedes every transaction that begins after it. This takes three edges
     /// for each transaction, however many run at the same time.
     fn add_real_time_order(&mut self) {
-        let ends = self.transactions.iter().enumerate().filter_map(|(at, op)| Some((op.done()?.index, at)));
+        let ends = self
+            .transactions
+            .iter()
+            .enumerate()
+            .filter_map(|(at, op)| Some((op.done()?.index, at)));
         let mut ends: Vec<(u64, usize)> = ends.collect();
         ends.sort_unstable();
         let mut ends = ends.into_iter().peekable();
@@ -250,7 +272,8 @@ impl<'a> DependencyBuilder<'a> {
         let steps = cycle.iter().map(|(from, why)| format!("{} -{why:?}->", self.name(*from)));
         let steps: Vec<String> = steps.collect();
         let overlooked = cycle.iter().filter(|(_, why)| *why == ReadWrite).count();
-        let name = if overlooked == 1 { name.replace("G2", "G-single") } else { (*name).to_owned() };
+        let name =
+            if overlooked == 1 { name.replace("G2", "G-single") } else { (*name).to_owned() };
         self.violations.push(format!("{name}: {} back to the first", steps.join(" ")));
     }
 }
@@ -315,7 +338,11 @@ impl DependencyGraph {
                         return Some(self.path_back(start, &came));
                     }
                     // Points in time do not count towards the length.
-                    if to < self.transactions { reached.push_back(to) } else { reached.push_front(to) }
+                    if to < self.transactions {
+                        reached.push_back(to)
+                    } else {
+                        reached.push_front(to)
+                    }
                 }
             }
             None
@@ -374,7 +401,8 @@ mod tests {
 
     /// Runs the transactions one after the other.
     fn sequentially(transactions: &[&str], violation: Option<&str>) {
-        let lines: Vec<_> = transactions.iter().flat_map(|t| [(1, "invoke", *t), (1, "ok", *t)]).collect();
+        let lines: Vec<_> =
+            transactions.iter().flat_map(|t| [(1, "invoke", *t), (1, "ok", *t)]).collect();
         check(&lines, violation);
     }
 
@@ -421,11 +449,21 @@ mod tests {
         concurrently(&["a+1 a+2", "a=1", "a=1,2"], Some("G1b:"));
         concurrently(&["a=7"], Some("never appended"));
         // An operation with an unknown outcome may have been done or not.
-        check(&[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=1")], None);
-        check(&[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=")], None);
+        check(
+            &[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=1")],
+            None,
+        );
+        check(
+            &[(1, "invoke", "a+1"), (1, "info", "a+1"), (2, "invoke", "a="), (2, "ok", "a=")],
+            None,
+        );
         // It can't have been done in part (found by the fuzz target `cycles`).
-        let half =
-            [(1, "invoke", "a+1 b+2"), (1, "info", "a+1 b+2"), (2, "invoke", "a="), (2, "ok", "a=1 b=")];
+        let half = [
+            (1, "invoke", "a+1 b+2"),
+            (1, "info", "a+1 b+2"),
+            (2, "invoke", "a="),
+            (2, "ok", "a=1 b="),
+        ];
         check(&half, Some("G-single:"));
     }
 

@@ -29,12 +29,16 @@ pub fn check(history: &History) -> Verdict {
         let held: BTreeSet<&str> = read.elements.iter().map(SharedStr::as_str).collect();
         let mut say = |elements: Vec<&str>, what: &str| {
             if let Some(first) = elements.first() {
-                violations.push(format!("{node}: {} elements {what}, the first is {first}", elements.len()));
+                violations.push(format!(
+                    "{node}: {} elements {what}, the first is {first}",
+                    elements.len()
+                ));
             }
         };
         say(acknowledged.difference(&held).copied().collect(), "were acknowledged but are lost");
-        let of =
-            |kind: Option<Kind>| held.iter().copied().filter(|key| added.get(key).copied() == kind).collect();
+        let of = |kind: Option<Kind>| {
+            held.iter().copied().filter(|key| added.get(key).copied() == kind).collect()
+        };
         say(of(Some(Kind::Fail)), "exist although adding them failed");
         say(of(None), "exist but were never added");
         if held.len() < read.elements.len() {

@@ -2,7 +2,8 @@
 //!
 //! - The winner of an election is the oldest candidate.
 //! - After a change with some term, none with a lower term is made.
-//! - A term is rejected only if a manager has used a higher one. Elections of the store do not count.
+//! - A term is rejected only if a manager has used a higher one. Elections of the store do not
+//!   count.
 //! - The key of a fence is never deleted, and never has the same value twice.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +17,13 @@ use crate::workloads::ELECTION;
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let candidates = ChangeLog::of(history.events, ELECTION);
-    let mut violations: Vec<String> =
-        history.done(Function::Campaign).filter_map(|won| check_winner(&candidates, won).err()).collect();
+    let mut violations: Vec<String> = history
+        .done(Function::Campaign)
+        .filter_map(|won| check_winner(&candidates, won).err())
+        .collect();
     violations.extend(fallen_keys(&ChangeLog::of(history.events, FENCES)));
-    // The highest term that was sent, and that made a change; the latter also at each process's request.
+    // The highest term that was sent, and that made a change; the latter also at each process's
+    // request.
     let (mut sent, mut highest, mut known) = (0, 0, BTreeMap::new());
     let (mut made, mut rejected) = (0, 0);
     for event in history.events.iter().filter(|event| event.f == Function::Fenced) {
@@ -32,34 +36,42 @@ pub fn check(history: &History) -> Verdict {
             (Kind::Ok, Some(true)) => {
                 (made, highest) = (made + 1, highest.max(term));
                 if let Some(higher) = known.get(&event.process).filter(|known| term < **known) {
-                    violations
-                        .push(format!("{}: term {term} made a change after term {higher}", event.name()));
+                    violations.push(format!(
+                        "{}: term {term} made a change after term {higher}",
+                        event.name()
+                    ));
                 }
             }
             (Kind::Ok, _) => {
                 rejected += 1;
                 if term >= sent {
-                    violations
-                        .push(format!("{}: term {term} was rejected, but is the highest", event.name()));
+                    violations.push(format!(
+                        "{}: term {term} was rejected, but is the highest",
+                        event.name()
+                    ));
                 }
             }
             (Kind::Fail | Kind::Info, _) => {}
         }
     }
     if made == 0 || rejected == 0 {
-        violations.push(format!("{made} changes were made and {rejected} rejected, which proves nothing"));
+        violations.push(format!(
+            "{made} changes were made and {rejected} rejected, which proves nothing"
+        ));
     }
     let leaders = history.done(Function::Campaign).count();
-    let checked = format!("{made} changes by {leaders} leaders; {rejected} of former leaders were rejected");
+    let checked =
+        format!("{made} changes by {leaders} leaders; {rejected} of former leaders were rejected");
     Verdict { property: "a fence never falls", checked, violations }
 }
 
 fn check_winner(candidates: &ChangeLog, won: &Event) -> Result<(), String> {
     let (term, revision): (i64, _) = (won.detail()?, won.revision.unwrap_or(0));
     match candidates.keys().filter_map(|key| Some(candidates.at(key, revision)?.create)).min() {
-        oldest @ Some(older) if older < term => {
-            Err(format!("{}: {term} won at revision {revision}, but the oldest was {oldest:?}", won.name()))
-        }
+        oldest @ Some(older) if older < term => Err(format!(
+            "{}: {term} won at revision {revision}, but the oldest was {oldest:?}",
+            won.name()
+        )),
         // The winner's own lease may have ended by then.
         _ => Ok(()),
     }
@@ -68,7 +80,8 @@ fn check_winner(candidates: &ChangeLog, won: &Event) -> Result<(), String> {
 fn fallen_keys(log: &ChangeLog) -> Vec<String> {
     let first = |key| {
         let mut values = BTreeSet::new();
-        let fell = log.versions(key).iter().find(|it| it.value.is_none() || !values.insert(it.value))?;
+        let fell =
+            log.versions(key).iter().find(|it| it.value.is_none() || !values.insert(it.value))?;
         Some(format!("event {}: revision {} took the fence {key} back", fell.event, fell.revision))
     };
     log.keys().filter_map(first).collect()
@@ -105,8 +118,9 @@ mod tests {
 
     #[test]
     fn the_key_of_a_fence_only_rises() {
-        let third =
-            |value| [(Some("1"), 2), (Some("2"), 3), (value, 4)].map(|it| observed("_rk/f/m", it.0, it.1));
+        let third = |value| {
+            [(Some("1"), 2), (Some("2"), 3), (value, 4)].map(|it| observed("_rk/f/m", it.0, it.1))
+        };
         after_two_terms(&third(Some("3")), None);
         after_two_terms(&third(Some("1")), Some("took the fence _rk/f/m back"));
         after_two_terms(&third(None), Some("took the fence _rk/f/m back"));
@@ -115,8 +129,15 @@ mod tests {
     #[test]
     fn the_oldest_candidate_wins() {
         let second_wins = |revision: i64| {
-            let won = format!(r#""process":1,"type":"ok","f":"campaign","detail":3,"revision":{revision}"#);
-            [observed("m/a", Some(""), 2), observed("m/b", Some(""), 3), observed("m/a", None, 4), won]
+            let won = format!(
+                r#""process":1,"type":"ok","f":"campaign","detail":3,"revision":{revision}"#
+            );
+            [
+                observed("m/a", Some(""), 2),
+                observed("m/b", Some(""), 3),
+                observed("m/a", None, 4),
+                won,
+            ]
         };
         after_two_terms(&second_wins(4), None);
         after_two_terms(&second_wins(3), Some("the oldest was Some(2)"));

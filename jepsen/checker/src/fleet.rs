@@ -1,5 +1,6 @@
-//! Checks what the workers of a fleet saw. A task stops only because a user has asked for another image, or because
-//! its own worker was in trouble. A deployment stops one replica at a time. In the end, each slot has one task.
+//! Checks what the workers of a fleet saw. A task stops only because a user has asked for another
+//! image, or because its own worker was in trouble. A deployment stops one replica at a time. In
+//! the end, each slot has one task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::Verdict;
 use crate::history::{Function, History, Kind};
 
-/// How long after its own fault a worker may learn that it has lost its tasks. The cluster may be down meanwhile.
+/// How long after its own fault a worker may learn that it has lost its tasks. The cluster may be
+/// down meanwhile.
 const AFTERMATH: Duration = Duration::from_secs(30);
 
 /// The detail of an event. All processes share one clock, which orders the events.
@@ -119,8 +121,11 @@ impl FleetState {
         if self.troubled.get(&host).is_some_and(|end| end.is_none_or(|end| at < end + AFTERMATH)) {
             return None;
         }
-        let Some(deployment) = self.services.get_mut(&service).filter(|it| it.image != image) else {
-            return Some(format!("the healthy task {service}.{slot} ({id}) on host {host} was stopped"));
+        let Some(deployment) = self.services.get_mut(&service).filter(|it| it.image != image)
+        else {
+            return Some(format!(
+                "the healthy task {service}.{slot} ({id}) on host {host} was stopped"
+            ));
         };
         deployment.stopped.insert(slot);
         let empty = &deployment.stopped - &deployment.started;
@@ -145,21 +150,26 @@ impl FleetState {
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let (mut events, mut violations) = (Vec::new(), Vec::new());
-    for event in history.events.iter().filter(|event| (event.f, event.kind) == (Function::Fleet, Kind::Ok)) {
+    for event in
+        history.events.iter().filter(|event| (event.f, event.kind) == (Function::Fleet, Kind::Ok))
+    {
         match event.detail::<FleetEvent>() {
             Ok(detail) => events.push((event, detail)),
             Err(why) => violations.push(why),
         }
     }
     events.sort_by_key(|(_, detail)| detail.at);
-    let deployments = events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Deploy { .. })).count();
-    let starts = events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Start { .. })).count();
+    let deployments =
+        events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Deploy { .. })).count();
+    let starts =
+        events.iter().filter(|(_, it)| matches!(it.change, FleetChange::Start { .. })).count();
     let mut fleet = FleetState::default();
     for (event, detail) in events {
         violations.extend(fleet.apply(detail).map(|why| format!("{}: {why}", event.name())));
     }
     violations.extend(fleet.incomplete());
-    let checked = format!("{starts} tasks of {deployments} deployments on {} workers", fleet.sessions.len());
+    let checked =
+        format!("{starts} tasks of {deployments} deployments on {} workers", fleet.sessions.len());
     Verdict { property: "healthy tasks keep running", checked, violations }
 }
 
@@ -173,7 +183,8 @@ mod tests {
     }
 
     fn start(image: &str, slot: u64) -> FleetChange {
-        let task = RunningTask { host: slot as usize, service: "web".into(), slot, image: image.into() };
+        let task =
+            RunningTask { host: slot as usize, service: "web".into(), slot, image: image.into() };
         FleetChange::Start { id: format!("{image}{slot}"), task }
     }
 
@@ -184,7 +195,8 @@ mod tests {
     /// Checks these changes of a service that runs the image `a` on two hosts.
     fn after(changes: &[FleetChange], violation: Option<&str>) {
         let line = |change| {
-            let detail = serde_json::to_string(&FleetEvent { at: SystemTime::UNIX_EPOCH, change }).unwrap();
+            let detail =
+                serde_json::to_string(&FleetEvent { at: SystemTime::UNIX_EPOCH, change }).unwrap();
             format!(r#""process":1,"type":"ok","f":"fleet","detail":{detail}"#)
         };
         let all = [&[deploy("a"), start("a", 1), start("a", 2)], changes].concat();
@@ -194,9 +206,15 @@ mod tests {
     #[test]
     fn each_violation_is_found() {
         after(&[deploy("b"), stop("a1"), start("b", 1), stop("a2"), start("b", 2)], None);
-        after(&[deploy("b"), stop("a1"), stop("a2"), start("b", 1), start("b", 2)], Some("at once"));
+        after(
+            &[deploy("b"), stop("a1"), stop("a2"), start("b", 1), start("b", 2)],
+            Some("at once"),
+        );
         after(&[FleetChange::Pause { host: 1 }, stop("a1"), start("a", 1)], None);
-        after(&[FleetChange::Pause { host: 2 }, stop("a1"), start("a", 1)], Some("healthy task web.1"));
+        after(
+            &[FleetChange::Pause { host: 2 }, stop("a1"), start("a", 1)],
+            Some("healthy task web.1"),
+        );
         after(&[FleetChange::Kill { host: 1 }], Some("must run a in 2 slots"));
         after(&[deploy("b"), start("b", 1), start("b", 2)], Some("must run b in 2 slots"));
     }

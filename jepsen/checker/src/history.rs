@@ -240,7 +240,8 @@ pub struct Event {
     pub detail: Option<Detail>,
 }
 
-/// A key or a value as the history shows it. Bytes that are no text are escaped, and so stay different.
+/// A key or a value as the history shows it. Bytes that are no text are escaped, and so stay
+/// different.
 pub fn text_of(bytes: &[u8]) -> String {
     std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
@@ -262,7 +263,10 @@ pub fn read(path: &Path) -> Result<Vec<Event>, String> {
     with_interning(|| read_lines(BufReader::new(File::open(path).map_err(named)?), named))
 }
 
-fn read_lines(mut reader: impl BufRead, named: impl Fn(io::Error) -> String) -> Result<Vec<Event>, String> {
+fn read_lines(
+    mut reader: impl BufRead,
+    named: impl Fn(io::Error) -> String,
+) -> Result<Vec<Event>, String> {
     let (mut events, mut line) = (Vec::new(), String::new());
     for number in 1_u64.. {
         line.clear();
@@ -317,8 +321,10 @@ impl Event {
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
         let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Fleet);
-        let operator =
-            matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
+        let operator = matches!(
+            self.f,
+            F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token
+        );
         self.kind == Kind::Ok && !look && !operator
     }
 
@@ -334,7 +340,8 @@ impl Event {
     pub fn detail<T: DeserializeOwned>(&self) -> Result<T, String> {
         let named = |why: String| format!("event {}: its detail {why}", self.index);
         let detail = self.detail.as_ref().ok_or_else(|| named("is missing".to_owned()))?;
-        serde_json::from_str(detail.0.get()).map_err(|error| named(format!("can't be read: {error}")))
+        serde_json::from_str(detail.0.get())
+            .map_err(|error| named(format!("can't be read: {error}")))
     }
 }
 
@@ -358,7 +365,9 @@ impl RunProgress {
         match (event.f, event.kind) {
             (Function::Break, _) => self.active_faults.push(event.fault()),
             (Function::Heal, _) => {
-                if let Some(at) = self.active_faults.iter().position(|known| *known == event.fault()) {
+                if let Some(at) =
+                    self.active_faults.iter().position(|known| *known == event.fault())
+                {
                     self.active_faults.remove(at);
                 }
             }
@@ -399,7 +408,11 @@ impl Recorder {
         let file = File::create(path).map_err(|error| format!("{}: {error}", path.display()))?;
         let file = BufWriter::with_capacity(BUFFER_BYTES, file);
         let writer = HistoryWriter { events: 0, progress: RunProgress::default(), file };
-        Ok(Self { began: Instant::now(), path: path.to_owned(), writer: Arc::new(Mutex::new(writer)) })
+        Ok(Self {
+            began: Instant::now(),
+            path: path.to_owned(),
+            writer: Arc::new(Mutex::new(writer)),
+        })
     }
 
     /// Appends an event to the history.
@@ -545,8 +558,9 @@ impl<'a> History<'a> {
         let (mut known, mut looked) = (0, 0);
         self.operations.iter().map(move |operation| {
             let begin = operation.invoke.index as usize;
-            let before =
-                self.events[looked..begin].iter().filter(|event| event.kind == Kind::Ok && count(event));
+            let before = self.events[looked..begin]
+                .iter()
+                .filter(|event| event.kind == Kind::Ok && count(event));
             known = before.filter_map(|event| event.revision).fold(known, i64::max);
             looked = begin;
             (known, operation)
@@ -591,7 +605,8 @@ mod tests {
 
     #[test]
     fn overlapping_operations_of_a_process_are_invalid() {
-        let (begin, end) = [Kind::Invoke, Kind::Ok].map(|kind| Event { kind, ..Event::default() }).into();
+        let (begin, end) =
+            [Kind::Invoke, Kind::Ok].map(|kind| Event { kind, ..Event::default() }).into();
         let check = |events: &[&Event], invalid: usize| {
             let events: Vec<Event> = events.iter().copied().cloned().collect();
             assert_eq!(History::of(&events).invalid.len(), invalid, "{events:?}");
@@ -623,7 +638,8 @@ mod tests {
     fn progress_is_counted_while_recording() {
         let dir = tempfile::tempdir().unwrap();
         let recorder = Recorder::new(&dir.path().join("history.jsonl")).unwrap();
-        let say = |f, kind, revision| recorder.record(Event { f, kind, revision, ..Event::default() });
+        let say =
+            |f, kind, revision| recorder.record(Event { f, kind, revision, ..Event::default() });
         say(Function::Read, Kind::Invoke, Some(99));
         say(Function::Read, Kind::Ok, Some(7));
         say(Function::Read, Kind::Fail, None);
@@ -643,7 +659,9 @@ mod tests {
     #[test]
     fn details_survive_a_round_trip() {
         let event = Event { detail: Some(Detail::new(&(1, "a"))), ..Event::default() };
-        let [event] = &parse(&serde_json::to_string(&event).unwrap()).unwrap()[..] else { panic!("one") };
+        let [event] = &parse(&serde_json::to_string(&event).unwrap()).unwrap()[..] else {
+            panic!("one")
+        };
         assert_eq!(event.detail::<(u8, String)>(), Ok((1, "a".to_owned())));
         assert!(event.detail::<u8>().unwrap_err().contains("event 0"));
         assert!(Event::default().detail::<u8>().unwrap_err().contains("missing"));

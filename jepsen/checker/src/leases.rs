@@ -27,14 +27,19 @@ pub fn check(history: &History) -> Verdict {
     let mut leases: BTreeMap<&str, LeaseHistory> = BTreeMap::new();
     for operation in &history.operations {
         if let Some(id) = operation.invoke.key.as_deref()
-            && matches!(operation.invoke.f, Function::Grant | Function::Attach | Function::KeepAlive)
+            && matches!(
+                operation.invoke.f,
+                Function::Grant | Function::Attach | Function::KeepAlive
+            )
         {
             leases.entry(id).or_default().take(operation);
         }
     }
     // Reads of the keys of one lease, or of all leases (`None`).
     let mut looks: BTreeMap<Option<&str>, Vec<(&Event, &Event)>> = BTreeMap::new();
-    for operation in history.operations.iter().filter(|operation| operation.invoke.f == Function::Held) {
+    for operation in
+        history.operations.iter().filter(|operation| operation.invoke.f == Function::Held)
+    {
         let of = looks.entry(operation.invoke.key.as_deref()).or_default();
         of.extend(operation.done().map(|end| (operation.invoke, end)));
     }
@@ -50,9 +55,11 @@ pub fn check(history: &History) -> Verdict {
     for (id, lease) in &leases {
         ended += usize::from(lease.gone.is_some());
         renewals += lease.renewals.len();
-        violations.extend(lease.violations(&served).into_iter().map(|why| format!("lease {id}: {why}")));
+        violations
+            .extend(lease.violations(&served).into_iter().map(|why| format!("lease {id}: {why}")));
     }
-    let checked = format!("{} leases with {renewals} renewals, {ended} of them expired", leases.len());
+    let checked =
+        format!("{} leases with {renewals} renewals, {ended} of them expired", leases.len());
     Verdict { property, checked, violations }
 }
 
@@ -60,10 +67,11 @@ pub fn check(history: &History) -> Verdict {
 fn without_their_lease(log: &ChangeLog) -> Vec<String> {
     let first = |key| {
         let mut leased = BTreeSet::new();
-        let found = log.versions(key).iter().filter(|version| version.value.is_some()).find(|version| {
-            leased.extend((version.lease != 0).then_some(version.value));
-            version.lease == 0 && leased.contains(&version.value)
-        })?;
+        let found =
+            log.versions(key).iter().filter(|version| version.value.is_some()).find(|version| {
+                leased.extend((version.lease != 0).then_some(version.value));
+                version.lease == 0 && leased.contains(&version.value)
+            })?;
         Some(format!(
             "event {}: revision {} wrote {key} again, without its lease",
             found.event, found.revision
@@ -153,13 +161,15 @@ impl<'a> LeaseHistory<'a> {
             let late = self.renewals.iter().find(|(_, requested)| gone < requested + self.ttl);
             if let Some((event, requested)) = late {
                 violations.push(format!(
-                    "event {event}: it was renewed at {:.3} s or later for {:.0} s, but at {:.3} s a key was deleted (event {at})",
+                    "event {event}: it was renewed at {:.3} s or later for {:.0} s, but at {:.3} s \
+                     a key was deleted (event {at})",
                     seconds(*requested),
                     seconds(self.ttl),
                     seconds(gone),
                 ));
             }
-            if let Some((event, _)) = self.attached.iter().find(|(_, requested)| *requested > gone) {
+            if let Some((event, _)) = self.attached.iter().find(|(_, requested)| *requested > gone)
+            {
                 violations.push(format!("event {event}: a key was attached after it had expired"));
             }
         }
@@ -167,14 +177,16 @@ impl<'a> LeaseHistory<'a> {
             let since = self.tried.max(served.since(requested));
             if requested > since.saturating_add(self.ttl + MAX_DELAY) {
                 violations.push(format!(
-                    "event {event}: a key still exists at {:.3} s, {:.3} s after the last possible renewal",
+                    "event {event}: a key still exists at {:.3} s, {:.3} s after the last possible \
+                     renewal",
                     seconds(requested),
                     seconds(requested - since)
                 ));
             }
         }
         if self.removed_at.len() > 1 {
-            violations.push(format!("its keys were deleted at several revisions: {:?}", self.removed_at));
+            violations
+                .push(format!("its keys were deleted at several revisions: {:?}", self.removed_at));
         }
         violations
     }
@@ -187,7 +199,9 @@ impl LeaderPeriods {
     /// A response with a revision and a term proves that a leader was serving.
     pub(crate) fn of(history: &[Event]) -> Self {
         let (mut term, mut since, mut served) = (0, 0, Vec::new());
-        for event in history.iter().filter(|event| event.kind == Kind::Ok && event.f != Function::Watch) {
+        for event in
+            history.iter().filter(|event| event.kind == Kind::Ok && event.f != Function::Watch)
+        {
             let (Some(_), Some(of)) = (event.revision, event.term) else { continue };
             let last = served.last().map_or(0, |(time, _)| *time);
             if of > term || event.time > last + SILENCE {
@@ -226,7 +240,10 @@ mod tests {
 
     fn after_grant(lines: &[Line], violation: Option<&str>) {
         let line = |(time, process, kind, f, rest): &Line| {
-            format!(r#""time":{},"process":{process},"type":"{kind}","f":"{f}",{rest}"#, time * SECOND / 10)
+            format!(
+                r#""time":{},"process":{process},"type":"{kind}","f":"{f}",{rest}"#,
+                time * SECOND / 10
+            )
         };
         let lines: Vec<String> = GRANTED.iter().chain(lines).map(line).collect();
         expect(check, &lines, violation);
@@ -263,7 +280,10 @@ mod tests {
             [(30, 1, "invoke", "keep-alive", r#""key":"a""#), (31, 1, "ok", "keep-alive", ttl)]
         };
         after_grant(&[&dead[..], &renewed(r#""key":"a","detail":-1"#)].concat(), None);
-        after_grant(&[&dead[..], &renewed(r#""key":"a","detail":2"#)].concat(), Some("a key was deleted"));
+        after_grant(
+            &[&dead[..], &renewed(r#""key":"a","detail":2"#)].concat(),
+            Some("a key was deleted"),
+        );
         let attach = |kind: &'static str| {
             [
                 (30, 1, "invoke", "attach", r#""key":"a","value":"e/a/1""#),
@@ -292,7 +312,11 @@ mod tests {
         let after = |last| [observed_leased("k", "1", 2), observed("k", None, 3), last];
         expect(check, &after(observed_leased("k", "1", 4)), None);
         expect(check, &after(observed("k", Some("2"), 4)), None);
-        expect(check, &after(observed("k", Some("1"), 4)), Some("wrote k again, without its lease"));
+        expect(
+            check,
+            &after(observed("k", Some("1"), 4)),
+            Some("wrote k again, without its lease"),
+        );
     }
 
     #[test]
@@ -302,7 +326,10 @@ mod tests {
             (3, 1, "ok", "attach", r#""key":"a","revision":3,"term":1"#),
             (30, 8, "ok", "watch", r#""key":"e/a/0","revision":4"#),
         ];
-        after_grant(&[&more[..], &[(30, 8, "ok", "watch", r#""key":"e/a/1","revision":4"#)]].concat(), None);
+        after_grant(
+            &[&more[..], &[(30, 8, "ok", "watch", r#""key":"e/a/1","revision":4"#)]].concat(),
+            None,
+        );
         let apart = (30, 8, "ok", "watch", r#""key":"e/a/1","revision":5"#);
         after_grant(&[&more[..], &[apart]].concat(), Some("at several revisions: {4, 5}"));
     }

@@ -137,12 +137,19 @@ pub(crate) fn observed_leased(key: &str, value: &str, revision: i64) -> String {
 
 /// Runs `check` and expects a violation that contains `expect`, or none.
 #[cfg(test)]
-pub(crate) fn expect(check: fn(&History) -> Verdict, lines: &[impl AsRef<str>], expect: Option<&str>) {
+pub(crate) fn expect(
+    check: fn(&History) -> Verdict,
+    lines: &[impl AsRef<str>],
+    expect: Option<&str>,
+) {
     let violations = check(&History::of(&events_of(lines))).violations;
     match expect {
         None => assert!(violations.is_empty(), "{violations:?}"),
         Some(part) => {
-            assert!(violations.iter().any(|violation| violation.contains(part)), "{part}: {violations:?}")
+            assert!(
+                violations.iter().any(|violation| violation.contains(part)),
+                "{part}: {violations:?}"
+            )
         }
     }
 }
@@ -165,11 +172,16 @@ mod tests {
 
     #[test]
     fn overlapping_operations_of_a_process_are_reported() {
-        let (begin, end) =
-            (r#""process":1,"type":"invoke","f":"probe""#, r#""process":1,"type":"ok","f":"probe""#);
+        let (begin, end) = (
+            r#""process":1,"type":"invoke","f":"probe""#,
+            r#""process":1,"type":"ok","f":"probe""#,
+        );
         let check = |lines: &[&str], violation: &str| {
             let verdicts = all(&events_of(lines), false);
-            assert!(verdicts.iter().any(|verdict| verdict.violations == [violation]), "{verdicts:?}");
+            assert!(
+                verdicts.iter().any(|verdict| verdict.violations == [violation]),
+                "{verdicts:?}"
+            );
         };
         check(&[end], "event 0: process 1 ended an operation that it had not begun");
         check(&[begin, begin, end], "event 1: process 1 began an operation during another one");

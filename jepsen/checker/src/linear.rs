@@ -1,11 +1,11 @@
 //! Checks that the operations on each key are linearizable, without using revisions.
 //!
-//! This is a second opinion to [`revision_order`](super::revision_order): it only uses the values that clients
-//! saw and the times of the operations. The search follows Wing and Gong, with Lowe's cache of
-//! visited states. It applies any operation that may come first and continues, and backtracks when
-//! no operation fits. Keys can be searched separately, because a history is linearizable if it is
-//! linearizable for each key. The search is bounded. Keys that exceed the bound are reported as
-//! unchecked, not as correct.
+//! This is a second opinion to [`revision_order`](super::revision_order): it only uses the values
+//! that clients saw and the times of the operations. The search follows Wing and Gong, with Lowe's
+//! cache of visited states. It applies any operation that may come first and continues, and
+//! backtracks when no operation fits. Keys can be searched separately, because a history is
+//! linearizable if it is linearizable for each key. The search is bounded. Keys that exceed the
+//! bound are reported as unchecked, not as correct.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -35,8 +35,8 @@ fn check_within(history: &History, states: usize) -> Verdict {
         match Search::new(operations, states).run() {
             SearchResult::Linearizable => searched += operations.len(),
             SearchResult::NotLinearizable(furthest) => violations.push(format!(
-                "{key}: no order of its {} operations explains all results; the search stopped after {} of them, \
-                 at event {} (process {})",
+                "{key}: no order of its {} operations explains all results; the search stopped \
+                 after {} of them, at event {} (process {})",
                 operations.len(),
                 furthest.depth,
                 furthest.event,
@@ -195,11 +195,15 @@ impl<'c, 'a> Search<'c, 'a> {
         let numbers = sorted.iter().map(|_| rng.random()).collect();
         let mut writers: HashMap<&str, Vec<usize>> = HashMap::new();
         for (at, operation) in sorted.iter().enumerate().skip(ended) {
-            writers.entry(operation.writes().expect("only writes can lack an end")).or_default().push(at);
+            writers
+                .entry(operation.writes().expect("only writes can lack an end"))
+                .or_default()
+                .push(at);
         }
         let done = vec![true; sorted.len()];
         let (open, tried) = (HashMap::new(), HashSet::new());
-        let mut search = Self { operations: sorted, ended, writers, open, done, numbers, limit, tried };
+        let mut search =
+            Self { operations: sorted, ended, writers, open, done, numbers, limit, tried };
         (0..operations.len()).for_each(|at| search.mark(at, false));
         search
     }
@@ -254,7 +258,9 @@ impl<'c, 'a> Search<'c, 'a> {
     fn is_free(&self, at: usize, now: Value<'a>) -> bool {
         match (self.operations[at].finds(), self.operations[at].writes()) {
             (Some(value), None) => value == now,
-            (None, Some(value)) => self.open(now).may_find == 0 && self.open(Some(value)).may_find == 0,
+            (None, Some(value)) => {
+                self.open(now).may_find == 0 && self.open(Some(value)).may_find == 0
+            }
             _ => false,
         }
     }
@@ -272,7 +278,8 @@ impl<'c, 'a> Search<'c, 'a> {
     /// read can be omitted from any order; one whose value is read can come directly before that
     /// read. So only those count whose value is read by one of `open`, or by another candidate.
     fn useful_writes(&self, open: &[usize], now: Value<'a>, soonest: u64) -> Vec<usize> {
-        let mut needed: Vec<&str> = open.iter().filter_map(|&at| self.operations[at].finds()?).collect();
+        let mut needed: Vec<&str> =
+            open.iter().filter_map(|&at| self.operations[at].finds()?).collect();
         let mut useful_writes = Vec::new();
         while let Some(value) = needed.pop() {
             if now == Some(value) {
@@ -294,7 +301,9 @@ impl<'c, 'a> Search<'c, 'a> {
         let mut furthest = FurthestFailure { depth: 0, event: 0, process: 0 };
         let mut frames = vec![self.frame(None, 0)];
         while left > 0 {
-            let Some(frame) = frames.last_mut() else { return SearchResult::NotLinearizable(furthest) };
+            let Some(frame) = frames.last_mut() else {
+                return SearchResult::NotLinearizable(furthest);
+            };
             let Some(at) = frame.next.pop() else {
                 frames.pop();
                 if let Some(&SearchFrame { chosen, .. }) = frames.last() {
@@ -338,7 +347,11 @@ mod tests {
 
     use super::*;
 
-    fn operation(action: KeyAction<'static>, begin: u64, end: Option<u64>) -> KeyOperation<'static> {
+    fn operation(
+        action: KeyAction<'static>,
+        begin: u64,
+        end: Option<u64>,
+    ) -> KeyOperation<'static> {
         KeyOperation { action, begin, end, process: 1 }
     }
 
@@ -361,11 +374,17 @@ mod tests {
 
     #[test]
     fn concurrent_operations_need_one_common_order() {
-        let beside =
-            [operation(X, 0, Some(9)), operation(SAW_NOTHING, 1, Some(2)), operation(SAW_X, 3, Some(4))];
+        let beside = [
+            operation(X, 0, Some(9)),
+            operation(SAW_NOTHING, 1, Some(2)),
+            operation(SAW_X, 3, Some(4)),
+        ];
         assert!(good(&beside));
-        let back =
-            [operation(X, 0, Some(9)), operation(SAW_X, 1, Some(2)), operation(SAW_NOTHING, 3, Some(4))];
+        let back = [
+            operation(X, 0, Some(9)),
+            operation(SAW_X, 1, Some(2)),
+            operation(SAW_NOTHING, 3, Some(4)),
+        ];
         assert!(!good(&back));
         // Two readers see two writes in opposite orders.
         let opposite = [
@@ -399,7 +418,11 @@ mod tests {
     #[test]
     fn compare_and_set() {
         let swap = KeyAction::Swap { expected: Some("x"), value: "y" };
-        assert!(good(&[operation(X, 0, Some(1)), operation(swap, 2, Some(3)), operation(SAW_Y, 4, Some(5))]));
+        assert!(good(&[
+            operation(X, 0, Some(1)),
+            operation(swap, 2, Some(3)),
+            operation(SAW_Y, 4, Some(5))
+        ]));
         assert!(!good(&[operation(swap, 2, Some(3))]));
         // Two compare-and-sets both find x.
         let other = KeyAction::Swap { expected: Some("x"), value: "z" };
@@ -433,17 +456,20 @@ mod tests {
     #[test]
     fn a_key_beyond_the_limit_is_reported_as_unchecked() {
         let writes = |kind: &'static str| {
-            (0..12)
-                .map(move |n| format!(r#""process":{n},"type":"{kind}","f":"write","key":"a","value":"{n}""#))
+            (0..12).map(move |n| {
+                format!(r#""process":{n},"type":"{kind}","f":"write","key":"a","value":"{n}""#)
+            })
         };
         let read = [
             r#""process":99,"type":"invoke","f":"read","key":"a""#.to_owned(),
             r#""process":99,"type":"ok","f":"read","key":"a","value":"?""#.to_owned(),
         ];
-        let history = crate::events_of(&writes("invoke").chain(read).chain(writes("ok")).collect::<Vec<_>>());
+        let history =
+            crate::events_of(&writes("invoke").chain(read).chain(writes("ok")).collect::<Vec<_>>());
         let verdict = check_within(&History::of(&history), 10);
         assert!(
-            verdict.checked.contains("0 operations") && verdict.checked.contains("1 keys are unchecked"),
+            verdict.checked.contains("0 operations")
+                && verdict.checked.contains("1 keys are unchecked"),
             "{verdict:?}"
         );
     }
@@ -458,7 +484,10 @@ mod tests {
             let first = (0..operations.len())
                 .filter(|&other| other != at && left(other))
                 .all(|other| operations[other].end.is_none_or(|end| end > operations[at].begin));
-            first && operations[at].step(now).is_some_and(|next| by_force(operations, done | 1 << at, next))
+            first
+                && operations[at]
+                    .step(now)
+                    .is_some_and(|next| by_force(operations, done | 1 << at, next))
         })
     }
 

@@ -27,7 +27,8 @@ pub fn canary(history: &History) -> Verdict {
     let Verdict { checked, violations, .. } = unfenced(history);
     let property = "canary: the unfenced lock is found to fail";
     let checked = format!("{checked}; {} writes by former holders", violations.len());
-    let silent = "no former holder of the unfenced lock wrote to the register, so the test proves nothing";
+    let silent =
+        "no former holder of the unfenced lock wrote to the register, so the test proves nothing";
     let violations = if violations.is_empty() { vec![silent.to_owned()] } else { Vec::new() };
     Verdict { property, checked, violations }
 }
@@ -41,7 +42,8 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
         observed.filter_map(|version| Some((version.value?, version.revision))).collect();
     // Rollbacks and undos of all keys delete the register or repeat a value, and need no lock.
     let restores = history.events.iter().any(Event::restores_all_keys);
-    let is_first = |version: &Version| version.value.is_some_and(|value| observed[value] == version.revision);
+    let is_first =
+        |version: &Version| version.value.is_some_and(|value| observed[value] == version.revision);
     let writes: Vec<&Version> =
         log.versions(&guarded).iter().filter(|it| !restores || is_first(it)).collect();
     let mut violations = Vec::new();
@@ -62,12 +64,15 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
     // This includes writes whose client did not learn the outcome.
     let mut highest = 0;
     for write in &writes {
-        let token = write.value.and_then(|value| value.split(' ').next()?.parse().ok()).unwrap_or(0);
+        let token =
+            write.value.and_then(|value| value.split(' ').next()?.parse().ok()).unwrap_or(0);
         let holder = log.at(&name, write.revision).map(|lock| lock.create);
         if holder != Some(token) || token < highest {
-            let now = holder.map_or("no client held it".to_owned(), |other| format!("{other} held it"));
+            let now =
+                holder.map_or("no client held it".to_owned(), |other| format!("{other} held it"));
             violations.push(format!(
-                "event {}: the write of revision {} came from holder {token} while {now}; {highest} had already written",
+                "event {}: the write of revision {} came from holder {token} while {now}; \
+                 {highest} had already written",
                 write.event, write.revision
             ));
         }
@@ -79,7 +84,11 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
 }
 
 /// Compares the outcome reported to the writer with what watchers received.
-fn check_response(observed: &HashMap<&str, i64>, operation: &Operation, end: &Event) -> Option<String> {
+fn check_response(
+    observed: &HashMap<&str, i64>,
+    operation: &Operation,
+    end: &Event,
+) -> Option<String> {
     let observed = observed.get(operation.invoke.value.as_deref()?).copied();
     let why = match end.swapped {
         Some(true) if observed != end.revision => "the response says that the write succeeded",
@@ -98,9 +107,14 @@ mod tests {
     /// revision).
     fn lines(prefix: &str, writes: &[(i64, i64)]) -> Vec<String> {
         let (lock, guarded) = (format!("{prefix}lock"), format!("{prefix}guarded"));
-        let mut lines =
-            vec![observed(&lock, Some("1"), 2), observed(&lock, None, 4), observed(&lock, Some("2"), 5)];
-        lines.extend(writes.iter().map(|(token, at)| observed(&guarded, Some(&format!("{token} x")), *at)));
+        let mut lines = vec![
+            observed(&lock, Some("1"), 2),
+            observed(&lock, None, 4),
+            observed(&lock, Some("2"), 5),
+        ];
+        lines.extend(
+            writes.iter().map(|(token, at)| observed(&guarded, Some(&format!("{token} x")), *at)),
+        );
         lines
     }
 
@@ -145,7 +159,9 @@ mod tests {
 
     #[test]
     fn the_canary_must_fail() {
-        let hear = |writes: &[(i64, i64)]| canary(&History::of(&events_of(&lines("u/", writes)))).violations;
+        let hear = |writes: &[(i64, i64)]| {
+            canary(&History::of(&events_of(&lines("u/", writes)))).violations
+        };
         assert!(hear(&[(2, 3), (5, 6), (2, 7)]).is_empty());
         assert!(hear(&[(2, 3), (5, 6)])[0].contains("proves nothing"));
         assert!(hear(&[])[0].contains("proves nothing"));

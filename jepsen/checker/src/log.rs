@@ -37,19 +37,26 @@ impl<'a> ChangeLog<'a> {
     /// Collects the changes of all keys that begin with `prefix`.
     pub fn of(history: &'a [Event], prefix: &str) -> Self {
         let mut observed: BTreeMap<(i64, &str), &Event> = BTreeMap::new();
-        for event in history.iter().filter(|event| event.f == Function::Watch && event.kind == Kind::Ok) {
-            let (Some(key), Some(revision)) = (event.key.as_deref(), event.revision) else { continue };
+        for event in
+            history.iter().filter(|event| event.f == Function::Watch && event.kind == Kind::Ok)
+        {
+            let (Some(key), Some(revision)) = (event.key.as_deref(), event.revision) else {
+                continue;
+            };
             if key.starts_with(prefix) {
                 observed.entry((revision, key)).or_insert(event);
             }
         }
         let mut log = Self::default();
-        for ((revision, key), Event { index: event, time: observed, value, lease, .. }) in observed {
-            let (value, lease, observed, event) = (value.as_deref(), lease.unwrap_or(0), *observed, *event);
+        for ((revision, key), Event { index: event, time: observed, value, lease, .. }) in observed
+        {
+            let (value, lease, observed, event) =
+                (value.as_deref(), lease.unwrap_or(0), *observed, *event);
             let versions = log.keys.entry(key).or_default();
             let before = versions.last().filter(|version| version.value.is_some());
             let create = before.map_or(revision, |version| version.create);
-            let version = if value.is_some() { before.map_or(0, |version| version.version) + 1 } else { 0 };
+            let version =
+                if value.is_some() { before.map_or(0, |version| version.version) + 1 } else { 0 };
             versions.push(Version { revision, create, version, value, lease, observed, event });
             log.revisions.entry(revision).or_default().push(key);
         }
@@ -68,8 +75,9 @@ impl<'a> ChangeLog<'a> {
         if to <= from {
             return Vec::new();
         }
-        let keys =
-            self.keys.range::<str, _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
+        let keys = self
+            .keys
+            .range::<str, _>((std::ops::Bound::Included(from), std::ops::Bound::Excluded(to)));
         keys.filter_map(|(key, _)| Some((*key, self.at(key, revision)?))).collect()
     }
 
@@ -93,7 +101,10 @@ impl<'a> ChangeLog<'a> {
     pub fn event(&self, revision: i64) -> u64 {
         let key = self.revisions.get(&revision).and_then(|keys| keys.first());
         let versions = key.map_or(&[][..], |key| self.versions(key));
-        versions.iter().find(|version| version.revision == revision).map_or(0, |version| version.event)
+        versions
+            .iter()
+            .find(|version| version.revision == revision)
+            .map_or(0, |version| version.event)
     }
 
     /// The revisions that changed any of these keys.

@@ -15,13 +15,16 @@ pub fn check(history: &History) -> Verdict {
     let done = || history.operations.iter().filter_map(|it| Some((it.invoke, it.done()?)));
     let of = |f: Function| done().filter(move |(_, end)| end.f == f);
     // For each ID, the index of the event after which it was removed.
-    let removed: BTreeMap<&str, u64> =
-        of(Function::Remove).filter_map(|(_, end)| Some((end.value.as_deref()?, end.index))).collect();
+    let removed: BTreeMap<&str, u64> = of(Function::Remove)
+        .filter_map(|(_, end)| Some((end.value.as_deref()?, end.index)))
+        .collect();
     let is_out = |id: &str, invoke: &Event| removed.get(id).is_some_and(|at| *at < invoke.index);
     for (invoke, end) in done().filter(|(_, end)| needs_others(end.f)) {
         if let Some(id) = end.member.as_deref().filter(|id| is_out(id, invoke)) {
-            violations
-                .push(format!("event {}: {id} acknowledged {:?} after it was removed", end.index, end.f));
+            violations.push(format!(
+                "event {}: {id} acknowledged {:?} after it was removed",
+                end.index, end.f
+            ));
         }
     }
     // For each ID, the index of the first list that contained it.
@@ -30,7 +33,10 @@ pub fn check(history: &History) -> Verdict {
         for id in end.elements.iter().filter_map(|one| one.split(' ').next()) {
             seen.entry(id).or_insert(end.index);
             if is_out(id, invoke) {
-                violations.push(format!("event {}: {id} is still a member after it was removed", end.index));
+                violations.push(format!(
+                    "event {}: {id} is still a member after it was removed",
+                    end.index
+                ));
             }
         }
     }
@@ -41,14 +47,18 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("event {}: the ID {id} was used before", end.index));
         }
     }
-    let last: Vec<&Event> =
-        of(Function::Members).map(|(_, end)| end).filter(|end| end.key.as_deref() == Some(END)).collect();
+    let last: Vec<&Event> = of(Function::Members)
+        .map(|(_, end)| end)
+        .filter(|end| end.key.as_deref() == Some(END))
+        .collect();
     match last.first() {
         None => violations.push("there is no final member list".to_owned()),
         Some(Event { index, elements, .. }) => {
             for end in last.iter().filter(|end| end.elements != *elements) {
                 let (at, other) = (end.index, &end.elements);
-                violations.push(format!("event {at}: {other:?} at the end, {elements:?} at event {index}"));
+                violations.push(format!(
+                    "event {at}: {other:?} at the end, {elements:?} at event {index}"
+                ));
             }
         }
     }
@@ -72,7 +82,8 @@ mod tests {
     ];
     const ASK: &str = r#""process":2,"type":"invoke","f":"members""#;
     const LIST: &str = r#""process":2,"type":"ok","f":"members","elements":["0a n1","0b n2"]"#;
-    const LAST: &str = r#""process":2,"type":"ok","f":"members","key":"end","elements":["0a n1","0c n2"]"#;
+    const LAST: &str =
+        r#""process":2,"type":"ok","f":"members","key":"end","elements":["0a n1","0c n2"]"#;
 
     fn check(lines: &[&str], violation: Option<&str>) {
         expect(super::check, &[lines, &[ASK, LAST]].concat(), violation);
@@ -97,7 +108,8 @@ mod tests {
     #[test]
     fn ids_are_never_reused() {
         let join = |id: &str| format!(r#""process":1,"type":"ok","f":"join","value":"{id}""#);
-        let (begin, new, old) = (r#""process":1,"type":"invoke","f":"join""#, join("0c"), join("0a"));
+        let (begin, new, old) =
+            (r#""process":1,"type":"invoke","f":"join""#, join("0c"), join("0a"));
         check(&[ASK, LIST, begin, &new], None);
         check(&[ASK, LIST, begin, &old], Some("0a was used before"));
         check(&[begin, &new, begin, &new], Some("0c was used before"));

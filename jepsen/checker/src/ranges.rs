@@ -29,7 +29,8 @@ pub fn check(history: &History) -> Verdict {
     }
     let RangeCounts { changes, now, before, rejected } = counts;
     let checked = format!(
-        "{now} ranges of the current revision, {before} of older ones, {rejected} rejected; {changes} changes"
+        "{now} ranges of the current revision, {before} of older ones, {rejected} rejected; \
+         {changes} changes"
     );
     Verdict { property, checked, violations }
 }
@@ -51,7 +52,9 @@ struct Compactions {
 impl Compactions {
     fn of(operations: &[Operation]) -> Self {
         let (mut begun, mut ended) = (Vec::new(), Vec::new());
-        for operation in operations.iter().filter(|operation| operation.invoke.f == Function::Compact) {
+        for operation in
+            operations.iter().filter(|operation| operation.invoke.f == Function::Compact)
+        {
             let revision = operation.invoke.detail().unwrap_or(0);
             begun.push((operation.invoke.index, revision));
             ended.extend(operation.done().map(|end| (end.index, revision)));
@@ -93,18 +96,22 @@ fn change(log: &ChangeLog, end: &Event) -> Result<(), String> {
     if removed == 0 && steps.iter().all(|step| matches!(step, ChangeStep::Delete(..))) {
         // It has no revision of its own; the response has the newest one.
         let left = steps.iter().find_map(|step| match step {
-            ChangeStep::Delete(from, to) => log.range(from, to, revision).first().map(|(key, _)| *key),
+            ChangeStep::Delete(from, to) => {
+                log.range(from, to, revision).first().map(|(key, _)| *key)
+            }
             ChangeStep::Put(..) => None,
         });
-        return left
-            .map_or(Ok(()), |key| Err(format!("it deleted nothing, but {key} existed at {revision}")));
+        return left.map_or(Ok(()), |key| {
+            Err(format!("it deleted nothing, but {key} existed at {revision}"))
+        });
     }
     let mut expected: BTreeMap<&str, Option<&str>> = BTreeMap::new();
     for step in &steps {
         match step {
             ChangeStep::Put(key, value) => drop(expected.insert(key, Some(value))),
             ChangeStep::Delete(from, to) => {
-                expected.extend(log.range(from, to, revision - 1).iter().map(|(key, _)| (*key, None)));
+                expected
+                    .extend(log.range(from, to, revision - 1).iter().map(|(key, _)| (*key, None)));
             }
         }
     }
@@ -112,7 +119,9 @@ fn change(log: &ChangeLog, end: &Event) -> Result<(), String> {
     if observed == expected {
         return Ok(());
     }
-    Err(format!("revision {revision} should change {expected:?}, but watchers received {observed:?}"))
+    Err(format!(
+        "revision {revision} should change {expected:?}, but watchers received {observed:?}"
+    ))
 }
 
 fn range(
@@ -130,7 +139,8 @@ fn range(
             let known = oldest <= possible && (query.local || oldest >= certain);
             if query.revision == 0 || query.revision >= oldest || !known {
                 return Err(format!(
-                    "revision {} was rejected as compacted up to {oldest}; expected between {certain} and {possible}",
+                    "revision {} was rejected as compacted up to {oldest}; expected between \
+                     {certain} and {possible}",
                     query.revision
                 ));
             }
@@ -189,7 +199,10 @@ fn compare(
     (more, count): (bool, i64),
 ) -> Result<(), String> {
     if count != there.len() as i64 {
-        return Err(format!("it counted {count} keys at {revision}, but there were {}", there.len()));
+        return Err(format!(
+            "it counted {count} keys at {revision}, but there were {}",
+            there.len()
+        ));
     }
     let mut places: Vec<_> = (there.iter())
         .filter(|(_, found)| !query.count && found.revision >= query.since)
@@ -232,9 +245,17 @@ mod tests {
     use crate::history::Detail;
     use crate::{expect, observed};
 
-    fn line(process: i64, kind: &str, f: &str, revision: i64, detail: &impl serde::Serialize) -> String {
+    fn line(
+        process: i64,
+        kind: &str,
+        f: &str,
+        revision: i64,
+        detail: &impl serde::Serialize,
+    ) -> String {
         let detail = serde_json::to_string(&Detail::new(detail)).unwrap();
-        format!(r#""process":{process},"type":"{kind}","f":"{f}","revision":{revision},"detail":{detail}"#)
+        format!(
+            r#""process":{process},"type":"{kind}","f":"{f}","revision":{revision},"detail":{detail}"#
+        )
     }
 
     /// The checker runs after these revisions: 2 writes a=1 and b=2, 3 writes b=3, 4 writes c=4, 5
@@ -270,7 +291,8 @@ mod tests {
 
     #[test]
     fn a_range_returns_the_keys_of_its_revision() {
-        let (a, b, c) = (row("g/a", "1", 2, 2, 1), row("g/b", "3", 2, 3, 2), row("g/c", "4", 4, 4, 1));
+        let (a, b, c) =
+            (row("g/a", "1", 2, 2, 1), row("g/b", "3", 2, 3, 2), row("g/c", "4", 4, 4, 1));
         query(&all(0), found(&[b.clone(), c.clone()], false, 2), None);
         query(&all(4), found(&[a.clone(), b.clone(), c.clone()], false, 3), None);
         query(&all(0), found(&[a.clone(), b.clone(), c.clone()], false, 3), Some("counted 3"));
@@ -285,7 +307,8 @@ mod tests {
 
     #[test]
     fn orders_limits_and_filters() {
-        let (a, b, c) = (row("g/a", "1", 2, 2, 1), row("g/b", "3", 2, 3, 2), row("g/c", "4", 4, 4, 1));
+        let (a, b, c) =
+            (row("g/a", "1", 2, 2, 1), row("g/b", "3", 2, 3, 2), row("g/c", "4", 4, 4, 1));
         let newest = RangeQuery { by: SortKey::Mod, descend: true, limit: 2, ..all(4) };
         query(&newest, found(&[c.clone(), b.clone()], true, 3), None);
         query(&newest, found(&[b.clone(), c.clone()], true, 3), Some("it returned"));
@@ -303,7 +326,11 @@ mod tests {
             found(&[row("g/a", "", 2, 2, 1)], true, 3),
             None,
         );
-        query(&RangeQuery { keys: true, limit: 1, ..all(4) }, found(&[a], true, 3), Some("it returned"));
+        query(
+            &RangeQuery { keys: true, limit: 1, ..all(4) },
+            found(&[a], true, 3),
+            Some("it returned"),
+        );
     }
 
     #[test]
@@ -326,11 +353,12 @@ mod tests {
 
     #[test]
     fn a_change_matches_the_watch_events() {
-        let changed = |steps: &[ChangeStep], removed: i64, revision: i64, violation: Option<&str>| {
-            let end = line(1, "ok", "change", revision, &(steps, removed));
-            let lines = [line(1, "invoke", "change", 0, &steps), end];
-            after(&lines, violation);
-        };
+        let changed =
+            |steps: &[ChangeStep], removed: i64, revision: i64, violation: Option<&str>| {
+                let end = line(1, "ok", "change", revision, &(steps, removed));
+                let lines = [line(1, "invoke", "change", 0, &steps), end];
+                after(&lines, violation);
+            };
         let put = |key: &str, value: &str| ChangeStep::Put(key.into(), value.into());
         let delete = |from: &str, to: &str| ChangeStep::Delete(from.into(), to.into());
         changed(&[put("g/a", "1"), put("g/b", "2")], 0, 2, None);

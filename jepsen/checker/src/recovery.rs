@@ -14,7 +14,8 @@ pub fn check(history: &History) -> Verdict {
     let events = history.events;
     let nodes: BTreeSet<&str> = probes(events).filter_map(|event| event.node.as_deref()).collect();
     let mut broken: BTreeMap<String, usize> = BTreeMap::new();
-    let (mut violations, mut slowest, mut cut_short) = (Vec::new(), BTreeMap::<&str, (f64, &str)>::new(), 0);
+    let (mut violations, mut slowest, mut cut_short) =
+        (Vec::new(), BTreeMap::<&str, (f64, &str)>::new(), 0);
     for (at, event) in events.iter().enumerate() {
         let name = || format!("{:?} {:?}", event.value, event.elements);
         if event.f == Function::Break {
@@ -33,11 +34,13 @@ pub fn check(history: &History) -> Verdict {
         let calm = &events[at..end.map_or(events.len(), |end| at + 1 + end)];
         for node in &nodes {
             let served = probes(calm).find(|probe| probe.node.as_deref() == Some(node));
-            let took =
-                (served.or(calm.last()).map_or(event.time, |event| event.time) - event.time) as f64 / 1e9;
+            let took = (served.or(calm.last()).map_or(event.time, |event| event.time) - event.time)
+                as f64
+                / 1e9;
             if took > BOUND {
                 violations.push(format!(
-                    "event {at}: {took:.1} s after the end of {fault}, {node} had not served a write; the limit is {BOUND} s"
+                    "event {at}: {took:.1} s after the end of {fault}, {node} had not served a \
+                     write; the limit is {BOUND} s"
                 ));
             } else if served.is_none() {
                 cut_short += 1;
@@ -49,14 +52,17 @@ pub fn check(history: &History) -> Verdict {
             }
         }
     }
-    let times: Vec<String> =
-        slowest.iter().map(|(fault, (took, node))| format!("{fault} {took:.1} s ({node})")).collect();
+    let times: Vec<String> = slowest
+        .iter()
+        .map(|(fault, (took, node))| format!("{fault} {took:.1} s ({node})"))
+        .collect();
     let times = if times.is_empty() { "no fault ended".to_owned() } else { times.join(", ") };
     let cut_short = match cut_short {
         0 => String::new(),
         count => format!("; {count} times the next fault began before a member had served a write"),
     };
-    let checked = format!("{} members; longest recovery after each fault: {times}{cut_short}", nodes.len());
+    let checked =
+        format!("{} members; longest recovery after each fault: {times}{cut_short}", nodes.len());
     Verdict { property: "every member serves again after a fault", checked, violations }
 }
 
@@ -82,7 +88,8 @@ mod tests {
 
     #[test]
     fn every_member_recovers_in_time() {
-        let begin = [probe("n1", 1), probe("n2", 1), fault("break", "kill", 2), fault("heal", "kill", 4)];
+        let begin =
+            [probe("n1", 1), probe("n2", 1), fault("break", "kill", 2), fault("heal", "kill", 4)];
         let after = |more: &[String]| [&begin[..], more].concat();
         expect(check, &after(&[probe("n2", 4), probe("n1", 9)]), None);
         expect(check, &after(&[probe("n2", 4), probe("n1", 25)]), Some("n1 had not served"));

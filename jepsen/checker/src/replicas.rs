@@ -22,7 +22,8 @@ pub fn check(history: &History) -> Verdict {
                 continue;
             }
         };
-        let (hash, node) = (event.value.as_deref().unwrap_or("?"), event.node.as_deref().unwrap_or("?"));
+        let (hash, node) =
+            (event.value.as_deref().unwrap_or("?"), event.node.as_deref().unwrap_or("?"));
         hashes.entry(place).or_default().entry(hash).or_default().insert(node);
         events.insert(place, event.index);
         if event.key.as_deref() == Some(END) {
@@ -31,16 +32,25 @@ pub fn check(history: &History) -> Verdict {
     }
     for (place, of) in hashes.iter().filter(|(_, of)| of.len() > 1) {
         let (event, revision) = (events[place], place.0);
-        violations.push(format!("event {event}: members have different keys at revision {revision}: {of:?}"));
+        violations.push(format!(
+            "event {event}: members have different keys at revision {revision}: {of:?}"
+        ));
     }
     let last: BTreeSet<_> = end.values().collect();
     if last.len() != 1 {
-        let why = if end.is_empty() { "there are no final checksums" } else { "members differ at the end" };
+        let why = if end.is_empty() {
+            "there are no final checksums"
+        } else {
+            "members differ at the end"
+        };
         violations.push(format!("{why}: {end:?}"));
     }
-    let compared = hashes.values().filter(|of| of.values().map(BTreeSet::len).sum::<usize>() > 1).count();
-    let checked =
-        format!("{compared} revisions compared between members, the last one at {} members", end.len());
+    let compared =
+        hashes.values().filter(|of| of.values().map(BTreeSet::len).sum::<usize>() > 1).count();
+    let checked = format!(
+        "{compared} revisions compared between members, the last one at {} members",
+        end.len()
+    );
     Verdict { property: "all members have the same keys", checked, violations }
 }
 
@@ -65,7 +75,8 @@ mod tests {
         check_hashes(&end, None);
         check_hashes(&[("n1", "a", 9, 1, END), ("n2", "b", 9, 1, END)], Some("n2"));
         check_hashes(&[("n1", "a", 9, 1, END), ("n2", "a", 8, 1, END)], Some("differ at the end"));
-        let during = |other| [&end[..], &[("n1", "c", 5, 1, ""), ("n2", "d", 5, other, "")]].concat();
+        let during =
+            |other| [&end[..], &[("n1", "c", 5, 1, ""), ("n2", "d", 5, other, "")]].concat();
         check_hashes(&during(1), Some("different keys at revision 5"));
         // One member had compacted further, so their checksums can't be compared.
         check_hashes(&during(2), None);

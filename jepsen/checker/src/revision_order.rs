@@ -21,7 +21,8 @@ pub fn check(history: &History) -> Verdict {
     order.real_time(history);
     let seen = order.resolved.len();
     let reads = order.replay(&history.operations);
-    let unresolved = history.operations.iter().filter(|op| op.writes() && op.outcome() == Kind::Info).count();
+    let unresolved =
+        history.operations.iter().filter(|op| op.writes() && op.outcome() == Kind::Info).count();
     let checked = format!(
         "{} writes and {reads} reads; of {unresolved} writes with an unknown outcome {} were seen",
         order.by_revision.len(),
@@ -63,7 +64,8 @@ fn words(event: &Event) -> (&str, &str) {
 
 impl<'a> RevisionOrder<'a> {
     fn violation(&mut self, at: &Event, why: impl std::fmt::Display) {
-        self.violations.push(format!("event {} ({:?} of process {}): {why}", at.index, at.f, at.process));
+        self.violations
+            .push(format!("event {} ({:?} of process {}): {why}", at.index, at.f, at.process));
     }
 
     fn insert(&mut self, invoke: &'a Event, at: &Event, revision: i64) {
@@ -71,7 +73,9 @@ impl<'a> RevisionOrder<'a> {
         if let Some(other) = self.by_revision.insert(revision, invoke.index) {
             self.violation(
                 at,
-                format_args!("revision {revision} belongs to the write that began at event {other}"),
+                format_args!(
+                    "revision {revision} belongs to the write that began at event {other}"
+                ),
             );
         }
         self.versions.entry(key).or_default().push((revision, value));
@@ -100,7 +104,9 @@ impl<'a> RevisionOrder<'a> {
         let register = |event: &Event| event.key.as_deref().is_some_and(is_register);
         let seen = history.events.iter().filter(|event| event.kind == Kind::Ok && register(event));
         for event in seen.filter(|event| reads(event) || event.f == Function::Watch) {
-            let (Some(value), Some(found_at)) = (event.value.as_deref(), event.found_at) else { continue };
+            let (Some(value), Some(found_at)) = (event.value.as_deref(), event.found_at) else {
+                continue;
+            };
             let Some(&writer) = self.writers.get(value) else {
                 self.violation(event, format_args!("{value:?} was never written"));
                 continue;
@@ -128,7 +134,10 @@ impl<'a> RevisionOrder<'a> {
         match observed {
             Some(revision) if revision == found_at => {}
             Some(revision) => {
-                let why = format!("the write of {:?} has revision {revision}, not {found_at}", event.value);
+                let why = format!(
+                    "the write of {:?} has revision {revision}, not {found_at}",
+                    event.value
+                );
                 self.violation(event, why);
             }
             None => {
@@ -150,7 +159,9 @@ impl<'a> RevisionOrder<'a> {
                 (None, None) => continue,
             };
             if revision < floor || (writes && revision == floor) {
-                let why = format!("it has revision {revision}, but {floor} was already known when it began");
+                let why = format!(
+                    "it has revision {revision}, but {floor} was already known when it began"
+                );
                 self.violation(operation.end.unwrap_or(operation.invoke), why);
             }
         }
@@ -170,7 +181,9 @@ impl<'a> RevisionOrder<'a> {
                 if newest != found {
                     self.violation(
                         end,
-                        format_args!("{key} at {revision} is {newest:?}, but the read returned {found:?}"),
+                        format_args!(
+                            "{key} at {revision} is {newest:?}, but the read returned {found:?}"
+                        ),
                     );
                 }
                 if end.swapped.is_some() && end.value.is_some() && end.value == end.expected {
@@ -286,16 +299,20 @@ mod tests {
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3)], None);
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, never, READ, &read(3, 3)], None);
         // Seen at two revisions.
-        after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, &read(4, 4)], Some("has revision 3"));
+        after_w1(
+            &[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, &read(4, 4)],
+            Some("has revision 3"),
+        );
         // At a revision that was already known before the write began.
         after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(1, 2)], Some("was already known"));
         // Seen and then lost.
-        let forgotten =
-            r#""process":2,"type":"ok","f":"read","key":"r/a","value":"x","found_at":2,"revision":4"#;
-        after_w1(&[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, forgotten], Some("the read returned"));
+        let forgotten = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"x","found_at":2,"revision":4"#;
+        after_w1(
+            &[UNKNOWN[0], UNKNOWN[1], READ, &read(3, 3), READ, forgotten],
+            Some("the read returned"),
+        );
         // Only a watcher saw it.
-        let watched =
-            r#""process":9,"type":"ok","f":"watch","key":"r/a","value":"z","found_at":3,"revision":3"#;
+        let watched = r#""process":9,"type":"ok","f":"watch","key":"r/a","value":"z","found_at":3,"revision":3"#;
         after_w1(&[UNKNOWN[0], UNKNOWN[1], watched, READ, forgotten], Some("the read returned"));
     }
 
@@ -304,19 +321,20 @@ mod tests {
         let failed = r#""process":3,"type":"fail","f":"write","key":"r/a","value":"z""#;
         let read = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"z","found_at":3,"revision":3"#;
         after_w1(&[UNKNOWN[0], failed, READ, read], Some("had failed"));
-        let foreign =
-            r#""process":2,"type":"ok","f":"read","key":"r/a","value":"?","found_at":3,"revision":3"#;
+        let foreign = r#""process":2,"type":"ok","f":"read","key":"r/a","value":"?","found_at":3,"revision":3"#;
         after_w1(&[READ, foreign], Some("never written"));
     }
 
     #[test]
     fn a_compare_and_set_writes_only_over_the_expected_value() {
-        let begin = r#""process":2,"type":"invoke","f":"cas","key":"r/a","value":"y","expected":"x""#;
+        let begin =
+            r#""process":2,"type":"invoke","f":"cas","key":"r/a","value":"y","expected":"x""#;
         let swapped = r#""process":2,"type":"ok","f":"cas","key":"r/a","value":"y","expected":"x","swapped":true,"revision":3"#;
         after_w1(&[begin, swapped], None);
         let odd = r#""process":2,"type":"ok","f":"cas","key":"r/a","value":"x","found_at":2,"expected":"x","swapped":false,"revision":2"#;
         after_w1(&[begin, odd], Some("did not write"));
-        // The outcome was unknown, but the value was seen (found by the fuzz target `revision_order`).
+        // The outcome was unknown, but the value was seen (found by the fuzz target
+        // `revision_order`).
         let read = r#""process":4,"type":"ok","f":"read","key":"r/a","value":"y","found_at":3,"revision":3"#;
         let read = [begin, r#""process":4,"type":"invoke","f":"read","key":"r/a""#, read];
         after_w1(&read, None);

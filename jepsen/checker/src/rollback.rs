@@ -23,8 +23,9 @@ pub fn check(history: &History) -> Verdict {
         }
     }
     let [rollbacks, undos] = [Function::Rollback, Function::Undo].map(|f| history.done(f).count());
-    let checked =
-        format!("{rollbacks} rollbacks and {undos} undos, which restored {keys} keys and kept {kept}");
+    let checked = format!(
+        "{rollbacks} rollbacks and {undos} undos, which restored {keys} keys and kept {kept}"
+    );
     Verdict { property: "rollbacks and undos restore exactly what they may", checked, violations }
 }
 
@@ -40,9 +41,13 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
     let (mut differ, mut kept) = (BTreeMap::new(), 0);
     for key in keys.into_iter().filter(|key| key.starts_with(prefix)) {
         let value = |revision| log.at(key, revision).and_then(|version| version.value);
-        let lease = [to, before].iter().find_map(|at| log.at(key, *at).filter(|version| version.lease != 0));
+        let lease = [to, before]
+            .iter()
+            .find_map(|at| log.at(key, *at).filter(|version| version.lease != 0));
         match KeyClass::of(key, lease.map_or(0, |version| version.lease)) {
-            KeyClass::Desired if is_undo => return Err(format!("it undid a change of the object {key}")),
+            KeyClass::Desired if is_undo => {
+                return Err(format!("it undid a change of the object {key}"));
+            }
             _ if value(to) == value(before) => {}
             KeyClass::Data if is_undo && value(to + 1) != value(before) => {
                 return Err(format!("it overwrote a later change of {key}"));
@@ -54,15 +59,20 @@ fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
     if events == 0 {
         return match differ.keys().next() {
             None => Ok((0, kept)),
-            Some(key) => Err(format!("it found no difference at {revision}, but {key} differs from {to}")),
+            Some(key) => {
+                Err(format!("it found no difference at {revision}, but {key} differs from {to}"))
+            }
         };
     }
     let observed = log.changes(revision);
-    if let Some(key) = differ.keys().chain(observed.keys()).find(|key| differ.get(*key) != observed.get(*key))
+    if let Some(key) =
+        differ.keys().chain(observed.keys()).find(|key| differ.get(*key) != observed.get(*key))
     {
-        let expected = differ.get(key).map_or("stay".to_owned(), |value| format!("become {value:?}"));
+        let expected =
+            differ.get(key).map_or("stay".to_owned(), |value| format!("become {value:?}"));
         return Err(format!(
-            "revision {revision} returns {prefix:?} to {to}: {key} should {expected}, but watchers received {:?}",
+            "revision {revision} returns {prefix:?} to {to}: {key} should {expected}, but watchers \
+             received {:?}",
             observed.get(key)
         ));
     }
@@ -80,10 +90,17 @@ mod tests {
     use crate::{expect, observed, observed_leased};
 
     fn check(changes: &[(&str, Option<&str>)], events: i64, violation: Option<&str>) {
-        let before =
-            [("z/a", Some("1")), ("z/b", Some("2")), ("z/a", Some("3")), ("z/b", None), ("z/c", Some("4"))];
-        let mut lines: Vec<String> =
-            (2..).zip(before).map(|(revision, (key, value))| observed(key, value, revision)).collect();
+        let before = [
+            ("z/a", Some("1")),
+            ("z/b", Some("2")),
+            ("z/a", Some("3")),
+            ("z/b", None),
+            ("z/c", Some("4")),
+        ];
+        let mut lines: Vec<String> = (2..)
+            .zip(before)
+            .map(|(revision, (key, value))| observed(key, value, revision))
+            .collect();
         lines.push(observed("y", Some("5"), 7));
         lines.extend(changes.iter().map(|(key, value)| observed(key, *value, 8)));
         let revision = if events == 0 { 7 } else { 8 };
@@ -105,11 +122,18 @@ mod tests {
     }
 
     /// Revision 9 returns all keys to revision 2. `before` are the changes up to then.
-    fn check_all(f: &str, before: &[String], changes: &[(&str, Option<&str>)], violation: Option<&str>) {
+    fn check_all(
+        f: &str,
+        before: &[String],
+        changes: &[(&str, Option<&str>)],
+        violation: Option<&str>,
+    ) {
         let mut lines = before.to_vec();
         lines.extend(changes.iter().map(|(key, value)| observed(key, *value, 9)));
         let detail = format!(r#"{{"to":2,"events":{}}}"#, changes.len());
-        lines.push(format!(r#""process":1,"type":"ok","f":"{f}","key":"","revision":9,"detail":{detail}"#));
+        lines.push(format!(
+            r#""process":1,"type":"ok","f":"{f}","key":"","revision":9,"detail":{detail}"#
+        ));
         expect(super::check, &lines, violation);
     }
 
@@ -125,7 +149,12 @@ mod tests {
             let before = [then, now, plain("a", "2", 3)];
             for f in ["rollback", "undo"] {
                 check_all(f, &before, &[("a", None)], None);
-                check_all(f, &before, &[("a", None), (key, Some("1"))], Some(&format!("{key} should stay")));
+                check_all(
+                    f,
+                    &before,
+                    &[("a", None), (key, Some("1"))],
+                    Some(&format!("{key} should stay")),
+                );
             }
         }
     }
@@ -149,8 +178,7 @@ mod tests {
 
     #[test]
     fn a_rollback_without_differences_creates_no_revision() {
-        let line =
-            r#""process":1,"type":"ok","f":"rollback","key":"z/","revision":2,"detail":{"to":2,"events":0}"#;
+        let line = r#""process":1,"type":"ok","f":"rollback","key":"z/","revision":2,"detail":{"to":2,"events":0}"#;
         expect(super::check, &[observed("z/a", Some("1"), 2).as_str(), line], None);
     }
 }

@@ -42,7 +42,8 @@ pub fn check(history: &History) -> Verdict {
             violations.push(format!("task {id} was on several nodes: {:?}", task.nodes));
         }
         if task.is_made && lists > 0 && task.last != Some(COMPLETE) {
-            let last = task.last.map_or("is lost".to_owned(), |state| format!("ended in state {state}"));
+            let last =
+                task.last.map_or("is lost".to_owned(), |state| format!("ended in state {state}"));
             violations.push(format!("task {id} was created and {last}"));
         }
     }
@@ -138,7 +139,8 @@ mod tests {
     }
 
     fn done(f: &str, rest: &str) -> [String; 2] {
-        ["invoke", "ok"].map(|kind| format!(r#""process":2,"type":"{kind}","f":"{f}","key":"t",{rest}"#))
+        ["invoke", "ok"]
+            .map(|kind| format!(r#""process":2,"type":"{kind}","f":"{f}","key":"t",{rest}"#))
     }
 
     #[test]
@@ -156,7 +158,11 @@ mod tests {
         let open = r#""process":1,"type":"ok","f":"tasks","detail":{"t":["a",7]}"#;
         expect(check, &[MADE[0], MADE[1], DONE[0], open], Some("ended in state 7"));
         // The task may exist and be complete although its creation had an unknown outcome.
-        expect(check, &[MADE[0], r#""process":1,"type":"info","f":"make","key":"t""#, DONE[0], lost], None);
+        expect(
+            check,
+            &[MADE[0], r#""process":1,"type":"info","f":"make","key":"t""#, DONE[0], lost],
+            None,
+        );
     }
 
     #[test]
@@ -168,11 +174,14 @@ mod tests {
         between(&[report(7), look(6)].concat(), Some("went back from state 7 to 6"));
         between(&[look(7), report(6)].concat(), Some("after it was 7"));
         between(&look(9), Some("went back from state 9 to 8"));
-        let gone =
-            ["invoke", "ok"].map(|kind| format!(r#""process":2,"type":"{kind}","f":"look","key":"t""#));
+        let gone = ["invoke", "ok"]
+            .map(|kind| format!(r#""process":2,"type":"{kind}","f":"look","key":"t""#));
         between(&gone, Some("created but does not exist"));
         // The read began before the report ended.
         let [begin, end] = look(6);
-        between(&[&[begin.replace(":2", ":3")][..], &report(7), &[end.replace(":2", ":3")]].concat(), None);
+        between(
+            &[&[begin.replace(":2", ":3")][..], &report(7), &[end.replace(":2", ":3")]].concat(),
+            None,
+        );
     }
 }

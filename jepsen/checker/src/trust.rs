@@ -11,12 +11,14 @@ use crate::history::{Event, Function, History, Kind, Operation};
 /// Maximum seconds between two writes through a member, for a machine that is also busy with other
 /// work.
 const BOUND: f64 = 5.0;
-/// QUIC's idle timeout, in seconds. A member that restarts with a renewed key can't reset its old connections.
+/// QUIC's idle timeout, in seconds. A member that restarts with a renewed key can't reset its old
+/// connections.
 const RECONNECT: f64 = 5.0;
 /// An evicted client may still be served for this long, in nanoseconds.
 const GRACE: u64 = 1_000_000_000;
 /// Faults that change which certificates are trusted but make no member unavailable.
-const FAULTS: [&str; 5] = ["rotate-ca", "rotate-ca-twice", "abort-ca-rotation", "rotate-tokens", "evict"];
+const FAULTS: [&str; 5] =
+    ["rotate-ca", "rotate-ca-twice", "abort-ca-rotation", "rotate-tokens", "evict"];
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -26,13 +28,15 @@ pub fn check(history: &History) -> Verdict {
     let tokens = tokens(&history.operations, &mut violations);
     let longest = pauses(history.events, &mut violations);
     let checked = format!(
-        "{evicted} clients evicted, {tokens} replaced tokens tried; longest time without a write through a member: {longest:.1} s"
+        "{evicted} clients evicted, {tokens} replaced tokens tried; longest time without a write \
+         through a member: {longest:.1} s"
     );
     Verdict { property, checked, violations }
 }
 
 fn evictions(operations: &[Operation], violations: &mut Vec<String>) -> usize {
-    let evicted = operations.iter().filter(|it| it.invoke.f == Function::Evict).filter_map(Operation::done);
+    let evicted =
+        operations.iter().filter(|it| it.invoke.f == Function::Evict).filter_map(Operation::done);
     let mut count = 0;
     for evicted in evicted {
         count += 1;
@@ -50,7 +54,8 @@ fn evictions(operations: &[Operation], violations: &mut Vec<String>) -> usize {
         }
         if after.count() == 0 || !visits().any(|it| it.done().is_some()) {
             violations.push(format!(
-                "event {}: {name} was not served before its eviction, or sent no request afterwards",
+                "event {}: {name} was not served before its eviction, or sent no request \
+                 afterwards",
                 evicted.index
             ));
         }
@@ -68,12 +73,14 @@ fn tokens(operations: &[Operation], violations: &mut Vec<String>) -> usize {
             (false, Kind::Fail) => "was rejected, although it is the newest",
             _ => continue,
         };
-        let (at, token) = (operation.invoke.index, operation.invoke.value.as_deref().unwrap_or_default());
+        let (at, token) =
+            (operation.invoke.index, operation.invoke.value.as_deref().unwrap_or_default());
         violations.push(format!("event {at}: the token {token} {wrong}"));
     }
     if tried[&true] > 0 && tried[&false] == 0 {
         violations.push(
-            "only replaced tokens were tried, which may have been rejected for another reason".to_owned(),
+            "only replaced tokens were tried, which may have been rejected for another reason"
+                .to_owned(),
         );
     }
     tried[&true]
@@ -113,7 +120,8 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
         match event.f {
             Function::Probe if event.kind == Kind::Ok && alone => {
                 let Some(node) = event.node.as_deref() else { continue };
-                if let Some(pause) = pauses.insert(node, Pause { since: event.time, bound: BOUND }) {
+                if let Some(pause) = pauses.insert(node, Pause { since: event.time, bound: BOUND })
+                {
                     end(node, pause);
                 }
             }
@@ -127,7 +135,8 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
                     open.remove(at);
                 }
                 let bound = if FAULTS.contains(&name) { BOUND } else { BOUND + RECONNECT };
-                pauses = nodes.iter().map(|node| (*node, Pause { since: event.time, bound })).collect();
+                pauses =
+                    nodes.iter().map(|node| (*node, Pause { since: event.time, bound })).collect();
             }
             _ => {}
         }
@@ -174,8 +183,16 @@ mod tests {
             [line(1, "invoke", "token", 1.0, &rest), line(1, kind, "token", 1.0, &rest)]
         };
         expect(check, &[token(true, "fail"), token(false, "ok")].concat(), None);
-        expect(check, &[token(true, "ok"), token(false, "ok")].concat(), Some("though it was replaced"));
-        expect(check, &[token(true, "fail"), token(false, "fail")].concat(), Some("though it is the newest"));
+        expect(
+            check,
+            &[token(true, "ok"), token(false, "ok")].concat(),
+            Some("though it was replaced"),
+        );
+        expect(
+            check,
+            &[token(true, "fail"), token(false, "fail")].concat(),
+            Some("though it is the newest"),
+        );
         expect(check, &token(true, "fail"), Some("only replaced tokens"));
     }
 

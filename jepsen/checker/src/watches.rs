@@ -31,7 +31,9 @@ pub fn check(history: &History) -> Verdict {
     }
     for ((one, left), (other, right)) in observed.iter().zip(observed.iter().skip(1)) {
         if let Some(revision) = difference(left, right) {
-            violations.push(format!("watchers {one} and {other} received different changes of {revision}"));
+            violations.push(format!(
+                "watchers {one} and {other} received different changes of {revision}"
+            ));
         }
     }
     let revisions: usize = observed.values().map(|observed| by_revision(observed).count()).sum();
@@ -68,7 +70,10 @@ fn difference(left: &[&Event], right: &[&Event]) -> Option<i64> {
 /// The changes of one revision.
 fn of<'t>(observed: &'t [&Event], at: i64) -> impl Iterator<Item = (&'t str, &'t str)> {
     let from = observed.partition_point(|event| revision(event) < at);
-    observed[from..].iter().take_while(move |event| revision(event) == at).map(|event| change(event))
+    observed[from..]
+        .iter()
+        .take_while(move |event| revision(event) == at)
+        .map(|event| change(event))
 }
 
 /// Reports revisions that are missing, out of order or duplicated, and then sorts the events.
@@ -78,11 +83,13 @@ fn put_in_order(process: i64, observed: &mut ReceivedEvents, violations: &mut Ve
         let (at, revision) = (event.index, revision(event));
         if revision > last + 1 {
             violations.push(format!(
-                "event {at}: watcher {process} received {revision} after {last}: revisions are missing"
+                "event {at}: watcher {process} received {revision} after {last}: revisions are \
+                 missing"
             ));
         } else if revision < last {
             violations.push(format!(
-                "event {at}: watcher {process} received {revision} after {last}: duplicate or out of order"
+                "event {at}: watcher {process} received {revision} after {last}: duplicate or out \
+                 of order"
             ));
         }
         last = last.max(revision);
@@ -90,7 +97,8 @@ fn put_in_order(process: i64, observed: &mut ReceivedEvents, violations: &mut Ve
     observed.sort_by(|one, other| sort_key(one).cmp(&sort_key(other)));
     for pair in observed.windows(2).filter(|pair| sort_key(pair[0]) == sort_key(pair[1])) {
         let (at, (revision, key)) = (pair[1].index, sort_key(pair[1]));
-        violations.push(format!("event {at}: watcher {process} received {key} of {revision} twice"));
+        violations
+            .push(format!("event {at}: watcher {process} received {key} of {revision} twice"));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Checks that a silent worker is reported as down, with an alert: within a bounded time while a leader
-//! serves, and in any case before the run ends.
+//! Checks that a silent worker is reported as down, with an alert: within a bounded time while a
+//! leader serves, and in any case before the run ends.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use crate::Verdict;
 use crate::history::{Event, Function, History};
 use crate::leases::{LeaderPeriods, SECOND};
 
-/// The session ends after 3 s, its lease may be 8 s late, and alerts are raised every 5 s. The rest is for
-/// a heartbeat that was still in a suspended member, and for a busy machine.
+/// The session ends after 3 s, its lease may be 8 s late, and alerts are raised every 5 s. The rest
+/// is for a heartbeat that was still in a suspended member, and for a busy machine.
 const BOUND: u64 = 25 * SECOND;
 
 /// Runs the check.
@@ -18,12 +18,19 @@ pub fn check(history: &History) -> Verdict {
     let mut silent: BTreeMap<&str, &Event> = BTreeMap::new();
     let (mut violations, mut reported, mut longest) = (Vec::new(), 0, 0);
     for operation in &history.operations {
-        let (Some(end), Some(worker)) = (operation.done(), operation.invoke.key.as_deref()) else { continue };
+        let (Some(end), Some(worker)) = (operation.done(), operation.invoke.key.as_deref()) else {
+            continue;
+        };
         if end.f == Function::Silence {
             silent.insert(worker, end);
         }
-        let Some(last) = silent.get(worker).filter(|_| end.f == Function::Presence) else { continue };
-        let waited = operation.invoke.time.saturating_sub(last.time.max(served.since(operation.invoke.time)));
+        let Some(last) = silent.get(worker).filter(|_| end.f == Function::Presence) else {
+            continue;
+        };
+        let waited = operation
+            .invoke
+            .time
+            .saturating_sub(last.time.max(served.since(operation.invoke.time)));
         if end.swapped == Some(true) {
             (reported, longest) = (reported + 1, longest.max(end.time - last.time));
         } else if waited > BOUND {
@@ -37,11 +44,13 @@ pub fn check(history: &History) -> Verdict {
         }
         silent.remove(worker);
     }
-    let never =
-        |(worker, last): (&&str, &&Event)| format!("{}: worker {worker} was never reported", last.name());
+    let never = |(worker, last): (&&str, &&Event)| {
+        format!("{}: worker {worker} was never reported", last.name())
+    };
     violations.extend(silent.iter().map(never));
     let longest = longest as f64 / SECOND as f64;
-    let checked = format!("{reported} reported, at the latest {longest:.1} s after the last heartbeat");
+    let checked =
+        format!("{reported} reported, at the latest {longest:.1} s after the last heartbeat");
     Verdict { property: "a dead worker is reported in time", checked, violations }
 }
 
@@ -50,19 +59,27 @@ mod tests {
     use super::*;
     use crate::expect;
 
-    /// A worker falls silent at the start. Each second until `reported`, the leader of `term` says that
-    /// it is not down.
+    /// A worker falls silent at the start. Each second until `reported`, the leader of `term` says
+    /// that it is not down.
     fn lines(reported: u64, term: fn(u64) -> u64) -> Vec<String> {
         let operation = |f: &str, second: u64, rest: String| {
             let time = second * SECOND;
-            ["invoke", "ok"]
-                .map(|kind| format!(r#""time":{time},"process":1,"type":"{kind}","f":"{f}","key":"w"{rest}"#))
+            ["invoke", "ok"].map(|kind| {
+                format!(r#""time":{time},"process":1,"type":"{kind}","f":"{f}","key":"w"{rest}"#)
+            })
         };
         let look = |second| {
-            let rest = format!(r#","revision":2,"term":{},"swapped":{}"#, term(second), second == reported);
+            let rest = format!(
+                r#","revision":2,"term":{},"swapped":{}"#,
+                term(second),
+                second == reported
+            );
             operation("presence", second, rest)
         };
-        operation("silence", 0, String::new()).into_iter().chain((1..=reported).flat_map(look)).collect()
+        operation("silence", 0, String::new())
+            .into_iter()
+            .chain((1..=reported).flat_map(look))
+            .collect()
     }
 
     #[test]

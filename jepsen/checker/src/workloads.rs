@@ -42,11 +42,12 @@ pub fn guarded_key(prefix: &str) -> String {
     format!("{prefix}guarded")
 }
 
-/// A key of the restored cluster: key, value, create revision, modification revision, version and lease.
+/// A key of the restored cluster: key, value, create revision, modification revision, version and
+/// lease.
 pub type RestoredKey = (String, String, i64, i64, i64, i64);
 
-/// The state of a cluster that is no key: roots, nodes, tokens, users and settings. Each entry has a name
-/// such as `token ID`, which is never used again, and a description.
+/// The state of a cluster that is no key: roots, nodes, tokens, users and settings. Each entry has
+/// a name such as `token ID`, which is never used again, and a description.
 pub type Records = BTreeMap<String, String>;
 
 /// What a restored cluster contains.
@@ -65,20 +66,22 @@ pub struct RestoreDetail {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ArchiveDetail {
-    /// A revision of the original from before the time to restore, and one from after it; `None` for the end.
+    /// A revision of the original from before the time to restore, and one from after it; `None`
+    /// for the end.
     pub between: (i64, Option<i64>),
     /// The records of the original at that time.
     pub then: Records,
     /// Those at the end of the archive.
     pub last: Records,
-    /// Those of the restored cluster; `None` if the restore said that it does not know those of that time.
+    /// Those of the restored cluster; `None` if the restore said that it does not know those of
+    /// that time.
     pub restored: Option<Records>,
     /// The later revocations that the restore named.
     pub named: Vec<String>,
     /// Whether it was asked to undo them.
     pub is_undone: bool,
-    /// Whether a manager of the original could write with a term that it had not acquired again, and with
-    /// one that it had.
+    /// Whether a manager of the original could write with a term that it had not acquired again,
+    /// and with one that it had.
     pub writes: Option<(bool, bool)>,
     /// The names of the users whose login failed.
     pub locked_out: Vec<String>,

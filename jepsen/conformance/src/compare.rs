@@ -14,7 +14,8 @@ pub fn difference<T: Debug + PartialEq>(etcd: &T, ours: &T) -> Option<String> {
     let (left, right): (Vec<&str>, Vec<&str>) = (left.lines().collect(), right.lines().collect());
     let head = left.iter().zip(&right).take_while(|(a, b)| a == b).count();
     let most = left.len().min(right.len()) - head;
-    let tail = left.iter().rev().zip(right.iter().rev()).take(most).take_while(|(a, b)| a == b).count();
+    let tail =
+        left.iter().rev().zip(right.iter().rev()).take(most).take_while(|(a, b)| a == b).count();
     let part = |name: &str, lines: &[&str]| {
         let lines = &lines[head..lines.len() - tail];
         let shown: Vec<&str> = lines.iter().take(MAX_LINES).map(|line| line.trim()).collect();

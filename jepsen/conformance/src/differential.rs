@@ -57,8 +57,12 @@ pub async fn sequence(
 ///
 /// # Errors
 /// A server does not start.
-pub async fn replay(server: &ServerUnderTest, steps: &[SequenceStep]) -> Result<SequenceReport, String> {
-    let config = DifferentialConfig { server: server.clone(), falsify: None, request_count: Arc::default() };
+pub async fn replay(
+    server: &ServerUnderTest,
+    steps: &[SequenceStep],
+) -> Result<SequenceReport, String> {
+    let config =
+        DifferentialConfig { server: server.clone(), falsify: None, request_count: Arc::default() };
     let mut pair = ServerPair::start(&config).await?;
     let mut report = SequenceReport::default();
     for step in steps {

@@ -66,7 +66,8 @@ impl EndpointClient {
         for _ in 0..200 {
             match endpoint.kv.range(RangeRequest { key: "?".into(), ..Default::default() }).await {
                 Ok(answer) => {
-                    endpoint.member = answer.into_inner().header.map_or(0, |header| header.member_id);
+                    endpoint.member =
+                        answer.into_inner().header.map_or(0, |header| header.member_id);
                     return Ok(endpoint);
                 }
                 Err(status) => last = status.to_string(),
@@ -95,13 +96,18 @@ impl EndpointClient {
             Ok(answer) => answer.unwrap_or_else(|status| ApiResponse::from_status(&status)),
             Err(_) => ApiResponse::Error { code: -1, text: "no answer in time".to_owned() },
         };
-        if let (ApiRequest::Authenticate(sent), ApiResponse::Authenticate(got)) = (request, &answer) {
+        if let (ApiRequest::Authenticate(sent), ApiResponse::Authenticate(got)) = (request, &answer)
+        {
             self.tokens.insert(sent.name.clone(), got.token.clone());
         }
         self.normalized(answer)
     }
 
-    async fn dispatch(&mut self, request: &ApiRequest, user: Option<&str>) -> Result<ApiResponse, Status> {
+    async fn dispatch(
+        &mut self,
+        request: &ApiRequest,
+        user: Option<&str>,
+    ) -> Result<ApiResponse, Status> {
         Ok(match request {
             ApiRequest::Range(m) => send!(self, kv, range, Range, m, user),
             ApiRequest::RangeStream(m) => self.range_stream(m.clone(), user).await?,
@@ -112,11 +118,15 @@ impl EndpointClient {
             ApiRequest::Grant(m) => send!(self, lease, lease_grant, Grant, m, user),
             ApiRequest::GrantBriefly(m) => {
                 let granted = self.lease.lease_grant(self.with_token(*m, user)).await?.into_inner();
-                self.lease.lease_revoke(self.with_token(LeaseRevokeRequest { id: granted.id }, user)).await?;
+                self.lease
+                    .lease_revoke(self.with_token(LeaseRevokeRequest { id: granted.id }, user))
+                    .await?;
                 ApiResponse::GrantBriefly(granted)
             }
             ApiRequest::Revoke(m) => send!(self, lease, lease_revoke, Revoke, m, user),
-            ApiRequest::TimeToLive(m) => send!(self, lease, lease_time_to_live, TimeToLive, m, user),
+            ApiRequest::TimeToLive(m) => {
+                send!(self, lease, lease_time_to_live, TimeToLive, m, user)
+            }
             ApiRequest::Leases(m) => send!(self, lease, lease_leases, Leases, m, user),
             ApiRequest::KeepAlive(m) => {
                 let request = self.with_token(tokio_stream::iter(m.clone()), user);
@@ -125,9 +135,15 @@ impl EndpointClient {
             }
             ApiRequest::MemberList(m) => send!(self, cluster, member_list, MemberList, m, user),
             ApiRequest::MemberAdd(m) => send!(self, cluster, member_add, MemberAdd, m, user),
-            ApiRequest::MemberRemove(m) => send!(self, cluster, member_remove, MemberRemove, m, user),
-            ApiRequest::MemberUpdate(m) => send!(self, cluster, member_update, MemberUpdate, m, user),
-            ApiRequest::MemberPromote(m) => send!(self, cluster, member_promote, MemberPromote, m, user),
+            ApiRequest::MemberRemove(m) => {
+                send!(self, cluster, member_remove, MemberRemove, m, user)
+            }
+            ApiRequest::MemberUpdate(m) => {
+                send!(self, cluster, member_update, MemberUpdate, m, user)
+            }
+            ApiRequest::MemberPromote(m) => {
+                send!(self, cluster, member_promote, MemberPromote, m, user)
+            }
             ApiRequest::Alarm(m) => {
                 let member_id = if m.member_id == 1 { self.member } else { m.member_id };
                 send!(self, maintenance, alarm, Alarm, AlarmRequest { member_id, ..*m }, user)
@@ -146,8 +162,12 @@ impl EndpointClient {
             ApiRequest::UserChangePassword(m) => {
                 send!(self, auth, user_change_password, UserChangePassword, m, user)
             }
-            ApiRequest::UserGrantRole(m) => send!(self, auth, user_grant_role, UserGrantRole, m, user),
-            ApiRequest::UserRevokeRole(m) => send!(self, auth, user_revoke_role, UserRevokeRole, m, user),
+            ApiRequest::UserGrantRole(m) => {
+                send!(self, auth, user_grant_role, UserGrantRole, m, user)
+            }
+            ApiRequest::UserRevokeRole(m) => {
+                send!(self, auth, user_revoke_role, UserRevokeRole, m, user)
+            }
             ApiRequest::RoleAdd(m) => send!(self, auth, role_add, RoleAdd, m, user),
             ApiRequest::RoleGet(m) => send!(self, auth, role_get, RoleGet, m, user),
             ApiRequest::RoleList(m) => send!(self, auth, role_list, RoleList, m, user),

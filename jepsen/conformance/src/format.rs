@@ -16,7 +16,8 @@ pub fn watch_difference(etcd: &WatchItems, ours: &WatchItems) -> Option<String> 
         }
         let at = left.iter().zip(right).take_while(|(a, b)| a == b).count();
         let show = |lines: &[WatchItem]| {
-            let shown: Vec<String> = lines.iter().skip(at).take(2).map(|line| format!("{line:?}")).collect();
+            let shown: Vec<String> =
+                lines.iter().skip(at).take(2).map(|line| format!("{line:?}")).collect();
             format!("({} lines) {}", lines.len(), shown.join(", "))
         };
         return Some(format!(
@@ -48,7 +49,9 @@ pub fn difference_kind(etcd: &ApiResponse, ours: &ApiResponse, shown: &str) -> S
 
 /// `text` without words that contain digits or quotes.
 pub fn without_values(text: &str) -> String {
-    let words = text.split_whitespace().filter(|word| !word.chars().any(|c| c.is_ascii_digit() || c == '"'));
+    let words = text
+        .split_whitespace()
+        .filter(|word| !word.chars().any(|c| c.is_ascii_digit() || c == '"'));
     words.collect::<Vec<_>>().join(" ")
 }
 

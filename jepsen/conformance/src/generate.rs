@@ -73,7 +73,15 @@ impl Generator {
     pub fn new(seed: u64, auth: bool) -> Self {
         let random = ChaCha8Rng::seed_from_u64(seed);
         let (known, granted) = Default::default();
-        Self { random, known, alarm: None, streams: 0, future: true, granted, auth: auth.then_some(0) }
+        Self {
+            random,
+            known,
+            alarm: None,
+            streams: 0,
+            future: true,
+            granted,
+            auth: auth.then_some(0),
+        }
     }
 
     /// The next step, based on what etcd has reported.
@@ -182,7 +190,8 @@ impl Generator {
 
     fn range_request(&mut self) -> RangeRequest {
         let (key, range_end) = self.range();
-        let mut request = RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
+        let mut request =
+            RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
         if self.one_in(3) {
             request.limit = self.pick(&[1, 2, 3, 5, 10, 1000, -1, i64::MAX, i64::MIN]);
         }
@@ -258,19 +267,27 @@ impl Generator {
             580..=679 => ApiRequest::Delete(self.delete_request()),
             680..=869 => ApiRequest::Txn(self.txn()),
             870..=884 => {
-                let revision =
-                    if self.one_in(2) { self.known.revision - self.number(40) } else { self.revision() };
+                let revision = if self.one_in(2) {
+                    self.known.revision - self.number(40)
+                } else {
+                    self.revision()
+                };
                 // Compaction at the newest revision is rare, because no history would remain to be
                 // read.
-                let revision =
-                    if revision == i64::MAX || !self.one_in(6) { revision } else { self.known.revision };
+                let revision = if revision == i64::MAX || !self.one_in(6) {
+                    revision
+                } else {
+                    self.known.revision
+                };
                 ApiRequest::Compact(CompactionRequest { revision, physical: self.one_in(3) })
             }
             885..=974 => self.lease_request(),
             975..=979 => ApiRequest::Status(StatusRequest {}),
             980..=983 => ApiRequest::MemberList(MemberListRequest { linearizable: self.one_in(2) }),
             984..=987 => self.member_request(),
-            988 => ApiRequest::MoveLeader(MoveLeaderRequest { target_id: self.pick(&[0, 1, 99, u64::MAX]) }),
+            988 => ApiRequest::MoveLeader(MoveLeaderRequest {
+                target_id: self.pick(&[0, 1, 99, u64::MAX]),
+            }),
             989 => ApiRequest::Defragment(DefragmentRequest {}),
             _ => self.alarm_request(),
         }
@@ -285,7 +302,9 @@ impl Generator {
                 let ttl = if self.one_in(2) { self.pick(SHORT_TTLS) } else { self.pick(TTLS) };
                 ApiRequest::GrantBriefly(LeaseGrantRequest { id, ttl })
             }
-            8..=10 => ApiRequest::Revoke(LeaseRevokeRequest { id: if self.one_in(10) { 0 } else { id } }),
+            8..=10 => {
+                ApiRequest::Revoke(LeaseRevokeRequest { id: if self.one_in(10) { 0 } else { id } })
+            }
             11..=14 => {
                 let id = if self.one_in(10) { 0 } else { id };
                 ApiRequest::TimeToLive(LeaseTimeToLiveRequest { id, keys: self.one_in(2) })
@@ -301,11 +320,19 @@ impl Generator {
 
     fn member_request(&mut self) -> ApiRequest {
         let id = self.pick(&[0, 99, u64::MAX]);
-        let urls: &[&str] =
-            self.pick(&[&[][..], &["x"][..], &["http://"][..], &["127.0.0.1:1"][..], &["http://a:1/x"][..]]);
+        let urls: &[&str] = self.pick(&[
+            &[][..],
+            &["x"][..],
+            &["http://"][..],
+            &["127.0.0.1:1"][..],
+            &["http://a:1/x"][..],
+        ]);
         let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
         match self.number(4) {
-            0 => ApiRequest::MemberAdd(MemberAddRequest { peer_ur_ls: urls, is_learner: self.one_in(2) }),
+            0 => ApiRequest::MemberAdd(MemberAddRequest {
+                peer_ur_ls: urls,
+                is_learner: self.one_in(2),
+            }),
             1 => ApiRequest::MemberRemove(MemberRemoveRequest { id }),
             2 => ApiRequest::MemberUpdate(MemberUpdateRequest { id, peer_ur_ls: urls }),
             _ => ApiRequest::MemberPromote(MemberPromoteRequest { id }),

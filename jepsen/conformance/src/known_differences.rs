@@ -41,27 +41,27 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: LOST_EVENT,
-        difference: "on a busy machine, a watch that starts in the past sometimes misses events or their \
-                     previous values on etcd, but receives them when it is opened again",
-        reason: "a race in etcd that also appears between two etcds. A difference that remains after \
-                 four more attempts fails the test",
+        difference: "on a busy machine, a watch that starts in the past sometimes misses events or \
+                     their previous values on etcd, but receives them when it is opened again",
+        reason: "a race in etcd that also appears between two etcds. A difference that remains \
+                 after four more attempts fails the test",
         matches: |_| false,
     },
     KnownDifference {
         name: HIDDEN_DUPLICATE,
         difference: "etcd does not detect that a transaction puts a key and deletes it with an \
-                     open-ended range, or puts it in one nested transaction and deletes it in a later \
-                     one. raft-kv rejects such transactions",
-        reason: "a key changes at most once in a revision. A transaction that raft-kv rejects for this \
-                 is not sent to etcd, because the keys would differ afterwards",
+                     open-ended range, or puts it in one nested transaction and deletes it in a \
+                     later one. raft-kv rejects such transactions",
+        reason: "a key changes at most once in a revision. A transaction that raft-kv rejects for \
+                 this is not sent to etcd, because the keys would differ afterwards",
         matches: |_| false,
     },
     KnownDifference {
         name: LARGEST_VALUE,
         difference: "raft-kv rejects a put as too large if its value has more than 1.5 MiB less 32 \
                      KiB. etcd accepts it unless the whole request is larger than 1.5 MiB",
-        reason: "raft-kv limits keys and values separately, so that the largest key and the largest \
-                 value fit into one request. Such a put is not sent to etcd",
+        reason: "raft-kv limits keys and values separately, so that the largest key and the \
+                 largest value fit into one request. Such a put is not sent to etcd",
         matches: |_| false,
     },
     KnownDifference {
@@ -73,8 +73,8 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: "member-address",
-        difference: "for `MemberAdd` with an invalid address, sent by a user without permission, etcd \
-                     reports the address and raft-kv the user",
+        difference: "for `MemberAdd` with an invalid address, sent by a user without permission, \
+                     etcd reports the address and raft-kv the user",
         reason: "a client without the permission receives no other information",
         matches: responses::member_address,
     },
@@ -87,15 +87,16 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: "corrupt-reads",
-        difference: "while the alarm CORRUPT is raised, raft-kv rejects linearizable reads, also in \
-                     transactions; etcd serves them",
-        reason: "the data of a corrupt cluster is not reliable. Serializable reads are still served, \
-                 because they show a single member",
+        difference: "while the alarm CORRUPT is raised, raft-kv rejects linearizable reads, also \
+                     in transactions; etcd serves them",
+        reason: "the data of a corrupt cluster is not reliable. Serializable reads are still \
+                 served, because they show a single member",
         matches: responses::corrupt_reads,
     },
     KnownDifference {
         name: "keys-only-lease",
-        difference: "for a range with `keys_only`, etcd omits the leases of the keys; raft-kv returns them",
+        difference: "for a range with `keys_only`, etcd omits the leases of the keys; raft-kv \
+                     returns them",
         reason: "a bug of etcd 3.7 (#22209)",
         matches: responses::keys_only_lease,
     },
@@ -109,8 +110,8 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         name: EMPTY_RANGE,
         difference: "for an empty range, etcd requires a permission. raft-kv requires none, and \
                      reports that the range of a watch is empty",
-        reason: "nothing is read or written. A transaction that etcd rejects for this is not sent to \
-                 raft-kv",
+        reason: "nothing is read or written. A transaction that etcd rejects for this is not sent \
+                 to raft-kv",
         matches: |case| responses::no_key(case) || streams::matches(case, EMPTY_RANGE),
     },
     KnownDifference {
@@ -127,8 +128,8 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: PERMISSION_REVOKED,
-        difference: "a watch ends on raft-kv when the user loses the permission or the password changes; \
-                     on etcd it continues",
+        difference: "a watch ends on raft-kv when the user loses the permission or the password \
+                     changes; on etcd it continues",
         reason: "events require read permission for their key",
         matches: |case| streams::matches(case, PERMISSION_REVOKED),
     },
@@ -149,10 +150,10 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: DOUBLE_CANCEL,
-        difference: "a client cancels a watch that has already ended by compaction: etcd reports the \
-                     end a second time, raft-kv does not",
-        reason: "the watch ID is free again, and both servers ignore the cancellation of an unknown \
-                 ID",
+        difference: "a client cancels a watch that has already ended by compaction: etcd reports \
+                     the end a second time, raft-kv does not",
+        reason: "the watch ID is free again, and both servers ignore the cancellation of an \
+                 unknown ID",
         matches: |case| streams::matches(case, DOUBLE_CANCEL),
     },
 ];

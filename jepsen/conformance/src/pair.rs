@@ -148,7 +148,10 @@ impl ServerPair {
 
     async fn open(&self, user: Option<&str>, requests: &[WatchRequest]) -> StreamPair {
         let one = [StreamPair {
-            pair: (WatchStream::open(&self.endpoints[0], user), WatchStream::open(&self.endpoints[1], user)),
+            pair: (
+                WatchStream::open(&self.endpoints[0], user),
+                WatchStream::open(&self.endpoints[1], user),
+            ),
             user: user.map(str::to_owned),
             requests: requests.to_vec(),
             known: self.known,
@@ -186,10 +189,18 @@ impl ServerPair {
         let ours = self.endpoints[1].send(request, user).await;
         let asked = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
         if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
-            return report.add(Some(name), format!("{}: {}", request.name(), error_text(&ours)), asked);
+            return report.add(
+                Some(name),
+                format!("{}: {}", request.name(), error_text(&ours)),
+                asked,
+            );
         }
         let kind = format!("{}: unexpected result: {}", request.name(), error_text(&ours));
-        report.add(None, kind, format!("{asked}\n    expected one of: {expected:?}\n    ours: {ours:?}"));
+        report.add(
+            None,
+            kind,
+            format!("{asked}\n    expected one of: {expected:?}\n    ours: {ours:?}"),
+        );
     }
 
     /// Whether permissions restrict this user. Without a user the certificate applies, which is
@@ -250,12 +261,20 @@ impl ServerPair {
             return;
         }
         // Both must compact, and etcd allows only root to do it.
-        let user = if self.auth && matches!(request, ApiRequest::Compact(_)) { Some("root") } else { user };
+        let user = if self.auth && matches!(request, ApiRequest::Compact(_)) {
+            Some("root")
+        } else {
+            user
+        };
         let (etcd, mut ours) = match self.send_to_both(user, request).await {
             Ok(both) => both,
             Err((name, kind)) => {
                 report.requests += 1;
-                return report.add(Some(name), kind, abbreviate(&format!("as {user:?}: {request:?}"), 1500));
+                return report.add(
+                    Some(name),
+                    kind,
+                    abbreviate(&format!("as {user:?}: {request:?}"), 1500),
+                );
             }
         };
         if falsify {
@@ -277,7 +296,8 @@ impl ServerPair {
             return;
         }
         self.learn(request, &etcd);
-        self.auth |= matches!((request, &etcd), (ApiRequest::AuthEnable(_), ApiResponse::AuthEnable(_)));
+        self.auth |=
+            matches!((request, &etcd), (ApiRequest::AuthEnable(_), ApiResponse::AuthEnable(_)));
         self.compare_responses(user, request, &etcd, &ours, report);
     }
 
@@ -290,7 +310,8 @@ impl ServerPair {
         report: &mut SequenceReport,
     ) {
         let Some(shown) = difference(etcd, ours) else { return };
-        let case = Comparison { request: Some(request), user, answers: Some((etcd, ours)), ..self.case() };
+        let case =
+            Comparison { request: Some(request), user, answers: Some((etcd, ours)), ..self.case() };
         let kind = format!("{}: {}", request.name(), difference_kind(etcd, ours, &shown));
         let asked = abbreviate(&format!("{request:?}"), 1500);
         let text = format!("as {user:?} (compacted {}): {asked}\n{shown}", self.known.compacted);
@@ -320,7 +341,8 @@ impl ServerPair {
         }
     }
 
-    /// Describes how two streams differ, if they do, with the name of the difference if it is known.
+    /// Describes how two streams differ, if they do, with the name of the difference if it is
+    /// known.
     fn stream_difference(&self, one: &StreamPair) -> Option<(Option<&'static str>, String)> {
         let (left, right) = &one.pair;
         let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
@@ -348,7 +370,8 @@ impl ServerPair {
     }
 
     async fn settle(&self, streams: &[StreamPair]) {
-        let responses = || streams.iter().map(|one| one.pair.0.responses() + one.pair.1.responses()).sum();
+        let responses =
+            || streams.iter().map(|one| one.pair.0.responses() + one.pair.1.responses()).sum();
         wait_until_settled(responses, || streams.iter().all(|one| self.is_settled(one))).await;
     }
 
@@ -356,8 +379,10 @@ impl ServerPair {
         for one in &self.streams {
             let Some((known, shown)) = self.stream_difference(one) else { continue };
             let asked = abbreviate(&format!("{:?}", one.requests), 6000);
-            let text =
-                format!("as {:?} (opened at compacted {}) {asked}\n{shown}", one.user, one.known.compacted);
+            let text = format!(
+                "as {:?} (opened at compacted {}) {asked}\n{shown}",
+                one.user, one.known.compacted
+            );
             report.add(known, format!("Watch: {}", abbreviate(&without_values(&shown), 90)), text);
         }
     }
@@ -370,7 +395,9 @@ impl ServerPair {
             let log = self.servers[usize::from(etcd)].log();
             let lines: Vec<&str> = log.lines().collect();
             let tail = lines[lines.len().saturating_sub(25)..].join("\n");
-            return Some(format!("etcd responds: {etcd}, the server under test responds: {ours}\n{tail}"));
+            return Some(format!(
+                "etcd responds: {etcd}, the server under test responds: {ours}\n{tail}"
+            ));
         }
         (report.differences.len() >= MAX_DIFFERENCES).then(|| "too many differences".to_owned())
     }

@@ -124,7 +124,8 @@ impl ApiResponse {
     /// Whether the server itself sent this response. Lost connections and timeouts are not
     /// responses.
     pub fn is_from_server(&self) -> bool {
-        let lost = ["tcp connect error", "transport error", "no answer in time", "operation was canceled"];
+        let lost =
+            ["tcp connect error", "transport error", "no answer in time", "operation was canceled"];
         match self {
             Self::Error { text, .. } => !lost.contains(&text.as_str()),
             _ => true,

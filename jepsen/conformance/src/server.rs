@@ -54,7 +54,8 @@ impl ServerAddress {
         let endpoint = match &self.files {
             None => endpoint,
             Some(files) => {
-                let read = |path: &Path| fs::read(path).map_err(|e| format!("{}: {e}", path.display()));
+                let read =
+                    |path: &Path| fs::read(path).map_err(|e| format!("{}: {e}", path.display()));
                 let config = ClientTlsConfig::new()
                     .ca_certificate(Certificate::from_pem(read(&files.ca)?))
                     .identity(Identity::from_pem(read(&files.cert)?, read(&files.key)?));
@@ -179,7 +180,12 @@ impl RaftKv {
 
     /// The addresses of all members for `raft-kv` commands, separated by commas.
     pub fn endpoints(&self) -> String {
-        self.cluster.members().iter().map(|member| member.addr.as_str()).collect::<Vec<_>>().join(",")
+        self.cluster
+            .members()
+            .iter()
+            .map(|member| member.addr.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// The address with a new certificate of an application, which is not an administrator.
@@ -198,14 +204,15 @@ impl RaftKv {
     pub fn member_files(&self) -> Result<TlsFiles, String> {
         const END: &str = "-----END CERTIFICATE-----";
         let files = TlsFiles::in_dir(&self.cluster.members()[0].data_dir.join("cert"));
-        let all =
-            fs::read_to_string(&files.cert).map_err(|error| format!("{}: {error}", files.cert.display()))?;
+        let all = fs::read_to_string(&files.cert)
+            .map_err(|error| format!("{}: {error}", files.cert.display()))?;
         let mut certificates: Vec<&str> =
             all.split_inclusive(END).filter(|part| part.contains(END)).collect();
         // The last one contains the address. Other servers than raft-kv only present the first one.
         certificates.rotate_right(1);
         let cert = self.dir.path().join("etcd.pem");
-        fs::write(&cert, certificates.join("\n")).map_err(|error| format!("{}: {error}", cert.display()))?;
+        fs::write(&cert, certificates.join("\n"))
+            .map_err(|error| format!("{}: {error}", cert.display()))?;
         Ok(TlsFiles { cert, ..files })
     }
 
@@ -216,7 +223,8 @@ impl RaftKv {
     pub fn issue(&self, name: &str, options: &[&str]) -> Result<TlsFiles, String> {
         let out = self.dir.path().join(format!("cert-{name}"));
         let folder = out.to_string_lossy();
-        self.cluster.run_json(0, &[&["cert", "issue", name, "--out", &folder], options].concat())?;
+        self.cluster
+            .run_json(0, &[&["cert", "issue", name, "--out", &folder], options].concat())?;
         Ok(TlsFiles::in_dir(&out))
     }
 }

@@ -18,7 +18,8 @@ fn any_op(txn: &TxnRequest, is: &dyn Fn(&Request) -> bool) -> bool {
 /// Whether the transaction contains an empty range. etcd requires a permission for it, raft-kv does
 /// not.
 pub fn contains_empty_range(txn: &TxnRequest) -> bool {
-    let compares = |txn: &TxnRequest| txn.compare.iter().any(|one| is_empty(&one.key, &one.range_end));
+    let compares =
+        |txn: &TxnRequest| txn.compare.iter().any(|one| is_empty(&one.key, &one.range_end));
     compares(txn)
         || any_op(txn, &|request| match request {
             Request::RequestRange(range) => is_empty(&range.key, &range.range_end),
@@ -49,9 +50,8 @@ impl KeyChange {
     fn conflicts_with(&self, other: &KeyChange) -> bool {
         match (self, other) {
             (Self::Put(one), Self::Put(two)) => one == two,
-            (Self::Put(put), Self::Delete { key, end }) | (Self::Delete { key, end }, Self::Put(put)) => {
-                contains(key, end, put)
-            }
+            (Self::Put(put), Self::Delete { key, end })
+            | (Self::Delete { key, end }, Self::Put(put)) => contains(key, end, put),
             (Self::Delete { .. }, Self::Delete { .. }) => false,
         }
     }
@@ -68,7 +68,8 @@ pub fn has_duplicate_key(txn: &TxnRequest) -> bool {
 /// deletion in a later nested transaction.
 pub fn has_obvious_duplicate_key(txn: &TxnRequest) -> bool {
     [&txn.success, &txn.failure].into_iter().any(|list| {
-        let bounded = |change: &KeyChange| !matches!(change, KeyChange::Delete { end, .. } if end == b"\0");
+        let bounded =
+            |change: &KeyChange| !matches!(change, KeyChange::Delete { end, .. } if end == b"\0");
         let changes: Vec<KeyChange> = list.iter().filter_map(key_change).filter(bounded).collect();
         let nested = |op: &RequestOp| match &op.request {
             Some(Request::RequestTxn(inner)) => has_obvious_duplicate_key(inner),
@@ -106,7 +107,8 @@ fn paths(txn: &TxnRequest) -> Vec<Vec<KeyChange>> {
                 (None, Some(Request::RequestTxn(inner))) => paths(inner),
                 (None, _) => continue,
             };
-            let joined = ways.iter().flat_map(|way| next.iter().map(|more| [&way[..], more].concat()));
+            let joined =
+                ways.iter().flat_map(|way| next.iter().map(|more| [&way[..], more].concat()));
             ways = joined.collect();
         }
         all.extend(ways);
@@ -152,7 +154,11 @@ pub(crate) mod tests {
         check(vec![delete("a", ""), delete("a", "c")], vec![], false);
         check(vec![put("a"), nested(vec![], vec![put("a")])], vec![], true);
         check(vec![nested(vec![put("a")], vec![put("a")])], vec![], false);
-        check(vec![nested(vec![put("a")], vec![]), nested(vec![], vec![delete("a", "")])], vec![], true);
+        check(
+            vec![nested(vec![put("a")], vec![]), nested(vec![], vec![delete("a", "")])],
+            vec![],
+            true,
+        );
     }
 
     pub(crate) fn txn(success: Vec<RequestOp>) -> TxnRequest {
@@ -161,8 +167,9 @@ pub(crate) mod tests {
 
     #[test]
     fn etcd_finds_duplicate_keys_in_one_list() {
-        let check =
-            |ops: Vec<RequestOp>, expect: bool| assert_eq!(has_obvious_duplicate_key(&txn(ops)), expect);
+        let check = |ops: Vec<RequestOp>, expect: bool| {
+            assert_eq!(has_obvious_duplicate_key(&txn(ops)), expect)
+        };
         check(vec![put("a"), put("b")], false);
         check(vec![put("a"), put("a")], true);
         check(vec![delete("a", "c"), put("b")], true);

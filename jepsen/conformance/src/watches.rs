@@ -167,8 +167,8 @@ impl Drop for WatchStream {
     }
 }
 
-/// Waits until the streams have `settled` and their number of `responses` has not changed for a while,
-/// or until the timeout shows that they differ.
+/// Waits until the streams have `settled` and their number of `responses` has not changed for a
+/// while, or until the timeout shows that they differ.
 pub async fn wait_until_settled(responses: impl Fn() -> usize, settled: impl Fn() -> bool) {
     let began = Instant::now();
     let mut settled_since: Option<(Instant, usize)> = None;

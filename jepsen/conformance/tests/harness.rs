@@ -5,8 +5,11 @@ use raft_kv_conformance::differential::sequence;
 use raft_kv_conformance::report::{DifferentialConfig, ServerUnderTest};
 
 async fn check(falsify: Option<usize>, auth: bool, expect: usize) {
-    let config =
-        DifferentialConfig { server: ServerUnderTest::Etcd, falsify, request_count: Default::default() };
+    let config = DifferentialConfig {
+        server: ServerUnderTest::Etcd,
+        falsify,
+        request_count: Default::default(),
+    };
     let report = sequence(&config, 11, auth, 250).await.expect("etcd is built and starts");
     assert!(report.requests > 200, "{} requests", report.requests);
     assert_eq!(report.differences.len(), expect, "{:#?}", report.differences);

@@ -65,7 +65,9 @@ fn main() -> ExitCode {
 }
 
 fn read_manifests() -> Result<String, String> {
-    fs::read_to_string(PAGE).map(|page| documented(&page)).map_err(|error| format!("{PAGE}: {error}"))
+    fs::read_to_string(PAGE)
+        .map(|page| documented(&page))
+        .map_err(|error| format!("{PAGE}: {error}"))
 }
 
 fn secret(name: &str, key: &str, content: &str) -> Value {
@@ -80,7 +82,8 @@ fn check_manifests() -> Result<(), String> {
     if all.matches(image).count() != all.matches(&current).count() {
         return Err(format!("Chart.yaml or {PAGE} has another version than raft-kv"));
     }
-    if !find(&usual, "StatefulSet", None)?["spec"]["persistentVolumeClaimRetentionPolicy"].is_null() {
+    if !find(&usual, "StatefulSet", None)?["spec"]["persistentVolumeClaimRetentionPolicy"].is_null()
+    {
         return Err("`kubectl scale --replicas=0` would delete the data".to_owned());
     }
     let values = json!({
@@ -102,7 +105,10 @@ fn check_manifests() -> Result<(), String> {
         "monitoring": { "serviceMonitor": true, "rules": true, "labels": { "release": "prometheus" } },
     });
     let objects = chart.render(&values, &[], "")?;
-    if find(&objects, "PrometheusRule", None)?["spec"]["groups"].as_array().is_none_or(Vec::is_empty) {
+    if find(&objects, "PrometheusRule", None)?["spec"]["groups"]
+        .as_array()
+        .is_none_or(Vec::is_empty)
+    {
         return Err("the chart has no alerts".to_owned());
     }
     // Fewer members than before.
@@ -142,8 +148,8 @@ fn run_pods(binary: &Path) -> Result<(), String> {
     ended
 }
 
-/// Installs the chart and an application, changes the cluster while the application writes, and restores
-/// a backup.
+/// Installs the chart and an application, changes the cluster while the application writes, and
+/// restores a backup.
 fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String> {
     let began = Instant::now();
     let done = |what: &str| eprintln!("{:5.1} s  {what}", began.elapsed().as_secs_f64());
@@ -153,17 +159,19 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
     await_members(kubernetes, 3)?;
     done("three members have formed a cluster");
 
-    let token = kubernetes.exec("raft-kv-0", &["token", "create", "client", "--expires", "never"])?;
+    let token =
+        kubernetes.exec("raft-kv-0", &["token", "create", "client", "--expires", "never"])?;
     kubernetes.create(secret("raft-kv-client", "token", &token.success()?));
     let manifests = chart.render(&json!({}), &[], &read_manifests()?)?;
     kubernetes.run_pod("myapp", find(&manifests, "Pod", Some("myapp"))?)?;
     let writer = Writer::start(&kubernetes.volume_path("myapp", "certificate").join("files"))?;
     done("the application has a certificate and has written a key with etcdctl");
 
-    let members =
-        |count: u64| json!({ "replicaCount": count, "settings": { "log": "info" }, "backup": backup });
+    let members = |count: u64| json!({ "replicaCount": count, "settings": { "log": "info" }, "backup": backup });
     let changes: [(&str, usize, Change<'_>); 6] = [
-        ("a new setting has restarted one member after the other", 3, &|it| it.upgrade(chart, &members(3))),
+        ("a new setting has restarted one member after the other", 3, &|it| {
+            it.upgrade(chart, &members(3))
+        }),
         ("the first member has lost its volume", 3, &|it| it.replace_volume("raft-kv-0")),
         ("all machines have restarted at the same time", 3, &Kubernetes::restart_machines),
         ("two members were added", 5, &|it| it.upgrade(chart, &members(5))),
@@ -198,7 +206,9 @@ fn run_cluster(kubernetes: &mut Kubernetes, chart: &Chart) -> Result<(), String>
 }
 
 fn await_members(kubernetes: &Kubernetes, count: usize) -> Result<(), String> {
-    await_voters(count, || Ok(kubernetes.exec("raft-kv-0", &["member", "ls", "--json"])?.result()?))
+    await_voters(count, || {
+        Ok(kubernetes.exec("raft-kv-0", &["member", "ls", "--json"])?.result()?)
+    })
 }
 
 /// A client that writes one key after the other.

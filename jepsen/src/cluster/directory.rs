@@ -28,10 +28,15 @@ pub struct MemberDirectory {
 
 impl MemberDirectory {
     /// Creates it from the name, the two addresses and the ID of each member.
-    pub(super) fn new(binary: &Path, dir: &Path, members: impl Iterator<Item = [String; 4]>) -> Self {
+    pub(super) fn new(
+        binary: &Path,
+        dir: &Path,
+        members: impl Iterator<Item = [String; 4]>,
+    ) -> Self {
         let (members, ids) = members.map(|[name, addr, grpc, id]| ((name, addr, grpc), id)).unzip();
         // Commands run in another directory.
-        let [binary, dir] = [binary, dir].map(|path| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
+        let [binary, dir] =
+            [binary, dir].map(|path| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
         Self { binary, dir, members, ids: Arc::new(RwLock::new(ids)) }
     }
 
@@ -108,7 +113,9 @@ impl MemberDirectory {
     /// # Errors
     /// No member answers, or the client is rejected.
     pub async fn connect_as(&self, files: &Path, members: &[usize]) -> Result<Client, String> {
-        Client::connect_renewing(&self.endpoints(members), files).await.map_err(|error| error.to_string())
+        Client::connect_renewing(&self.endpoints(members), files)
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// A gRPC channel to one member, with the certificate that is in `files` now.
@@ -137,8 +144,8 @@ mod tests {
 
     #[test]
     fn clones_share_changes_of_ids() {
-        let members =
-            [1, 2].map(|id| [format!("n{id}"), String::new(), String::new(), NodeId(id).to_string()]);
+        let members = [1, 2]
+            .map(|id| [format!("n{id}"), String::new(), String::new(), NodeId(id).to_string()]);
         let directory = MemberDirectory::new(Path::new(""), Path::new(""), members.into_iter());
         let clone = directory.clone();
         assert_eq!(clone.find(NodeId(2)), Some(1));

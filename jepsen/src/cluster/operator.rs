@@ -25,12 +25,17 @@ impl Cluster {
     ///
     /// # Errors
     /// The command failed.
-    pub fn run_with_token(&self, index: usize, words: &[&str], token: &str) -> Result<String, CommandOutput> {
+    pub fn run_with_token(
+        &self,
+        index: usize,
+        words: &[&str],
+        token: &str,
+    ) -> Result<String, CommandOutput> {
         finished(self.command(index, &self.binary, words).env(TOKEN, token)).success()
     }
 
-    /// Runs a command with a member's data directory. It is repeated while it was certainly not done,
-    /// because a leader may have to be elected first. Returns the response in JSON.
+    /// Runs a command with a member's data directory. It is repeated while it was certainly not
+    /// done, because a leader may have to be elected first. Returns the response in JSON.
     ///
     /// # Errors
     /// The command failed.
@@ -52,7 +57,12 @@ impl Cluster {
     ///
     /// # Errors
     /// The process can't be started.
-    pub fn spawn_command(&self, index: usize, data: &Path, words: &[&str]) -> Result<Process, String> {
+    pub fn spawn_command(
+        &self,
+        index: usize,
+        data: &Path,
+        words: &[&str],
+    ) -> Result<Process, String> {
         Process::start(self.command(index, &self.binary, words).arg("--data-dir").arg(data))
     }
 

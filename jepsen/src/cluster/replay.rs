@@ -15,7 +15,8 @@ impl Cluster {
         }
     }
 
-    /// Reads from a member that was just started, as early as it responds, if its revision was noted.
+    /// Reads from a member that was just started, as early as it responds, if its revision was
+    /// noted.
     pub(super) fn check_first_read(&mut self, index: usize) -> Result<(), String> {
         let Some(before) = self.members[index].served_revision.take() else { return Ok(()) };
         let after = wait_for("a read from a restarted member", LIMIT, || {
@@ -25,7 +26,10 @@ impl Cluster {
 
         let member = &mut self.members[index];
         if after < before && member.process()?.next_message(WITHOUT_QUORUM).is_err() {
-            return Err(format!("{} served revision {before}, and after its restart {after}", member.name));
+            return Err(format!(
+                "{} served revision {before}, and after its restart {after}",
+                member.name
+            ));
         }
         Ok(())
     }

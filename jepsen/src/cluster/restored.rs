@@ -29,11 +29,16 @@ pub struct RestoredCluster {
 }
 
 impl RestoredCluster {
-    /// Restores a cluster and starts its member `name`. `source` are the file and the options for `backup restore`.
+    /// Restores a cluster and starts its member `name`. `source` are the file and the options for
+    /// `backup restore`.
     ///
     /// # Errors
     /// The restore failed, or the member does not serve.
-    pub fn start(directory: &MemberDirectory, name: &str, source: &[&str]) -> Result<Self, CommandOutput> {
+    pub fn start(
+        directory: &MemberDirectory,
+        name: &str,
+        source: &[&str],
+    ) -> Result<Self, CommandOutput> {
         let data_dir = directory.dir().join(name);
         // An earlier one may be there.
         let _ = std::fs::remove_dir_all(&data_dir);
@@ -44,7 +49,8 @@ impl RestoredCluster {
         let restored = run(restore.arg("--data-dir").arg(&data_dir), &[]);
         let report = restored.unwrap_or_else(CommandOutput::not_run).result()?;
         let mut start = directory.command(&["start"]);
-        let member = Process::start_in(directory.dir(), name, start.arg("--data-dir").arg(&data_dir));
+        let member =
+            Process::start_in(directory.dir(), name, start.arg("--data-dir").arg(&data_dir));
         let serving = member.and_then(|mut member| member.serving().map(|_| member));
         Ok(Self { report, data_dir, grpc_addr, _member: serving.map_err(CommandOutput::not_run)? })
     }
@@ -59,8 +65,10 @@ impl RestoredCluster {
     /// # Errors
     /// The member does not answer.
     pub async fn connect(&self) -> Result<Client, String> {
-        let (credentials, addr) = credentials_of(&self.data_dir).map_err(|error| error.to_string())?;
-        let client = Client::connect(&[addr], credentials).await.map_err(|error| error.to_string())?;
+        let (credentials, addr) =
+            credentials_of(&self.data_dir).map_err(|error| error.to_string())?;
+        let client =
+            Client::connect(&[addr], credentials).await.map_err(|error| error.to_string())?;
         Ok(client.with_timeout(LIMIT).with_leader_timeout(LIMIT))
     }
 
@@ -97,5 +105,12 @@ async fn read(client: &Client, revision: i64) -> Result<Vec<KeyValue>, String> {
 }
 
 fn row(kv: &KeyValue) -> RestoredKey {
-    (text_of(&kv.key), text_of(&kv.value), kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+    (
+        text_of(&kv.key),
+        text_of(&kv.value),
+        kv.create_revision,
+        kv.mod_revision,
+        kv.version,
+        kv.lease,
+    )
 }

@@ -47,8 +47,11 @@ impl Kubernetes {
         // A change of the user cancels the signal that the kernel sends when this process ends.
         command.args(["--pdeathsig", "KILL", "--"]);
         let mut words = list(&container["command"]).chain(list(&container["args"]));
-        let program =
-            if container["command"].is_null() { "raft-kv" } else { words.next().map_or(Ok(""), text)? };
+        let program = if container["command"].is_null() {
+            "raft-kv"
+        } else {
+            words.next().map_or(Ok(""), text)?
+        };
         command.arg(self.dir.join(program));
         for word in words {
             command.arg(resolve(text(word)?, &variables, &volumes));
@@ -61,12 +64,16 @@ impl Kubernetes {
     fn volume(&self, pod: &str, spec: &Value, name: &str) -> Result<PathBuf, String> {
         let volume = list(&spec["volumes"]).find(|volume| volume["name"] == name);
         let claim = match volume {
-            Some(volume) => volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned),
+            Some(volume) => {
+                volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned)
+            }
             // The StatefulSet has a template for it.
             None => Some(format!("{name}-{pod}")),
         };
-        let dir = claim.as_ref().map_or_else(|| self.volume_path(pod, name), |claim| self.claimed(claim));
-        let group = spec["securityContext"]["fsGroup"].as_u64().and_then(|group| u32::try_from(group).ok());
+        let dir =
+            claim.as_ref().map_or_else(|| self.volume_path(pod, name), |claim| self.claimed(claim));
+        let group =
+            spec["securityContext"]["fsGroup"].as_u64().and_then(|group| u32::try_from(group).ok());
         let failed = |error: io::Error| format!("{}: {error}", dir.display());
         // A volume belongs to root. With `fsGroup`, the group may write to it.
         let mode = if claim.is_some() { 0o2775 } else { 0o2777 };
@@ -112,12 +119,14 @@ impl Kubernetes {
 
 /// Replaces references to variables, and the path at which a container sees a volume.
 fn resolve(word: &str, variables: &[(&str, String)], volumes: &[(&str, PathBuf)]) -> String {
-    let expand = |word: String, (name, value): &(&str, String)| word.replace(&format!("$({name})"), value);
+    let expand =
+        |word: String, (name, value): &(&str, String)| word.replace(&format!("$({name})"), value);
     let word = variables.iter().fold(word.to_owned(), expand);
     let path_at = if word.starts_with("--") { word.find('=').map_or(0, |at| at + 1) } else { 0 };
     let (option, path) = word.split_at(path_at);
     let located = volumes.iter().find_map(|(mount, volume)| {
-        let rest = path.strip_prefix(mount).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
+        let rest =
+            path.strip_prefix(mount).filter(|rest| rest.is_empty() || rest.starts_with('/'))?;
         Some(format!("{option}{}{rest}", volume.display()))
     });
     located.unwrap_or(word)

@@ -24,12 +24,17 @@ impl Chart {
         Ok(Self { dir: repository.join("raft-kv-server/deploy/chart"), program })
     }
 
-    /// Checks the chart and renders it with these values, for a cluster with the objects `existing`.
-    /// The result also contains the objects of `manifests` (YAML).
+    /// Checks the chart and renders it with these values, for a cluster with the objects
+    /// `existing`. The result also contains the objects of `manifests` (YAML).
     ///
     /// # Errors
     /// The chart, the values or the manifests are invalid.
-    pub fn render(&self, values: &Value, existing: &[Value], manifests: &str) -> Result<Vec<Value>, String> {
+    pub fn render(
+        &self,
+        values: &Value,
+        existing: &[Value],
+        manifests: &str,
+    ) -> Result<Vec<Value>, String> {
         let request = json!({ "values": values, "existing": existing, "manifests": manifests });
         let mut command = Command::new(&self.program);
         let objects = run(command.arg(&self.dir), request.to_string().as_bytes())?.success()?;
@@ -51,7 +56,10 @@ pub fn find<'a>(objects: &'a [Value], kind: &str, name: Option<&str>) -> Result<
     let is_meant = |object: &&Value| {
         object["kind"] == kind && name.is_none_or(|name| object["metadata"]["name"] == name)
     };
-    objects.iter().find(is_meant).ok_or_else(|| format!("there is no {kind} {}", name.unwrap_or_default()))
+    objects
+        .iter()
+        .find(is_meant)
+        .ok_or_else(|| format!("there is no {kind} {}", name.unwrap_or_default()))
 }
 
 pub(super) fn list(value: &Value) -> impl Iterator<Item = &Value> {
@@ -68,8 +76,19 @@ mod tests {
 
     #[test]
     fn manifests_are_found_in_lists_and_text() {
-        let page = "a\n```yaml\napiVersion: v1\n```\nb\n```yaml\n- name: part\n```\n1. c\n   ```yaml\n   \
-                    apiVersion: v2\n   ```\n```\nraft-kv\n```\n";
+        let page = "a\n```yaml\n\
+                    apiVersion: v1\n\
+                    ```\n\
+                    b\n```yaml\n\
+                    - name: part\n\
+                    ```\n\
+                    1. c\n   \
+                    ```yaml\n   \
+                    apiVersion: v2\n   \
+                    ```\n\
+                    ```\n\
+                    raft-kv\n\
+                    ```\n";
         assert_eq!(documented(page), "apiVersion: v1\n\n---\n   apiVersion: v2\n   ");
     }
 }

@@ -50,8 +50,8 @@ impl FaultContext<'_> {
         runtime::Handle::current().block_on(future)
     }
 
-    /// Waits until each member with data has answered a write and a linearizable read by itself. The write
-    /// goes through the log, but creates no revision that the history would lack.
+    /// Waits until each member with data has answered a write and a linearizable read by itself.
+    /// The write goes through the log, but creates no revision that the history would lack.
     ///
     /// # Errors
     /// One of them took longer than `CATCH_UP_LIMIT`.
@@ -69,7 +69,8 @@ impl FaultContext<'_> {
                     sleep(PAUSE).await;
                 }
             };
-            let late = |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
+            let late =
+                |_| format!("{} does not serve after {CATCH_UP_LIMIT:?}", directory.name(index));
             self.block_on(async { timeout(CATCH_UP_LIMIT, served).await }).map_err(late)?;
         }
         Ok(())

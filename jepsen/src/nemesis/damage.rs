@@ -66,7 +66,8 @@ fn flip_bit(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let mut classes: Vec<String> = files.iter().map(|path| class(path)).collect();
     classes.sort();
     classes.dedup();
-    let wanted = classes.get(rng.random_range(0..classes.len().max(1))).ok_or("the member has no files")?;
+    let wanted =
+        classes.get(rng.random_range(0..classes.len().max(1))).ok_or("the member has no files")?;
     files.retain(|path| class(path) == *wanted);
     files.sort();
     let path = &files[rng.random_range(0..files.len())];
@@ -133,7 +134,9 @@ fn copy(from: &Path, to: &Path) -> Result<(), String> {
             copy(&path, &target)?;
         } else if path.is_file() {
             fs::copy(&path, &target).map_err(|error| failed(&path, &error))?;
-            File::open(&target).and_then(|file| file.sync_all()).map_err(|error| failed(&target, &error))?;
+            File::open(&target)
+                .and_then(|file| file.sync_all())
+                .map_err(|error| failed(&target, &error))?;
         }
     }
     Ok(())

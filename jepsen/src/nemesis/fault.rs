@@ -46,7 +46,8 @@ pub enum Action {
 
 impl Action {
     /// Restarts the affected members and waits until they serve.
-    pub(super) const RESTART: Self = Self::Together(|context, victims| context.cluster.restart(victims));
+    pub(super) const RESTART: Self =
+        Self::Together(|context, victims| context.cluster.restart(victims));
     /// The end of a fault that is over as soon as it was injected.
     pub(super) const NOTHING: Self = Self::Once(|_| Ok(()));
 
@@ -98,7 +99,12 @@ impl Fault {
         !matches!(self.targets, Targets::AllOf(least) if nodes < least)
     }
 
-    pub(super) fn victims(&self, nodes: usize, leader: Option<usize>, rng: &mut ChaCha8Rng) -> Vec<usize> {
+    pub(super) fn victims(
+        &self,
+        nodes: usize,
+        leader: Option<usize>,
+        rng: &mut ChaCha8Rng,
+    ) -> Vec<usize> {
         match self.targets {
             Targets::Any => vec![rng.random_range(0..nodes)],
             Targets::Leader => vec![leader.unwrap_or_else(|| rng.random_range(0..nodes))],
@@ -111,7 +117,11 @@ impl Fault {
     ///
     /// # Errors
     /// The fault can't be injected.
-    pub fn begin(&self, context: &mut FaultContext, leader: Option<usize>) -> Result<Vec<usize>, String> {
+    pub fn begin(
+        &self,
+        context: &mut FaultContext,
+        leader: Option<usize>,
+    ) -> Result<Vec<usize>, String> {
         let victims = self.victims(context.cluster.members().len(), leader, context.rng);
         self.record(Function::Break, context, &victims);
         self.inject.run(context, &victims).map_err(|why| format!("{}: {why}", self.name))?;
@@ -132,6 +142,11 @@ impl Fault {
         let members = context.cluster.members();
         let elements = victims.iter().map(|&index| members[index].name.as_str().into()).collect();
         let event = Event::new(f).with_value(self.name);
-        context.state.recorder.record(Event { process: NEMESIS, kind: Kind::Info, elements, ..event });
+        context.state.recorder.record(Event {
+            process: NEMESIS,
+            kind: Kind::Info,
+            elements,
+            ..event
+        });
     }
 }

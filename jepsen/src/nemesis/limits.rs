@@ -28,14 +28,18 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "low-memory",
         about: "one member can allocate 256 KiB more memory; beyond that the kernel kills it",
-        inject: Each(|context, index| context.cluster.limit(index, LimitedResource::Memory(256 << 10))),
+        inject: Each(|context, index| {
+            context.cluster.limit(index, LimitedResource::Memory(256 << 10))
+        }),
         ..PROCESSOR
     },
     Fault {
         name: "file-limit",
         about: "one member can't open any more files",
         inject: Each(forbid_files),
-        heal: Each(|context, index| allow_files(context, index, None).and_then(|()| heal(context, index))),
+        heal: Each(|context, index| {
+            allow_files(context, index, None).and_then(|()| heal(context, index))
+        }),
         ..PROCESSOR
     },
 ];
@@ -59,15 +63,22 @@ fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> 
     let asking = context.cluster.spawn_command(index, data, &words)?;
     std::thread::sleep(FELT);
     drop(asking);
-    if file.exists() { Err("a member that can't open files has created a backup".to_owned()) } else { Ok(()) }
+    if file.exists() {
+        Err("a member that can't open files has created a backup".to_owned())
+    } else {
+        Ok(())
+    }
 }
 
 /// Changes the soft limit, which can be raised again up to the hard limit.
 fn allow_files(context: &mut FaultContext, index: usize, count: Option<u64>) -> Result<(), String> {
-    let pid = context.cluster.members()[index].pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+    let pid = context.cluster.members()[index]
+        .pid()
+        .and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
     if pid.is_none() {
         // Without an ID, the limit would be that of this process.
-        return count.map_or(Ok(()), |_| Err("can't limit open files: the member does not run".to_owned()));
+        return count
+            .map_or(Ok(()), |_| Err("can't limit open files: the member does not run".to_owned()));
     }
     let all = rustix::process::getrlimit(Resource::Nofile);
     let limit = Rlimit { current: count.or(all.current), maximum: all.maximum };

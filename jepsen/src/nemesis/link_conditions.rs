@@ -32,7 +32,9 @@ const DELAY: Fault = Fault {
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NETWORK,
-    inject: Once(|context| set_all(context, LinkConditions { delay: ms(20), jitter: ms(60), ..NORMAL })),
+    inject: Once(|context| {
+        set_all(context, LinkConditions { delay: ms(20), jitter: ms(60), ..NORMAL })
+    }),
     heal: Once(|context| context.cluster.network()?.clear_conditions()),
 };
 
@@ -65,14 +67,17 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "slow-link",
         about: "each link between members is limited to 256 KiB per second",
-        inject: Once(|context| set_all(context, LinkConditions { rate: Some(256 * 1024), ..NORMAL })),
+        inject: Once(|context| {
+            set_all(context, LinkConditions { rate: Some(256 * 1024), ..NORMAL })
+        }),
         ..DELAY
     },
     Fault {
         name: "mixed",
         about: "a mild combination of all these conditions",
         inject: Once(|context| {
-            let slow = LinkConditions { delay: ms(5), jitter: ms(30), rate: Some(512 * 1024), ..NORMAL };
+            let slow =
+                LinkConditions { delay: ms(5), jitter: ms(30), rate: Some(512 * 1024), ..NORMAL };
             let lossy = LinkConditions { lost: 0.04, corrupted: 0.02, ..slow };
             set_all(context, LinkConditions { duplicated: 0.04, reordered: 0.04, ..lossy })
         }),
@@ -95,10 +100,15 @@ pub(super) const FAULTS: &[Fault] = &[
 /// Every link that begins or ends at one of these members.
 fn links(victims: &[usize], nodes: usize) -> Vec<(usize, usize)> {
     let all = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
-    all.filter(|(from, to)| from != to && (victims.contains(from) || victims.contains(to))).collect()
+    all.filter(|(from, to)| from != to && (victims.contains(from) || victims.contains(to)))
+        .collect()
 }
 
-fn set(context: &mut FaultContext, victims: &[usize], conditions: LinkConditions) -> Result<(), String> {
+fn set(
+    context: &mut FaultContext,
+    victims: &[usize],
+    conditions: LinkConditions,
+) -> Result<(), String> {
     let links = links(victims, context.cluster.members().len());
     let seed = context.rng.random();
     context.cluster.network()?.set_conditions(&links, conditions, seed)

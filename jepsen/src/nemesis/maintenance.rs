@@ -33,7 +33,8 @@ pub(super) const FAULTS: &[Fault] = &[
     },
     Fault {
         name: "needs-snapshot",
-        about: "one member is down until the others have truncated their logs, so that it needs a snapshot",
+        about: "one member is down until the others have truncated their logs, so that it needs a \
+                snapshot",
         targets: Targets::Any,
         impact: Impact::Member,
         inject: Each(leave_behind),
@@ -70,7 +71,9 @@ fn compact(context: &mut FaultContext) -> Result<(), String> {
             let physical: &[&str] = if time == 0 { &["--physical"] } else { &[] };
             match cluster.run_json(via, &[&["compact", text.as_str()], physical].concat()) {
                 // Another client has compacted this revision or a later one.
-                Err(failure) if failure.code == Some(1) && failure.stderr.contains("compacted") => Ok(()),
+                Err(failure) if failure.code == Some(1) && failure.stderr.contains("compacted") => {
+                    Ok(())
+                }
                 done => done.map(drop).map_err(String::from),
             }
         })?;
@@ -117,19 +120,22 @@ fn leave_behind(context: &mut FaultContext, index: usize) -> Result<(), String> 
     context.cluster.kill(index)?;
     let via = context.cluster.running_except(&[index])?;
     // This is read after the member was stopped, so the member has no later committed entry.
-    let committed =
-        context.cluster.run_json(via, &["status"])?["committed"].as_i64().ok_or("no committed entry")?;
+    let committed = context.cluster.run_json(via, &["status"])?["committed"]
+        .as_i64()
+        .ok_or("no committed entry")?;
     context.cluster.set_autolock(via, true)?;
     let nodes = context.cluster.members().len();
     let cut = until(|| {
         let mut first = i64::MAX;
         for other in (0..nodes).filter(|other| *other != index) {
-            first =
-                first.min(context.cluster.run_json(other, &["status"])?["log_first"].as_i64().unwrap_or(0));
+            first = first.min(
+                context.cluster.run_json(other, &["status"])?["log_first"].as_i64().unwrap_or(0),
+            );
         }
         let settled = context.cluster.run_json(via, &["autolock", "status"])?["settled"] == true;
         let behind = format!(
-            "the others' logs begin at {first}, the member had at most {committed}; settled: {settled}"
+            "the others' logs begin at {first}, the member had at most {committed}; settled: \
+             {settled}"
         );
         Ok(if settled && first > committed + 1 { Ok(()) } else { Err(behind) })
     });
@@ -144,7 +150,9 @@ fn until(mut look: impl FnMut() -> Result<Result<(), String>, String>) -> Result
     loop {
         match look()? {
             Ok(()) => return Ok(()),
-            Err(missing) if began.elapsed() > LIMIT => return Err(format!("{missing}, after {LIMIT:?}")),
+            Err(missing) if began.elapsed() > LIMIT => {
+                return Err(format!("{missing}, after {LIMIT:?}"));
+            }
             Err(_) => std::thread::sleep(PAUSE),
         }
     }

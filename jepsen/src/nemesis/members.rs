@@ -29,7 +29,8 @@ pub(super) const FAULTS: &[Fault] = &[
         ..REPLACE
     },
     REPLACE,
-    REPLACE.of_leader("replace-leader", "the leader is removed, and a new member joins in its place"),
+    REPLACE
+        .of_leader("replace-leader", "the leader is removed, and a new member joins in its place"),
     Fault {
         name: "replace-stopped",
         about: "one member is removed while it is down, restarts once, and is then replaced",
@@ -61,7 +62,9 @@ const NOT_FOUND: Option<i32> = Some(6);
 
 fn move_leader(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let cluster = &context.cluster;
-    match cluster.run_json(cluster.running_except(&[])?, &["move-leader", &cluster.members()[index].id]) {
+    match cluster
+        .run_json(cluster.running_except(&[])?, &["move-leader", &cluster.members()[index].id])
+    {
         // The leader keeps leading if the target is not ready to take over.
         Ok(_) | Err(CommandOutput { code: UNKNOWN, .. }) => Ok(()),
         Err(failure) => Err(failure.into()),

@@ -29,7 +29,8 @@ pub use schedule::{Schedule, ScheduledFault};
 pub fn all() -> impl Iterator<Item = &'static Fault> {
     let machines = [outage::FAULTS, partition::FAULTS, link_conditions::FAULTS];
     let parts = [limits::FAULTS, clock::FAULTS, disk::FAULTS, torn_write::FAULTS, damage::FAULTS];
-    let operators = [members::FAULTS, maintenance::FAULTS, rollback::FAULTS, trust::FAULTS, upgrade::FAULTS];
+    let operators =
+        [members::FAULTS, maintenance::FAULTS, rollback::FAULTS, trust::FAULTS, upgrade::FAULTS];
     machines.into_iter().chain(parts).chain(operators).flatten()
 }
 
@@ -89,8 +90,9 @@ mod tests {
 
     #[test]
     fn faults_are_selected_by_name() {
-        let names =
-            |list: &str| named(list, 3, false).map(|all| all.iter().map(|one| one.name).collect::<Vec<_>>());
+        let names = |list: &str| {
+            named(list, 3, false).map(|all| all.iter().map(|one| one.name).collect::<Vec<_>>())
+        };
         assert_eq!(names("pause,kill").unwrap(), ["pause", "kill"]);
         assert!(names("none").unwrap().is_empty());
         assert!(names("all").unwrap().len() > 10 && !names("all").unwrap().contains(&"bit-flip"));

@@ -68,14 +68,19 @@ fn bridge(victim: usize, nodes: usize) -> Vec<(usize, usize)> {
     // All members except the victim are split into two sides; the victim reaches both.
     let sides: Vec<usize> = others(victim, nodes).collect();
     let (left, right) = sides.split_at(sides.len() / 2);
-    left.iter().flat_map(|&one| right.iter().flat_map(move |&two| [(one, two), (two, one)])).collect()
+    left.iter()
+        .flat_map(|&one| right.iter().flat_map(move |&two| [(one, two), (two, one)]))
+        .collect()
 }
 
 fn ring(victim: usize, nodes: usize) -> Vec<(usize, usize)> {
     // The members form a circle, and each reaches enough neighbors on both sides for a majority.
     let reach = (nodes / 2).div_ceil(2);
     let apart = |other: usize| victim.abs_diff(other).min(nodes - victim.abs_diff(other));
-    others(victim, nodes).filter(|&other| apart(other) > reach).map(|other| (victim, other)).collect()
+    others(victim, nodes)
+        .filter(|&other| apart(other) > reach)
+        .map(|other| (victim, other))
+        .collect()
 }
 
 fn cut(context: &mut FaultContext, victim: usize, directions: Directions) -> Result<(), String> {

@@ -14,7 +14,8 @@ use crate::history::{Detail, Event, Function};
 
 pub(super) const FAULTS: &[Fault] = &[Fault {
     name: "rollback",
-    about: "thousands of keys are rolled back, restored and rolled back again, each time in one revision",
+    about: "thousands of keys are rolled back, restored and rolled back again, each time in one \
+            revision",
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NONE,
@@ -39,7 +40,9 @@ fn write(context: &mut FaultContext) -> Result<(), String> {
     context.block_on(async {
         let connection = directory.connect(&directory.all_from(0)).await?;
         for first in (0..KEYS).step_by(EACH) {
-            let put = |number| TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"));
+            let put = |number| {
+                TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"))
+            };
             let request = Txn::new().then((first..first + EACH).map(put));
             // The outcome of a failed request shows in the difference to the rollback point.
             let _ = connection.txn(request).await;
@@ -62,7 +65,8 @@ fn roll_back(context: &mut FaultContext, point: &str) -> Result<Option<String>, 
         let done = cluster.run_on_any(&["rollback", "to", point, "--prefix", PREFIX])?;
         let number = |name: &str| done[name].as_i64().ok_or_else(|| format!("no {name} in {done}"));
         end.revision = Some(number("revision")?);
-        end.detail = Some(Detail::new(&RollbackDetail { to: number("to")?, events: number("events")? }));
+        end.detail =
+            Some(Detail::new(&RollbackDetail { to: number("to")?, events: number("events")? }));
         Ok(string_field(&done, "undo").ok())
     })
 }

@@ -53,7 +53,9 @@ impl Schedule {
         let duration = if fault.needs.network { 2 * duration } else { duration };
         let gentle = self.waiting.iter().position(|other| other.impact == Impact::Latency);
         let concurrent = gentle
-            .filter(|_| matches!(fault.impact, Impact::Member | Impact::Quorum) && self.rng.random_bool(0.5))
+            .filter(|_| {
+                matches!(fault.impact, Impact::Member | Impact::Quorum) && self.rng.random_bool(0.5)
+            })
             .map(|at| self.waiting.remove(at));
         ScheduledFault { concurrent, fault, duration }
     }
@@ -106,7 +108,9 @@ mod tests {
         for _ in 0..20 * faults.len() {
             let round = schedule.next_round();
             if let Some(concurrent) = round.concurrent {
-                assert!(concurrent.impact == Impact::Latency && round.fault.impact != Impact::Latency);
+                assert!(
+                    concurrent.impact == Impact::Latency && round.fault.impact != Impact::Latency
+                );
             }
         }
     }

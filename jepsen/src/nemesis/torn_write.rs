@@ -55,13 +55,15 @@ fn write_partially(log: &Path, rng: &mut ChaCha8Rng) -> Result<(), String> {
     let last = (end.offset - 1) / SECTOR as u64;
     let mut bytes = [0; SECTOR];
     file.read_exact_at(&mut bytes, last * SECTOR as u64).map_err(failed)?;
-    for number in (last + 1..=last + TORN).take_while(|number| (number + 1) * SECTOR as u64 <= len) {
+    for number in (last + 1..=last + TORN).take_while(|number| (number + 1) * SECTOR as u64 <= len)
+    {
         if rng.random() {
             continue;
         }
         // The seal has the same writer ID as the last complete sector.
         rng.fill_bytes(&mut bytes[..SEAL_AT]);
-        let sum = crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &bytes[..SEAL_AT + 4]);
+        let sum =
+            crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), &bytes[..SEAL_AT + 4]);
         bytes[SEAL_AT + 4..].copy_from_slice(&sum.to_le_bytes());
         file.write_all_at(&bytes, number * SECTOR as u64).map_err(failed)?;
     }
@@ -92,7 +94,8 @@ mod tests {
         let (mut log, mut writer) =
             RaftLog::create(files(), options, identity, boundary.clone(), hard).unwrap();
         let data = Bytes::from_static(&[1; 900]);
-        let entry = Entry { index: 2, term: 1, kind: EntryKind::Normal, data, context: Bytes::new() };
+        let entry =
+            Entry { index: 2, term: 1, kind: EntryKind::Normal, data, context: Bytes::new() };
         writer.write(log.stage(1, None, &[entry])).unwrap();
         drop((log, writer));
 

@@ -87,7 +87,9 @@ fn new_client(context: &FaultContext) -> Result<(usize, String, PathBuf), String
     let name = format!("jepsen-{}", context.state.process());
     let files = context.cluster.dir().join(&name);
     let via = context.cluster.running_except(&[])?;
-    context.cluster.run_json(via, &["cert", "issue", &name, "--out", &files.display().to_string()])?;
+    context
+        .cluster
+        .run_json(via, &["cert", "issue", &name, "--out", &files.display().to_string()])?;
     Ok((via, name, files))
 }
 
@@ -100,7 +102,9 @@ fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
         }
         if began.elapsed() > LIMIT {
             let pending = &status["pending"];
-            return Err(format!("the root has not settled after {LIMIT:?}; pending nodes: {pending}"));
+            return Err(format!(
+                "the root has not settled after {LIMIT:?}; pending nodes: {pending}"
+            ));
         }
         std::thread::sleep(PAUSE);
     }
@@ -108,7 +112,8 @@ fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
 
 fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
     let via = context.cluster.running_except(&[])?;
-    let made = context.cluster.run_json(via, &["token", "create", "client", "--label", "jepsen"])?;
+    let made =
+        context.cluster.run_json(via, &["token", "create", "client", "--label", "jepsen"])?;
     let (id, old) = (string_field(&made, "id")?, string_field(&made, "token")?);
     let new = string_field(&context.cluster.run_json(via, &["token", "rotate", &id])?, "token")?;
     let made = context.cluster.run_json(via, &["token", "create", "manager"])?;
@@ -120,7 +125,8 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
     let name = format!("jepsen-{}", context.state.process());
     let enroll = ["enroll", "--endpoints", &addr, "--name", &name, "--out", &out];
     let here = test_kit::free_addr()?.to_string();
-    let join = ["start", "--join", &addr, "--data-dir", &out, "--name", &name, "--listen-addr", &here];
+    let join =
+        ["start", "--join", &addr, "--data-dir", &out, "--name", &name, "--listen-addr", &here];
     let join = [&join[..], &["--etcd-addr", "off"]].concat();
     try_token(context, &out_dir, (&id, &old), true, &enroll)?;
     try_token(context, &out_dir, (&manager_id, &old_manager), true, &join)?;
@@ -141,7 +147,12 @@ fn try_token(
     old: bool,
     words: &[&str],
 ) -> Result<(), String> {
-    let invoke = Event { f: Function::Token, value: Some(id.into()), swapped: Some(old), ..Event::default() };
+    let invoke = Event {
+        f: Function::Token,
+        value: Some(id.into()),
+        swapped: Some(old),
+        ..Event::default()
+    };
     let began = Instant::now();
     context.record_action(invoke, |cluster, end| {
         let _ = std::fs::remove_dir_all(out_dir);
@@ -182,18 +193,22 @@ fn remove_node(cluster: &Cluster, via: usize, name: &str) -> Result<(), String> 
 async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
     let (mut connection, mut turn) = (None, 0);
     while !over.load(Ordering::Relaxed) {
-        let event = Event { process: state.process(), ..Event::new(Function::Visit).with_value(name) };
+        let event =
+            Event { process: state.process(), ..Event::new(Function::Visit).with_value(name) };
         state.recorder.record(event.clone());
         let done = async {
             if connection.is_none() {
                 turn += 1;
-                connection = Some(state.directory.connect_as(files, &[turn % state.directory.len()]).await?);
+                connection =
+                    Some(state.directory.connect_as(files, &[turn % state.directory.len()]).await?);
             }
             let request = PutRequest::new(format!("{PREFIX}{name}"), "");
             let connection = connection.clone().ok_or("no member answers")?.with_timeout(WORK);
             connection.put_with(request).await.map_err(|error| error.to_string())
         };
-        let done = tokio::time::timeout(WORK, done).await.unwrap_or_else(|_| Err("no response".to_owned()));
+        let done = tokio::time::timeout(WORK, done)
+            .await
+            .unwrap_or_else(|_| Err("no response".to_owned()));
         let error = done.err();
         if error.is_some() {
             connection = None;

@@ -49,7 +49,9 @@ async fn run(mut client: RecordingClient) {
             // Another client changed the lists first, and nothing was written.
             None => end.kind = Kind::Fail,
         };
-        let end = client.operate(invoke, async |connection| carry_out(connection, steps).await, answer).await;
+        let end = client
+            .operate(invoke, async |connection| carry_out(connection, steps).await, answer)
+            .await;
         let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= FULL);
         if end.is_some_and(|end| end.txn.iter().any(full)) {
             generation += 1;
@@ -64,7 +66,8 @@ async fn carry_out(
     connection: Client,
     mut steps: Vec<ListStep>,
 ) -> Result<(Header, Option<Vec<ListStep>>), Error> {
-    let keys: Vec<SharedStr> = steps.iter().map(key).collect::<BTreeSet<_>>().into_iter().cloned().collect();
+    let keys: Vec<SharedStr> =
+        steps.iter().map(key).collect::<BTreeSet<_>>().into_iter().cloned().collect();
     let look = Txn::new().then(keys.iter().map(|key| TxnOp::get(key.to_string())));
     let (seen, response) = connection.txn(look).await?;
     let mut compares = Vec::new();
@@ -81,7 +84,8 @@ async fn carry_out(
     }
     let mut changed = BTreeSet::new();
     for step in &mut steps {
-        let at = keys.iter().position(|known| known == key(step)).expect("each step's key was read");
+        let at =
+            keys.iter().position(|known| known == key(step)).expect("each step's key was read");
         match step {
             ListStep::R { v, .. } => *v = Some(lists[at].clone()),
             ListStep::Append { v, .. } => {

@@ -1,9 +1,9 @@
-//! Runs `raft-kv backup archive`, and kills it again and again, while an administrator revokes access and
-//! changes limits. After the last fault, the archive is restored three times: to its end, to a time just
-//! before the last revocations, and to a time among the faults.
+//! Runs `raft-kv backup archive`, and kills it again and again, while an administrator revokes
+//! access and changes limits. After the last fault, the archive is restored three times: to its
+//! end, to a time just before the last revocations, and to a time among the faults.
 //!
-//! The detail of `records` is [`Records`]. `restore` has the restored revision and a [`RestoreDetail`], or
-//! an error.
+//! The detail of `records` is [`Records`]. `restore` has the restored revision and a
+//! [`RestoreDetail`], or an error.
 
 use std::time::{Duration, SystemTime};
 
@@ -32,7 +32,8 @@ use crate::history::{Detail, Event, Function};
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "archive",
-    about: "An archiver that is killed again and again, revocations, and restores into a second cluster",
+    about: "An archiver that is killed again and again, revocations, and restores into a second \
+            cluster",
     prefix: KEY,
     runner: Runner::Single(|state| Box::pin(run(state.client(0, false)))),
     minimum: |_| vec![(Function::Restore, 3)],
@@ -51,8 +52,8 @@ const OUTAGE: std::ops::Range<u64> = 0..1000;
 const MARGIN: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Repeats a step while no fault is active, until it is `Some`. It is a macro because the compiler can't
-/// prove that the futures of closures which borrow their state are `Send`.
+/// Repeats a step while no fault is active, until it is `Some`. It is a macro because the compiler
+/// can't prove that the futures of closures which borrow their state are `Send`.
 macro_rules! persist {
     ($what:literal, $step:expr) => {{
         let began = Instant::now();
@@ -105,7 +106,8 @@ impl Administrator {
         }
         let mut archiver = self.start_archiver()?;
         self.await_archived(&mut archiver).await?;
-        let before = persist!("a mark", if self.change().await { self.mark().await } else { None })?;
+        let before =
+            persist!("a mark", if self.change().await { self.mark().await } else { None })?;
         persist!("the last revocations", self.change().await.then_some(()))?;
         let (_, last) = persist!("the last records", self.records().await)?;
         let end = Mark {
@@ -132,17 +134,20 @@ impl Administrator {
     fn start_archiver(&mut self) -> Result<Process, String> {
         let (member, directory) = (self.client.any_member(), &self.client.state().directory);
         let words =
-            [&["backup", "archive"], &ARCHIVE[..], &["--every", "1s", "--full-every", "20s"]].concat();
+            [&["backup", "archive"], &ARCHIVE[..], &["--every", "1s", "--full-every", "20s"]]
+                .concat();
         Process::start_in(directory.dir(), "archiver", &directory.client_command(&words, member))
     }
 
     /// Whether `backup verify` says that the archive has the revisions and the time of a mark.
     fn has_time(&self, mark: &Mark) -> Result<bool, String> {
-        let verify = self.client.state().directory.command(&[&["backup", "verify"], &ARCHIVE[..]].concat());
+        let verify =
+            self.client.state().directory.command(&[&["backup", "verify"], &ARCHIVE[..]].concat());
         let found = block_in_place(|| test_kit::run(&verify, &[]))?.result()?;
         let (from, to) = (Some(mark.between.0), mark.between.1);
         let mut gaps = found["gaps"].as_array().into_iter().flatten();
-        // The time of a full backup is rounded up, so it can be later than a mark with a higher revision.
+        // The time of a full backup is rounded up, so it can be later than a mark with a higher
+        // revision.
         let time = mark.time.map(|time| OffsetDateTime::from(time).unix_timestamp());
         let is_in_gap = gaps.any(|gap| {
             gap["after"].as_i64() <= to
@@ -206,8 +211,9 @@ impl Administrator {
     ) -> Result<(), String> {
         let connection = cluster.connect().await?;
         let (_, restored) = records::read(&connection).await.map_err(|error| error.to_string())?;
-        let named =
-            ["kept_revocations", "undone_revocations"].iter().filter_map(|it| cluster.report[it].as_array());
+        let named = ["kept_revocations", "undone_revocations"]
+            .iter()
+            .filter_map(|it| cluster.report[it].as_array());
         let (state, revision) = (self.client.state(), cluster.source_revision());
         let keys = cluster.keys().await?;
         let writes = match mark.time {
@@ -222,7 +228,9 @@ impl Administrator {
             named: named.flatten().map(Value::to_string).collect(),
             is_undone: *is_undone,
             writes,
-            locked_out: records::locked_out(&connection).await.map_err(|error| error.to_string())?,
+            locked_out: records::locked_out(&connection)
+                .await
+                .map_err(|error| error.to_string())?,
         };
         // With the revision in the history, the watchers continue until they have received it.
         let end = Event { revision, found_at: revision, ..Event::new(Function::Restore) };
@@ -249,13 +257,18 @@ fn restore(
     }
 }
 
-/// Acts as a manager of the original cluster, with the certificate that it has there. Returns whether it
-/// can write with a term that it has not acquired again, and with one that it has.
-async fn try_fence(cluster: &RestoredCluster, directory: &MemberDirectory) -> Result<(bool, bool), String> {
+/// Acts as a manager of the original cluster, with the certificate that it has there. Returns
+/// whether it can write with a term that it has not acquired again, and with one that it has.
+async fn try_fence(
+    cluster: &RestoredCluster,
+    directory: &MemberDirectory,
+) -> Result<(bool, bool), String> {
     // Terms are revisions, and the original has none as high as this one.
     let term = cluster.report["revision"].as_u64().unwrap_or_default();
-    let credentials = read_credentials_in(&directory.client_files()).map_err(|error| error.to_string())?;
-    let channel = persist!("the certificate of a client", cluster.channel(&credentials).await.ok())?;
+    let credentials =
+        read_credentials_in(&directory.client_files()).map_err(|error| error.to_string())?;
+    let channel =
+        persist!("the certificate of a client", cluster.channel(&credentials).await.ok())?;
     if persist!("a write with a closed fence", write(&channel, term).await)? {
         return Ok((true, true));
     }

@@ -19,7 +19,9 @@ pub static WORKLOAD: Workload = Workload {
     about: "Transfers between accounts, whose total must not change",
     prefix: BANK,
     runner: Runner::Clients(|client| Box::pin(run(client))),
-    minimum: |run| vec![(Function::Balances, run.seconds * 2), (Function::Transfer, run.seconds / 2)],
+    minimum: |run| {
+        vec![(Function::Balances, run.seconds * 2), (Function::Transfer, run.seconds / 2)]
+    },
     final_check: None,
 };
 
@@ -45,14 +47,15 @@ fn account(number: u32) -> String {
     format!("{BANK}{number}")
 }
 
-/// Writes the balances if all compares hold. Returns the end event if they were written, and whether
-/// the store answered.
+/// Writes the balances if all compares hold. Returns the end event if they were written, and
+/// whether the store answered.
 async fn set_balances(
     client: &mut RecordingClient,
     compares: Vec<Compare>,
     balances: BTreeMap<String, i64>,
 ) -> (Option<Event>, bool) {
-    let puts = balances.iter().map(|(account, amount)| TxnOp::put(account.clone(), amount.to_string()));
+    let puts =
+        balances.iter().map(|(account, amount)| TxnOp::put(account.clone(), amount.to_string()));
     let request = Txn::new().when(compares).then(puts);
     let mut answered = false;
     let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
@@ -63,13 +66,15 @@ async fn set_balances(
         }
     };
     let invoke = Event::new(Function::Transfer).with_detail(&balances);
-    let end = client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
+    let end =
+        client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
     (end, answered)
 }
 
 /// Creates the accounts in one transaction, unless another client has. Returns whether they exist.
 async fn open(client: &mut RecordingClient) -> bool {
-    let accounts = (0..ACCOUNTS).map(|number| (account(number), TOTAL / i64::from(ACCOUNTS))).collect();
+    let accounts =
+        (0..ACCOUNTS).map(|number| (account(number), TOTAL / i64::from(ACCOUNTS))).collect();
     set_balances(client, vec![Compare::version(account(0)).equals(0)], accounts).await.1
 }
 
@@ -89,7 +94,8 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
         return None;
     }
     let unchanged = |kv: &KeyValue| Compare::mod_revision(kv.key.clone()).equals(kv.mod_revision);
-    let after = BTreeMap::from([(name(giver), amount(giver) - part), (name(taker), amount(taker) + part)]);
+    let after =
+        BTreeMap::from([(name(giver), amount(giver) - part), (name(taker), amount(taker) + part)]);
     set_balances(client, vec![unchanged(giver), unchanged(taker)], after).await.0
 }
 
@@ -120,7 +126,8 @@ async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
     };
     let answer = |end: &mut Event, response: Option<raft_kv::RangeResponse>| match response {
         Some(response) => {
-            let held: BTreeMap<String, i64> = response.kvs.iter().map(|kv| (name(kv), amount(kv))).collect();
+            let held: BTreeMap<String, i64> =
+                response.kvs.iter().map(|kv| (name(kv), amount(kv))).collect();
             end.detail = Some(Detail::new(&held));
         }
         None => end.kind = Kind::Fail,

@@ -62,8 +62,8 @@ impl RunState {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Returns a function that says whether the time is up in which clients can complete what they have
-    /// begun. That time has no faults, and begins when they have to stop.
+    /// Returns a function that says whether the time is up in which clients can complete what they
+    /// have begun. That time has no faults, and begins when they have to stop.
     pub fn overtime(&self) -> impl FnMut() -> bool + use<> {
         let (state, mut since) = (self.clone(), None);
         move || state.is_over() && since.get_or_insert_with(Instant::now).elapsed() > OVERTIME
@@ -193,21 +193,26 @@ impl RecordingClient {
     /// Its connection, which is kept until the next error; `None` if no member answers.
     pub async fn connection(&mut self) -> Option<Client> {
         if self.connection.is_none() {
-            let members = if self.only { vec![self.home] } else { self.state.directory.all_from(self.home) };
-            // While all clients renew their certificates, a handshake can take longer than a short operation.
-            let connected = timeout(self.timeout.max(TIMEOUT), self.state.directory.connect(&members)).await;
-            self.connection = connected.ok()?.ok().map(|connection| connection.with_timeout(self.timeout));
+            let members =
+                if self.only { vec![self.home] } else { self.state.directory.all_from(self.home) };
+            // While all clients renew their certificates, a handshake can take longer than a short
+            // operation.
+            let connected =
+                timeout(self.timeout.max(TIMEOUT), self.state.directory.connect(&members)).await;
+            self.connection =
+                connected.ok()?.ok().map(|connection| connection.with_timeout(self.timeout));
         }
         self.connection.clone()
     }
 
-    /// Its gRPC channel, which is kept until the next error; `None` if the member that it tried does not
-    /// answer.
+    /// Its gRPC channel, which is kept until the next error; `None` if the member that it tried
+    /// does not answer.
     pub async fn channel(&mut self) -> Option<Channel> {
         if self.channel.is_none() {
             let (member, directory) = (self.any_member(), &self.state.directory);
             let connected =
-                timeout(self.timeout, directory.channel_as(&directory.client_files(), member)).await;
+                timeout(self.timeout, directory.channel_as(&directory.client_files(), member))
+                    .await;
             self.channel = connected.ok().and_then(Result::ok);
         }
         if self.channel.is_none() {
@@ -281,7 +286,9 @@ impl RecordingClient {
 pub async fn grpc<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
     match timeout(TIMEOUT, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(to_error(&status).unwrap_or(Error::Unknown(Unknown::ConnectionLost))),
+        Ok(Err(status)) => {
+            Err(to_error(&status).unwrap_or(Error::Unknown(Unknown::ConnectionLost)))
+        }
         Err(_) => Err(Error::Unknown(Unknown::Deadline)),
     }
 }

@@ -55,7 +55,9 @@ impl RunningClients {
                     }
                 }
                 Runner::Single(run) => drop(running.clients.spawn(run(state.clone()))),
-                Runner::Prepared(prepare) => drop(running.prepared.spawn(prepare(state.clone()).await?)),
+                Runner::Prepared(prepare) => {
+                    drop(running.prepared.spawn(prepare(state.clone()).await?))
+                }
                 Runner::Watchers(_) => {}
             }
         }
@@ -94,8 +96,8 @@ impl RunningClients {
             }
             Ok(())
         };
-        timeout(limit, received)
-            .await
-            .map_err(|_| format!("a watcher did not receive revision {last} within {} s", limit.as_secs()))?
+        timeout(limit, received).await.map_err(|_| {
+            format!("a watcher did not receive revision {last} within {} s", limit.as_secs())
+        })?
     }
 }

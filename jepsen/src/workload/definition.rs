@@ -41,7 +41,8 @@ pub enum Runner {
     Clients(fn(RecordingClient) -> BoxFuture),
     /// By one task that creates its own clients.
     Single(fn(RunState) -> BoxFuture),
-    /// By one task, which this function returns when the faults can begin. An error of either fails the run.
+    /// By one task, which this function returns when the faults can begin. An error of either fails
+    /// the run.
     Prepared(fn(RunState) -> Fallible<Fallible>),
     /// By watchers of all keys, which stop once they have received the run's last revision. The
     /// number is the member that a watcher uses first.

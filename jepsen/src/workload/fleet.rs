@@ -1,14 +1,17 @@
-//! Fifty real workers under the manager of the README. One service has a task on each of them, and never changes.
-//! Another one is deployed and rolled back again and again. The first host of workers is paused and killed.
+//! Fifty real workers under the manager of the README. One service has a task on each of them, and
+//! never changes. Another one is deployed and rolled back again and again. The first host of
+//! workers is paused and killed.
 //!
-//! The detail of each event is a [`FleetEvent`]. After the faults, the sessions must be spread over all managers, and
-//! the cluster must write nothing more.
+//! The detail of each event is a [`FleetEvent`]. After the faults, the sessions must be spread over
+//! all managers, and the cluster must write nothing more.
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use raft_kv::history::NewPoint;
-use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState};
+use raft_kv::orchestration::{
+    Object, ObjectKey, Orchestrator, Page, SystemClock, TaskBy, TaskState,
+};
 use raft_kv::{Client, Error, RangeRequest, Rejection, Role};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
@@ -24,7 +27,8 @@ use crate::history::{Event, Function};
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "fleet",
-    about: "Real workers whose tasks must keep running; the members are managers that link the crate",
+    about: "Real workers whose tasks must keep running; the members are managers that link the \
+            crate",
     prefix: "_rk/o/service/",
     runner: Runner::Prepared(|state| Box::pin(prepare(state))),
     minimum: |_| Vec::new(),
@@ -72,8 +76,8 @@ impl Fleet {
         let mut image = "v0".to_owned();
         for round in 1.. {
             let point = format!("fleet-{round}");
-            let has_point =
-                round % 2 == 1 && self.client.point_create(&point, NewPoint::default()).await.is_ok();
+            let has_point = round % 2 == 1
+                && self.client.point_create(&point, NewPoint::default()).await.is_ok();
             let previous = std::mem::replace(&mut image, format!("v{round}"));
             self.deploy("web", &image, REPLICAS, None).await?;
             if round % 3 == 1 {
@@ -103,7 +107,11 @@ impl Fleet {
             directory.grpc_addr(0),
             &self.token,
         ]);
-        Process::start_in(directory.dir(), &format!("host{host}"), command.current_dir(directory.dir()))
+        Process::start_in(
+            directory.dir(),
+            &format!("host{host}"),
+            command.current_dir(directory.dir()),
+        )
     }
 
     /// Kills or pauses the first host for longer than its sessions last.
@@ -115,7 +123,11 @@ impl Fleet {
         } else {
             self.hosts[host].signal(Signal::STOP)?;
         }
-        self.record_now(if kill { FleetChange::Kill { host } } else { FleetChange::Pause { host } });
+        self.record_now(if kill {
+            FleetChange::Kill { host }
+        } else {
+            FleetChange::Pause { host }
+        });
         sleep(5 * HEARTBEAT).await;
         if kill {
             self.hosts[host] = self.start_host(host)?;
@@ -134,7 +146,11 @@ impl Fleet {
         replicas: u64,
         point: Option<&str>,
     ) -> Result<(), String> {
-        self.record_now(FleetChange::Deploy { service: name.into(), image: image.into(), replicas });
+        self.record_now(FleetChange::Deploy {
+            service: name.into(),
+            image: image.into(),
+            replicas,
+        });
         let spec = serde_json::json!({ "image": image, "replicas": replicas }).to_string();
         let wanted = Object::new(ObjectKey::new("service", name), name, spec);
         let began = Instant::now();
@@ -147,15 +163,25 @@ impl Fleet {
     async fn write(&self, wanted: Object, point: Option<&str>) -> Result<(), String> {
         let text = |error: Error| error.to_string();
         if let Some(point) = point {
-            return self.client.rollback(point, Some(DESIRED_PREFIX.into())).await.map(drop).map_err(text);
+            return self
+                .client
+                .rollback(point, Some(DESIRED_PREFIX.into()))
+                .await
+                .map(drop)
+                .map_err(text);
         }
-        let stored =
-            Orchestrator::new(self.client.clone(), SystemClock).object(&wanted.key).await.map_err(text)?;
+        let stored = Orchestrator::new(self.client.clone(), SystemClock)
+            .object(&wanted.key)
+            .await
+            .map_err(text)?;
         let change = match stored {
             None => Change::Create(messages::object(wanted)),
-            Some(stored) => Change::Update(messages::object(Object { spec: wanted.spec, ..stored })),
+            Some(stored) => {
+                Change::Update(messages::object(Object { spec: wanted.spec, ..stored }))
+            }
         };
-        let channel = self.run.client(0, false).channel().await.ok_or("a member does not respond")?;
+        let channel =
+            self.run.client(0, false).channel().await.ok_or("a member does not respond")?;
         managers::apply(channel, 0, change).await.map(drop).map_err(text)
     }
 
@@ -165,7 +191,9 @@ impl Fleet {
         loop {
             match self.client.point_remove(point).await {
                 Ok(_) | Err(Error::Rejected(Rejection::Invalid { .. })) => return Ok(()),
-                Err(error) => self.wait(began, &format!("{point} can't be removed: {error}")).await?,
+                Err(error) => {
+                    self.wait(began, &format!("{point} can't be removed: {error}")).await?
+                }
             }
         }
     }
@@ -175,10 +203,15 @@ impl Fleet {
         let began = Instant::now();
         let store = Orchestrator::new(self.client.clone(), SystemClock);
         loop {
-            self.wait(began, &format!("a deployment is not complete: {:?}", self.seen.incomplete())).await?;
+            self.wait(
+                began,
+                &format!("a deployment is not complete: {:?}", self.seen.incomplete()),
+            )
+            .await?;
             if self.seen.incomplete().is_empty()
                 && let Ok(tasks) = store.tasks(TaskBy::Service("web".into()), Page::all()).await
-                && tasks.items.iter().filter(|task| task.status.state == TaskState::Running).count() as u64
+                && tasks.items.iter().filter(|task| task.status.state == TaskState::Running).count()
+                    as u64
                     == REPLICAS
             {
                 return Ok(());
@@ -191,14 +224,20 @@ impl Fleet {
         let began = Instant::now();
         let (mut revision, mut changed) = (None, began);
         loop {
-            let now =
-                self.client.range(RangeRequest::key("fleet")).await.ok().map(|(header, _)| header.revision);
+            let now = self
+                .client
+                .range(RangeRequest::key("fleet"))
+                .await
+                .ok()
+                .map(|(header, _)| header.revision);
             if now.is_none() || now != revision {
                 (revision, changed) = (now, Instant::now());
             }
             let directory = &self.run.directory;
             let managers = self.seen.sessions.values().flatten();
-            let count = |member| managers.clone().filter(|addr| *addr == directory.grpc_addr(member)).count();
+            let count = |member| {
+                managers.clone().filter(|addr| *addr == directory.grpc_addr(member)).count()
+            };
             let sessions: Vec<usize> = (0..directory.len()).map(count).collect();
             let is_spread = sessions.iter().all(|count| *count >= WORKERS / sessions.len() / 5);
             if is_spread && sessions.iter().sum::<usize>() == WORKERS && changed.elapsed() > QUIET {

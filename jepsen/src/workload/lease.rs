@@ -95,7 +95,9 @@ async fn attach(client: &mut RecordingClient, lease: i64, number: usize) {
 /// Whether the lease is still alive.
 async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
     let operation = async |connection: Client| match connection.lease_keep_alive(lease).await {
-        Ok((header, status)) => Ok((header, status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()))),
+        Ok((header, status)) => {
+            Ok((header, status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed())))
+        }
         Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => Ok((Header::default(), -1)),
         Err(error) => Err(error),
     };
@@ -115,9 +117,11 @@ async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) ->
     let request = RangeRequest::prefix(prefix.to_owned()).keys_only();
     let invoke = lease.map_or(Event::new(Function::Held), |lease| event(Function::Held, lease));
     let answer = |end: &mut Event, response: raft_kv::RangeResponse| {
-        end.elements = response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into()).collect();
+        end.elements =
+            response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into()).collect();
     };
-    let end = client.operate(invoke, async |connection| connection.range(request).await, answer).await?;
+    let end =
+        client.operate(invoke, async |connection| connection.range(request).await, answer).await?;
     Some(end.elements.len())
 }
 
@@ -128,7 +132,9 @@ async fn await_expiry(state: RunState, limit: Duration) -> Result<(), String> {
     while held(&mut client, LEASED, None).await != Some(0) {
         if began.elapsed() > limit {
             let limit = limit.as_secs();
-            return Err(format!("keys of expired leases still exist {limit} s after the last fault"));
+            return Err(format!(
+                "keys of expired leases still exist {limit} s after the last fault"
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }

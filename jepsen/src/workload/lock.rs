@@ -35,7 +35,9 @@ pub static UNFENCED: Workload = Workload {
     about: "A lock without fencing tokens, which must be found to fail (see --canary)",
     prefix: UNFENCED_LOCK,
     runner: Runner::Clients(|client| Box::pin(run(client, &UNFENCED, false))),
-    minimum: |run| vec![(Function::Acquire, run.seconds / 5), (Function::Unfenced, run.seconds / 2)],
+    minimum: |run| {
+        vec![(Function::Acquire, run.seconds / 5), (Function::Unfenced, run.seconds / 2)]
+    },
     final_check: None,
 };
 
@@ -80,7 +82,9 @@ async fn holder(client: &mut RecordingClient, of: &Workload) -> Result<Option<i6
 /// Sleeps until its lease has expired and another client has the lock.
 async fn until_lost(client: &mut RecordingClient, of: &Workload, token: i64) {
     sleep(TTL).await;
-    while !client.is_over() && !matches!(holder(client, of).await, Ok(Some(other)) if other != token) {
+    while !client.is_over()
+        && !matches!(holder(client, of).await, Ok(Some(other)) if other != token)
+    {
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -96,7 +100,8 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
     let put = TxnOp::Put(PutRequest::new(lock.clone(), value.clone()).with_lease(lease));
     let request = Txn::new().when([Compare::version(lock.clone()).equals(0)]).then([put]);
     let end =
-        attempt(client, Event::new(Function::Acquire).with_key(lock).with_value(value), request).await?;
+        attempt(client, Event::new(Function::Acquire).with_key(lock).with_value(value), request)
+            .await?;
     if end.swapped != Some(true) {
         return None;
     }
@@ -109,7 +114,8 @@ async fn write(client: &mut RecordingClient, of: &Workload, token: i64, count: u
     let fence = fenced.then(|| Compare::create_revision(lock_key(of.prefix)).equals(token));
     let request = Txn::new().when(fence).then([TxnOp::put(key.clone(), value.clone())]);
     let f = if fenced { Function::Guarded } else { Function::Unfenced };
-    attempt(client, Event::new(f).with_key(key).with_value(value).with_detail(&token), request).await;
+    attempt(client, Event::new(f).with_key(key).with_value(value).with_detail(&token), request)
+        .await;
 }
 
 /// Runs a transaction and records whether it succeeded.

@@ -1,8 +1,8 @@
-//! Managers with an election of their own. The winner changes objects under a fence, whose term is the
-//! revision of its candidacy. Former leaders keep trying with their old terms.
+//! Managers with an election of their own. The winner changes objects under a fence, whose term is
+//! the revision of its candidacy. Former leaders keep trying with their old terms.
 //!
-//! The detail of both operations is the term. In `fenced`, `swapped` is true if the change was made, and
-//! false if the fence rejected it.
+//! The detail of both operations is the term. In `fenced`, `swapped` is true if the change was
+//! made, and false if the fence rejected it.
 
 use std::time::Duration;
 
@@ -58,8 +58,11 @@ async fn run(mut client: RecordingClient) {
 /// Waits until this manager leads, and returns its term.
 async fn campaign(client: &mut RecordingClient, lease: i64) -> Option<u64> {
     let mut election = ElectionClient::new(client.channel().await?);
-    let request =
-        CampaignRequest { name: ELECTION.trim_end_matches('/').into(), lease, ..Default::default() };
+    let request = CampaignRequest {
+        name: ELECTION.trim_end_matches('/').into(),
+        lease,
+        ..Default::default()
+    };
     let operation = async |connection: Client| {
         let won = grpc(election.campaign(request)).await?;
         // As in etcd, the response has the revision of the candidacy, and not that of the victory.
@@ -77,12 +80,16 @@ async fn write(client: &mut RecordingClient, term: u64) {
     let (spec, delete) = (client.rng().random::<u64>().to_string(), client.rng().random_bool(0.3));
     let operation = async |connection: Client| {
         let change = match Orchestrator::new(connection, SystemClock).object(&key).await? {
-            None => Change::Create(messages::object(Object::new(key.clone(), key.id.clone(), spec))),
+            None => {
+                Change::Create(messages::object(Object::new(key.clone(), key.id.clone(), spec)))
+            }
             Some(Object { key, version, .. }) if delete => {
                 let key = Some(messages::reference(key));
                 Change::Delete(DeleteObjectRequest { key, version, ..Default::default() })
             }
-            Some(object) => Change::Update(messages::object(Object { spec: spec.into(), ..object })),
+            Some(object) => {
+                Change::Update(messages::object(Object { spec: spec.into(), ..object }))
+            }
         };
         // A former leader can't acquire the fence, and tries its change all the same.
         let acquire = AcquireFenceRequest { term, ..Default::default() };
@@ -99,7 +106,13 @@ async fn write(client: &mut RecordingClient, term: u64) {
 /// Makes a change under the fence. Returns false if the fence rejects it.
 pub(super) async fn apply(channel: Channel, fence: u64, change: Change) -> Result<bool, Error> {
     let changes = vec![raftkv::Change { change: Some(change) }];
-    match grpc(StateClient::new(channel).apply(ApplyRequest { changes, fence, ..Default::default() })).await {
+    match grpc(StateClient::new(channel).apply(ApplyRequest {
+        changes,
+        fence,
+        ..Default::default()
+    }))
+    .await
+    {
         Ok(_) => Ok(true),
         Err(Error::Rejected(Rejection::Fenced { .. })) => Ok(false),
         Err(error) => Err(error),

@@ -40,12 +40,17 @@ async fn run(state: RunState) {
 async fn ask(state: &RunState, member: usize, key: Option<&str>) -> bool {
     let invoke = Event { f: Function::Members, key: key.map(SharedStr::from), ..Event::default() };
     let answer = |end: &mut Event, members: Vec<Member>| {
-        end.elements =
-            members.iter().map(|one| format!("{} {}", one.record.id, one.record.name).into()).collect();
+        end.elements = members
+            .iter()
+            .map(|one| format!("{} {}", one.record.id, one.record.name).into())
+            .collect();
         end.elements.sort();
     };
     let mut client = state.client(member, true);
-    client.operate(invoke, async |connection: Client| connection.members().await, answer).await.is_some()
+    client
+        .operate(invoke, async |connection: Client| connection.members().await, answer)
+        .await
+        .is_some()
 }
 
 async fn final_requests(state: RunState, limit: Duration) -> Result<(), String> {

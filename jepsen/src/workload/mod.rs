@@ -91,7 +91,8 @@ mod tests {
             assert!(std::ptr::eq(named(one.name).unwrap(), *one), "{} is one name", one.name);
             let writes = |other: &&&Workload| !one.prefix.is_empty() && !other.prefix.is_empty();
             for other in ALL.iter().skip(at + 1).filter(writes) {
-                let apart = !one.prefix.starts_with(other.prefix) && !other.prefix.starts_with(one.prefix);
+                let apart =
+                    !one.prefix.starts_with(other.prefix) && !other.prefix.starts_with(one.prefix);
                 assert!(apart, "{} and {}", one.name, other.name);
             }
         }

@@ -7,8 +7,8 @@
 
 use raft_kv::kv::{SortOrder, SortTarget};
 use raft_kv::{
-    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Txn, TxnOp,
-    TxnOpResponse, TxnResponse,
+    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Txn,
+    TxnOp, TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
 
@@ -96,8 +96,14 @@ fn ask(client: &mut RecordingClient, known: i64) -> RangeQuery {
         18 => rng.random_range(1..=known),
         _ => known + 100_000,
     };
-    let by = [SortKey::Key, SortKey::Key, SortKey::Version, SortKey::Create, SortKey::Mod, SortKey::Value]
-        [rng.random_range(0..6)];
+    let by = [
+        SortKey::Key,
+        SortKey::Key,
+        SortKey::Version,
+        SortKey::Create,
+        SortKey::Mod,
+        SortKey::Value,
+    ][rng.random_range(0..6)];
     RangeQuery {
         from: key(from),
         to,

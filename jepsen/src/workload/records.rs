@@ -1,7 +1,8 @@
 //! Reads and changes the state of a cluster that is no key, as an administrator does.
 
 use raft_kv::auth::{
-    AuthChange, AuthQuery, AuthQueryResponse, PasswordHash, Permission, PermissionKind, hash_password,
+    AuthChange, AuthQuery, AuthQueryResponse, PasswordHash, Permission, PermissionKind,
+    hash_password,
 };
 use raft_kv::certificates::{IssuedFor, NodeKey};
 use raft_kv::{Client, Error, Header, KeyRange, Role};
@@ -30,7 +31,10 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
         records.insert(format!("node {}", node.id), format!("{description:?}"));
     }
     for (id, token) in client.tokens().await?.iter().filter(|(_, token)| !token.role.is_member()) {
-        records.insert(format!("token {id}"), format!("{:?}", (&token.label, token.created, token.uses)));
+        records.insert(
+            format!("token {id}"),
+            format!("{:?}", (&token.label, token.created, token.uses)),
+        );
     }
     for name in names(client, AuthQuery::Users).await? {
         // A grant is a record of its own, because it can be revoked while the user stays.
@@ -52,7 +56,8 @@ async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> 
     }
 }
 
-/// The users of [`replace`] whose password is rejected. This enables authentication, which a login needs.
+/// The users of [`replace`] whose password is rejected. This enables authentication, which a login
+/// needs.
 pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
     let (users, root) = (names(client, AuthQuery::Users).await?, || "root".to_owned());
     client.auth_change(AuthChange::UserAdd { name: root(), password: None }).await?;
@@ -68,9 +73,9 @@ pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
     Ok(rejected)
 }
 
-/// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the quota.
-/// The first user and the first role stay, so that a restore which keeps the revocations has some.
-/// `round` is never the same.
+/// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the
+/// quota. The first user and the first role stay, so that a restore which keeps the revocations has
+/// some. `round` is never the same.
 pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for node in client.ca_status().await?.nodes.iter().filter(|node| node.name == GUEST) {
         client.node_remove(node.id).await?;
@@ -94,7 +99,8 @@ pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
 /// Adds a user with a role. `name` is also the password, and the name and the prefix of the role.
 async fn add_user(client: &Client, name: String) -> Result<(), Error> {
     let password = Some(PasswordHash::Clear(block_in_place(|| hash_password(&name))?));
-    let permission = Permission { kind: PermissionKind::Read, range: KeyRange::prefix(name.clone()) };
+    let permission =
+        Permission { kind: PermissionKind::Read, range: KeyRange::prefix(name.clone()) };
     for change in [
         AuthChange::RoleAdd { role: name.clone() },
         AuthChange::RoleGrant { role: name.clone(), permission },

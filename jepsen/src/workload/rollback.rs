@@ -1,8 +1,9 @@
-//! Writes and deletes a few keys, some of them with a lease. Sometimes it undoes a change, or rolls the
-//! keys back to a rollback point. The workload `rollback-all` does the same to the keys of all others.
+//! Writes and deletes a few keys, some of them with a lease. Sometimes it undoes a change, or rolls
+//! the keys back to a rollback point. The workload `rollback-all` does the same to the keys of all
+//! others.
 //!
-//! `draft` has no detail. `rollback` and `undo` have the prefix as `key` and, at the end, the revision
-//! that they created and a [`RollbackDetail`].
+//! `draft` has no detail. `rollback` and `undo` have the prefix as `key` and, at the end, the
+//! revision that they created and a [`RollbackDetail`].
 
 use std::time::{Duration, SystemTime};
 
@@ -28,8 +29,8 @@ pub static WORKLOAD: Workload = Workload {
     final_check: None,
 };
 
-/// Rollbacks and undos without a prefix. The checks of registers, lists, sets, ranges and accounts do not
-/// expect their keys to return.
+/// Rollbacks and undos without a prefix. The checks of registers, lists, sets, ranges and accounts
+/// do not expect their keys to return.
 pub static OF_ALL_KEYS: Workload = Workload {
     name: "rollback-all",
     about: "Rollbacks and undos of all keys; not with register, append, set, ranges or bank",
@@ -53,8 +54,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const LIFE: Duration = Duration::from_secs(60);
 /// TTL of the lease of a key.
 const TTL: Duration = Duration::from_secs(2);
-/// Number of undos between creating a rollback point and rolling all keys back, and the pause before
-/// each. In that time locks change their holders, and tasks their states.
+/// Number of undos between creating a rollback point and rolling all keys back, and the pause
+/// before each. In that time locks change their holders, and tasks their states.
 const UNDOS: u32 = 8;
 const PAUSE: Duration = Duration::from_millis(150);
 /// An undo of all keys chooses one of this many revisions, the newest ones.
@@ -98,7 +99,8 @@ async fn run_on_all(mut client: RecordingClient) {
         let made = make(&mut client, &point).await;
         for _ in 0..UNDOS {
             sleep(PAUSE).await;
-            let revision = client.state().recorder.last_revision() - client.rng().random_range(0..RECENT);
+            let revision =
+                client.state().recorder.last_revision() - client.rng().random_range(0..RECENT);
             undo(&mut client, revision, "").await;
         }
         if made {
@@ -152,7 +154,10 @@ async fn back(client: &mut RecordingClient, point: &str, prefix: &'static str) -
     let invoke = Event::new(Function::Rollback).with_key(prefix);
     let mut before = None;
     let operation = async |connection: Client| {
-        let done = timeout(TIMEOUT, connection.rollback(point, (!prefix.is_empty()).then(|| prefix.into())));
+        let done = timeout(
+            TIMEOUT,
+            connection.rollback(point, (!prefix.is_empty()).then(|| prefix.into())),
+        );
         done.await.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
     };
     let answer = |end: &mut Event, done: raft_kv::history::RollbackResult| {

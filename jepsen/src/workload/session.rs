@@ -1,5 +1,5 @@
-//! A worker with a certificate of its own, and its session. Unlike the client in `raft-kv-grpc` it sends
-//! nothing by itself, and shows the result of each report.
+//! A worker with a certificate of its own, and its session. Unlike the client in `raft-kv-grpc` it
+//! sends nothing by itself, and shows the result of each report.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -10,8 +10,8 @@ use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown};
 use raft_kv_grpc::raftkv::worker_client::WorkerClient;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
-    manager_says,
+    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported,
+    WorkerSays, manager_says,
 };
 use raft_kv_grpc::worker_messages::status;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -47,8 +47,11 @@ impl Worker {
             client.think().await;
             let Some(id) = id else {
                 let Some(credentials) = certificate(client, &name).await else { continue };
-                write_credentials(&files, &credentials).expect("the directory of the run can be written");
-                id = Some(credentials.identity().expect("the cluster issues valid certificates").node);
+                write_credentials(&files, &credentials)
+                    .expect("the directory of the run can be written");
+                id = Some(
+                    credentials.identity().expect("the cluster issues valid certificates").node,
+                );
                 continue;
             };
             if let Ok(_renewal) = directory.connect_as(&files, &directory.all_from(member)).await {
@@ -108,12 +111,14 @@ impl Worker {
     }
 
     async fn open(&mut self) -> Option<()> {
-        let mut stub = WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
+        let mut stub =
+            WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
         let (outgoing, receiver) = unbounded_channel();
         let description = WorkerDescription { name: self.id.to_string(), ..Default::default() };
         let open = WorkerOpen { description: Some(description), ..Default::default() };
         outgoing.send(WorkerSays { says: Some(Says::Open(open)) }).ok()?;
-        let incoming = stub.session(UnboundedReceiverStream::new(receiver)).await.ok()?.into_inner();
+        let incoming =
+            stub.session(UnboundedReceiverStream::new(receiver)).await.ok()?.into_inner();
         self.session = Some((outgoing, incoming));
         Some(())
     }
@@ -122,5 +127,7 @@ impl Worker {
 async fn certificate(client: &mut RecordingClient, name: &str) -> Option<Credentials> {
     let token = client.connection().await?.join_token(Role::Worker).await.ok()?;
     let directory = client.state().directory.clone();
-    raft_kv::enroll(&token, &directory.endpoints(&directory.all_from(client.home())), name).await.ok()
+    raft_kv::enroll(&token, &directory.endpoints(&directory.all_from(client.home())), name)
+        .await
+        .ok()
 }

@@ -29,7 +29,8 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let element = format!("{ELEMENT}{}-{count}", client.process());
-        let invoke = Event::new(Function::Add).with_key(element.as_str()).with_value(element.as_str());
+        let invoke =
+            Event::new(Function::Add).with_key(element.as_str()).with_value(element.as_str());
         client.put(invoke, PutRequest::new(element.clone(), element)).await;
         client.think().await;
     }
@@ -54,7 +55,8 @@ async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error>
         let (header, page) = connection.range(request.clone()).await?;
         // Later pages are read at the revision of the first.
         let at = first.get_or_insert(header).to_owned();
-        elements.extend(page.kvs.iter().map(|kv| SharedStr::from(String::from_utf8_lossy(&kv.key))));
+        elements
+            .extend(page.kvs.iter().map(|kv| SharedStr::from(String::from_utf8_lossy(&kv.key))));
         let Some(last) = page.kvs.last().filter(|_| page.more) else {
             return Ok((at, elements));
         };

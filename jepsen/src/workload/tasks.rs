@@ -30,7 +30,11 @@ pub static WORKLOAD: Workload = Workload {
     prefix: "_rk/t/",
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |run| {
-        vec![(Function::Make, run.seconds / 2), (Function::Report, run.seconds), (Function::Tasks, 1)]
+        vec![
+            (Function::Make, run.seconds / 2),
+            (Function::Report, run.seconds),
+            (Function::Tasks, 1),
+        ]
     },
     final_check: Some(|state, limit| Box::pin(finish(state, limit))),
 };
@@ -54,7 +58,9 @@ async fn run(mut client: RecordingClient) {
         // The node may own a task whose claim had an unknown outcome.
         if let Some(task) = open.iter().find(|task| task.node == node) {
             execute(&mut client, &mut worker, task).await;
-        } else if let Some(task) = open.iter().filter(|task| task.node.is_none()).choose(client.rng()) {
+        } else if let Some(task) =
+            open.iter().filter(|task| task.node.is_none()).choose(client.rng())
+        {
             claim(&mut client, &task.id, worker.id.to_string()).await;
         } else if is_over {
             return;
@@ -88,9 +94,12 @@ async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task)
     if let Some(channel) = client.channel().await {
         let (id, desired) = (task.id.clone(), messages::state(TaskState::Complete));
         let request = SetDesiredRequest { id, desired, ..Default::default() };
-        let operation =
-            async |_| Ok((Header::default(), grpc(TasksClient::new(channel).set_desired(request)).await?));
-        client.operate(Event::new(Function::Retire).with_key(task.id.as_str()), operation, |_, _| {}).await;
+        let operation = async |_| {
+            Ok((Header::default(), grpc(TasksClient::new(channel).set_desired(request)).await?))
+        };
+        client
+            .operate(Event::new(Function::Retire).with_key(task.id.as_str()), operation, |_, _| {})
+            .await;
     }
 }
 
@@ -98,7 +107,8 @@ async fn make(client: &mut RecordingClient, id: String) {
     let Some(channel) = client.channel().await else { return };
     let task = Some(messages::task(Task::new("s", 1, "").id(&id)));
     let request = CreateTaskRequest { task, ..Default::default() };
-    let operation = async |_| Ok((Header::default(), grpc(TasksClient::new(channel).create(request)).await?));
+    let operation =
+        async |_| Ok((Header::default(), grpc(TasksClient::new(channel).create(request)).await?));
     client.operate(Event::new(Function::Make).with_key(id), operation, |_, _| {}).await;
 }
 
@@ -112,12 +122,18 @@ async fn claim(client: &mut RecordingClient, id: &str, node: String) {
     let Some(channel) = client.channel().await else { return };
     let invoke = Event::new(Function::Claim).with_key(id).with_value(node.as_str());
     let request = AssignTaskRequest { id: id.to_owned(), node, ..Default::default() };
-    let operation = async |_| Ok((Header::default(), grpc(TasksClient::new(channel).assign(request)).await?));
+    let operation =
+        async |_| Ok((Header::default(), grpc(TasksClient::new(channel).assign(request)).await?));
     client.operate(invoke, operation, |_, _| {}).await;
 }
 
 /// Whether the report was accepted.
-async fn report(client: &mut RecordingClient, worker: &mut Worker, id: &str, state: TaskState) -> bool {
+async fn report(
+    client: &mut RecordingClient,
+    worker: &mut Worker,
+    id: &str,
+    state: TaskState,
+) -> bool {
     let invoke = Event::new(Function::Report).with_key(id).with_value(worker.id.to_string());
     let operation = async |_| Ok((Header::default(), worker.report(id, state).await?));
     let mut is_taken = false;
@@ -130,8 +146,9 @@ async fn report(client: &mut RecordingClient, worker: &mut Worker, id: &str, sta
 }
 
 async fn look(client: &mut RecordingClient, id: &str) {
-    let operation =
-        async |connection: Client| Ok((Header::default(), orchestrator(connection).task(id).await?));
+    let operation = async |connection: Client| {
+        Ok((Header::default(), orchestrator(connection).task(id).await?))
+    };
     let answer = |end: &mut Event, task: Option<Task>| {
         end.value = task.as_ref().and_then(|task| Some(task.node?.to_string().into()));
         end.detail = task.map(|task| Detail::new(&number(task.status.state)));
@@ -141,7 +158,9 @@ async fn look(client: &mut RecordingClient, id: &str) {
 
 async fn finish(state: RunState, limit: Duration) -> Result<(), String> {
     state
-        .check_each("all tasks", limit, |state, member| list(state.client(member, true).with_timeout(limit)))
+        .check_each("all tasks", limit, |state, member| {
+            list(state.client(member, true).with_timeout(limit))
+        })
         .await
 }
 
@@ -152,8 +171,10 @@ async fn list(mut client: RecordingClient) -> bool {
     };
     let answer = |end: &mut Event, tasks: Vec<Task>| {
         let node = |task: &Task| task.node.map_or(String::new(), |node| node.to_string());
-        let all: BTreeMap<&str, (String, usize)> =
-            tasks.iter().map(|task| (task.id.as_str(), (node(task), number(task.status.state)))).collect();
+        let all: BTreeMap<&str, (String, usize)> = tasks
+            .iter()
+            .map(|task| (task.id.as_str(), (node(task), number(task.status.state))))
+            .collect();
         end.detail = Some(Detail::new(&all));
     };
     client.operate(Event::new(Function::Tasks), operation, answer).await.is_some()

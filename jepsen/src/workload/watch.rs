@@ -82,7 +82,9 @@ impl Watcher {
                         self.state.record_received(self.process, self.next);
                     }
                 }
-                Ok(Ok(Some(WatchBatch::Compacted(revision)))) => return format!("compacted at {revision}"),
+                Ok(Ok(Some(WatchBatch::Compacted(revision)))) => {
+                    return format!("compacted at {revision}");
+                }
                 Ok(Ok(None)) => return "ended".to_owned(),
                 Ok(Err(error)) => return error.to_string(),
                 Err(_) => return "timeout".to_owned(),
@@ -98,7 +100,8 @@ async fn run(mut watcher: Watcher) {
         let member = watcher.turn % directory.len();
         watcher.turn += 1;
         let node = Some(directory.name(member).into());
-        let event = Event { process: watcher.process, f: Function::Watch, node, ..Event::default() };
+        let event =
+            Event { process: watcher.process, f: Function::Watch, node, ..Event::default() };
         let connected = timeout(SILENCE, directory.connect(&[member])).await;
         if let Ok(Ok(connection)) = connected {
             let recorder = watcher.state.recorder.clone();

@@ -1,8 +1,8 @@
 //! Workers that fall silent. Each opens a session, closes its connection, and waits
 //! until the cluster reports it as down, with an alert. Then it returns.
 //!
-//! Both operations have the worker as `key`. `silence` is its last heartbeat. In `presence`, `swapped`
-//! is true if the worker was reported.
+//! Both operations have the worker as `key`. `silence` is its last heartbeat. In `presence`,
+//! `swapped` is true if the worker was reported.
 
 use std::time::Duration;
 
@@ -67,7 +67,8 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
         Ok((header, presence(connection, id).await? == (WorkerState::Down, true)))
     };
     let invoke = Event::new(Function::Presence).with_key(id.to_string());
-    let end = client.operate(invoke, operation, |end, is_reported| end.swapped = Some(is_reported)).await;
+    let end =
+        client.operate(invoke, operation, |end, is_reported| end.swapped = Some(is_reported)).await;
     end.is_some_and(|end| end.swapped == Some(true))
 }
 
@@ -75,6 +76,10 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
 async fn presence(connection: Client, id: NodeId) -> Result<(WorkerState, bool), Error> {
     let record = Orchestrator::new(connection.clone(), SystemClock).worker(id).await?;
     let (alerts, subject) = (Alerts::new(connection, SystemClock).all().await?, id.to_string());
-    let mut active = alerts.iter().filter(|alert| alert.kind == AlertKind::NodeDown && alert.ended.is_none());
-    Ok((record.map_or(WorkerState::Unknown, |it| it.state), active.any(|alert| alert.subject == subject)))
+    let mut active =
+        alerts.iter().filter(|alert| alert.kind == AlertKind::NodeDown && alert.ended.is_none());
+    Ok((
+        record.map_or(WorkerState::Unknown, |it| it.state),
+        active.any(|alert| alert.subject == subject),
+    ))
 }

@@ -10,13 +10,15 @@ use std::path::{PathBuf, absolute};
 /// Neither `RAFT_KV_CACHE` nor `HOME` is set.
 pub fn cache_dir() -> Result<PathBuf, String> {
     let read = |name: &str| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let dir = chosen(read("RAFT_KV_CACHE"), read("XDG_CACHE_HOME"), read("HOME"))
-        .ok_or("neither RAFT_KV_CACHE nor HOME is set; set RAFT_KV_CACHE to the directory for builds")?;
+    let dir = chosen(read("RAFT_KV_CACHE"), read("XDG_CACHE_HOME"), read("HOME")).ok_or(
+        "neither RAFT_KV_CACHE nor HOME is set; set RAFT_KV_CACHE to the directory for builds",
+    )?;
     absolute(&dir).map_err(|error| format!("{}: {error}", dir.display()))
 }
 
 fn chosen(own: Option<PathBuf>, xdg: Option<PathBuf>, home: Option<PathBuf>) -> Option<PathBuf> {
-    own.or_else(|| xdg.map(|dir| dir.join("raft-kv"))).or_else(|| home.map(|dir| dir.join(".cache/raft-kv")))
+    own.or_else(|| xdg.map(|dir| dir.join("raft-kv")))
+        .or_else(|| home.map(|dir| dir.join(".cache/raft-kv")))
 }
 
 #[cfg(test)]

@@ -24,7 +24,10 @@ pub fn run_until_done(mut attempt: impl FnMut() -> CommandOutput) -> CommandOutp
 ///
 /// # Errors
 /// This took too long.
-pub fn await_voters(count: usize, mut list: impl FnMut() -> Result<Value, String>) -> Result<(), String> {
+pub fn await_voters(
+    count: usize,
+    mut list: impl FnMut() -> Result<Value, String>,
+) -> Result<(), String> {
     let mut last = Ok(Value::Null);
     let waited = wait_for("all members are voters", LIMIT, || {
         last = list();

@@ -1,5 +1,6 @@
-//! etcd, with which raft-kv is compared, and its tools `etcdctl` and `etcdutl`. All are built from Go's module
-//! proxy in the release that `jepsen/test-kit/etcd/go.mod` contains, once, into the build cache.
+//! etcd, with which raft-kv is compared, and its tools `etcdctl` and `etcdutl`. All are built from
+//! Go's module proxy in the release that `jepsen/test-kit/etcd/go.mod` contains, once, into the
+//! build cache.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -39,13 +39,16 @@ chmod a+x bin/go
 pub fn go_toolchain() -> Result<PathBuf, String> {
     let installed = PathBuf::from("go");
     let known = go(&installed, Path::new("/"), &["env", "GOVERSION", "GOARCH"])?.success()?;
-    let (version, arch) = known.trim().split_once('\n').ok_or_else(|| format!("go env: {known}"))?;
+    let (version, arch) =
+        known.trim().split_once('\n').ok_or_else(|| format!("go env: {known}"))?;
     if release(version) >= Some(OLDEST) {
         return Ok(installed);
     }
     let module = format!("golang.org/toolchain@v0.0.1-go{DOWNLOAD}.linux-{arch}");
-    let answer = go(&installed, Path::new("/"), &["mod", "download", "-json", &module])?.success()?;
-    let answer: Value = serde_json::from_str(&answer).map_err(|error| format!("{module}: {error}"))?;
+    let answer =
+        go(&installed, Path::new("/"), &["mod", "download", "-json", &module])?.success()?;
+    let answer: Value =
+        serde_json::from_str(&answer).map_err(|error| format!("{module}: {error}"))?;
     let dir = PathBuf::from(string_field(&answer, "Dir")?);
     let mut complete = Command::new("sh");
     complete.args(["-c", COMPLETE]).arg(&dir);
@@ -59,7 +62,8 @@ pub fn go_toolchain() -> Result<PathBuf, String> {
 /// There is no toolchain, a dependency can't be downloaded, or the program does not compile.
 pub fn build_go(module: &Path, package: &str, program: &Path) -> Result<(), String> {
     // The command runs in another directory.
-    let program = std::path::absolute(program).map_err(|error| format!("{}: {error}", program.display()))?;
+    let program =
+        std::path::absolute(program).map_err(|error| format!("{}: {error}", program.display()))?;
     let to = program.to_string_lossy();
     run_go(module, &["build", "-buildvcs=false", "-o", &to, package]).map(drop)
 }
@@ -92,8 +96,9 @@ mod tests {
 
     #[test]
     fn releases_are_compared_as_numbers() {
-        let check =
-            |version: &str, recent: bool| assert_eq!(release(version) >= Some(OLDEST), recent, "{version}");
+        let check = |version: &str, recent: bool| {
+            assert_eq!(release(version) >= Some(OLDEST), recent, "{version}")
+        };
         check("go1.26.8", true);
         check("go1.26rc1", true);
         check("go1.100", true);

@@ -32,12 +32,14 @@ pub fn free_addr() -> Result<SocketAddr, String> {
 }
 
 /// Reserves a block of ports with a socket that has its name. The kernel frees the name when this
-/// process ends. Each process starts its search elsewhere, so that a block is seldom reused at once.
+/// process ends. Each process starts its search elsewhere, so that a block is seldom reused at
+/// once.
 fn reserve() -> Option<Range<u16>> {
     let blocks = PORTS.step_by(BLOCK.into());
     let (count, skipped) = (blocks.len(), std::process::id() as usize % blocks.len());
     blocks.cycle().skip(skipped).take(count).find_map(|first| {
-        let name = unix::SocketAddr::from_abstract_name(format!("raft-kv-test-ports-{first}")).ok()?;
+        let name =
+            unix::SocketAddr::from_abstract_name(format!("raft-kv-test-ports-{first}")).ok()?;
         std::mem::forget(UnixDatagram::bind_addr(&name).ok()?);
         Some(first..first + BLOCK)
     })

@@ -28,7 +28,8 @@ use crate::wait::{LIMIT, interrupt, poll, wait_for};
 /// Children do not inherit variables that begin like this, because they configure `raft-kv`, `etcd`
 /// and `etcdctl`.
 const SETTINGS: [&str; 2] = ["RAFT_KV_", "ETCD"];
-/// The variable with a directory in which the messages of each process are kept. `cargo xtask test` sets it.
+/// The variable with a directory in which the messages of each process are kept. `cargo xtask test`
+/// sets it.
 pub const LOGS_VARIABLE: &str = "RAFT_KV_TEST_LOGS";
 /// Lines of a log that are shown when its process fails.
 const LOG_TAIL: usize = 15;
@@ -83,7 +84,12 @@ impl Process {
         Self::start_named(dir, name, command, true)
     }
 
-    fn start_named(dir: &Path, name: &str, command: &Command, detached: bool) -> Result<Self, String> {
+    fn start_named(
+        dir: &Path,
+        name: &str,
+        command: &Command,
+        detached: bool,
+    ) -> Result<Self, String> {
         let path = |kind: &str| dir.join(format!("{name}.{kind}"));
         let files = || {
             let out = (File::create(path("out"))?, File::open(path("out"))?);
@@ -92,7 +98,8 @@ impl Process {
             reader.seek(SeekFrom::End(0))?;
             Ok([out, (log, reader)])
         };
-        let [out, log] = files().map_err(|error: io::Error| format!("{}: {error}", path("log").display()))?;
+        let [out, log] =
+            files().map_err(|error: io::Error| format!("{}: {error}", path("log").display()))?;
         let child = spawn(command, detached, Stdio::null(), out.0, log.0)?;
         Ok(Self::new(child, name.to_owned(), out.1, log.1))
     }
@@ -123,7 +130,9 @@ impl Process {
     pub fn check_running(&mut self) -> Result<(), String> {
         match self.exit_status() {
             None => Ok(()),
-            Some(status) => Err(format!("{} exited unexpectedly ({status}){}", self.name, self.tail())),
+            Some(status) => {
+                Err(format!("{} exited unexpectedly ({status}){}", self.name, self.tail()))
+            }
         }
     }
 
@@ -149,7 +158,8 @@ impl Process {
     /// It is still running after `limit`.
     pub fn wait(&mut self, limit: Duration) -> Result<ExitStatus, String> {
         let status = poll(limit, || self.exit_status());
-        status.ok_or_else(|| format!("{} is still running after {limit:?}{}", self.name, self.tail()))
+        status
+            .ok_or_else(|| format!("{} is still running after {limit:?}{}", self.name, self.tail()))
     }
 
     /// Waits until it exits by itself. Returns the output that was not read yet.
@@ -157,7 +167,8 @@ impl Process {
     /// # Errors
     /// It is still running after `limit`.
     pub fn finish_within(mut self, limit: Duration) -> Result<CommandOutput, String> {
-        let ended = wait_for(&format!("the end of {}", self.name), limit, || Ok(self.exit_status()));
+        let ended =
+            wait_for(&format!("the end of {}", self.name), limit, || Ok(self.exit_status()));
         let status = ended.map_err(|why| why + &self.tail())?;
         let (stdout, stderr) = (self.stdout.rest(), self.stderr.rest());
         Ok(CommandOutput { command: self.name.clone(), code: status.code(), stdout, stderr })
@@ -211,7 +222,9 @@ impl Process {
             let running = self.check_running();
             read(self).map(Ok).or_else(|| running.err().map(Err)).or_else(interrupt)
         });
-        found.unwrap_or_else(|| Err(format!("no {what} of {} within {LIMIT:?}{}", self.name, self.tail())))
+        found.unwrap_or_else(|| {
+            Err(format!("no {what} of {} within {LIMIT:?}{}", self.name, self.tail()))
+        })
     }
 
     fn tail(&self) -> String {
@@ -276,7 +289,8 @@ impl LineReader {
     }
 }
 
-/// The file for the messages of a process, to write and to read. One that is kept begins with the command.
+/// The file for the messages of a process, to write and to read. One that is kept begins with the
+/// command.
 fn log_file(command: &Command) -> io::Result<(File, File)> {
     static STARTED: AtomicU32 = AtomicU32::new(0);
     let Some(logs) = env::var_os(LOGS_VARIABLE) else { return memory_file(&[]) };

@@ -6,7 +6,8 @@ use std::process::Command;
 use crate::process::Process;
 use crate::wait::{LIMIT, wait_for};
 
-/// Applies `fault`, such as `error=EIO` or `delay_enter=2s`, to every sync of a process until the result is dropped.
+/// Applies `fault`, such as `error=EIO` or `delay_enter=2s`, to every sync of a process until the
+/// result is dropped.
 ///
 /// # Errors
 /// `strace` is not installed, or may not trace the process.
@@ -18,7 +19,9 @@ pub fn inject_into_syncs(pid: u32, fault: &str) -> Result<Process, String> {
     wait_for("strace traces the process", LIMIT, || {
         let status = fs::read_to_string(format!("/proc/{pid}/status"));
         // The fault may have ended the process already.
-        if status.is_ok_and(|status| status.contains("TracerPid:\t0\n") && !status.contains("zombie")) {
+        if status
+            .is_ok_and(|status| status.contains("TracerPid:\t0\n") && !status.contains("zombie"))
+        {
             return tracer.check_running().map(|()| None);
         }
         Ok(Some(()))

@@ -9,8 +9,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 /// The time limit of a single step. It is long because a busy machine is slow.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// The pause between two looks is three times as long as a look takes, which often starts a process, but not
-/// outside these bounds.
+/// The pause between two looks is three times as long as a look takes, which often starts a
+/// process, but not outside these bounds.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);

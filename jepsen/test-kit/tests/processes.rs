@@ -6,7 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use test_kit::{Process, Signal, await_voters, free_addr, run, run_until_done, string_field, wait_for};
+use test_kit::{
+    Process, Signal, await_voters, free_addr, run, run_until_done, string_field, wait_for,
+};
 
 fn sh(script: &str) -> Command {
     let mut command = Command::new("sh");
@@ -14,7 +16,8 @@ fn sh(script: &str) -> Command {
     command
 }
 
-/// Whether the process still runs. One that has ended is a zombie until its parent has waited for it.
+/// Whether the process still runs. One that has ended is a zombie until its parent has waited for
+/// it.
 fn is_running(pid: &Value) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
@@ -77,7 +80,8 @@ fn children_end_with_a_killed_process() {
     if std::env::var_os(OWNER).is_some() {
         // The thread that starts a child may end before it.
         let script = format!("echo \"[$$, \\\"${OWNER}\\\"]\"; exec sleep 60");
-        let mut child = std::thread::spawn(move || Process::start(&sh(&script)).unwrap()).join().unwrap();
+        let mut child =
+            std::thread::spawn(move || Process::start(&sh(&script)).unwrap()).join().unwrap();
         eprintln!("child {}", child.next_json().unwrap());
         child.finish().unwrap();
     }
@@ -89,8 +93,10 @@ fn children_end_with_a_killed_process() {
     assert_eq!(child[1], "", "settings are not inherited");
     assert!(is_running(&child[0]));
     owner.kill();
-    wait_for("the end of the child", Duration::from_secs(10), || Ok((!is_running(&child[0])).then_some(())))
-        .unwrap();
+    wait_for("the end of the child", Duration::from_secs(10), || {
+        Ok((!is_running(&child[0])).then_some(()))
+    })
+    .unwrap();
 }
 
 #[test]

@@ -11,8 +11,12 @@ const FILES: [&str; 9] =
     ["mvcc", "authpb", "header", "kv", "watch", "lease", "cluster", "maintenance", "auth"];
 
 /// Messages with passwords and tokens. `lib.rs` implements `Debug` for them.
-const SECRETS: [&str; 4] =
-    ["AuthenticateRequest", "AuthenticateResponse", "AuthUserAddRequest", "AuthUserChangePasswordRequest"];
+const SECRETS: [&str; 4] = [
+    "AuthenticateRequest",
+    "AuthenticateResponse",
+    "AuthUserAddRequest",
+    "AuthUserChangePasswordRequest",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
@@ -29,7 +33,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .skip_debug(SECRETS.map(|name| format!(".etcdserverpb.{name}")))
         .compile_fds(descriptors)?;
-    // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go unnoticed.
+    // etcd's gateway ignores unknown fields. In our own services, a misspelled fence would go
+    // unnoticed.
     pbjson_build::Builder::new()
         .register_descriptors(&encoded)?
         .preserve_proto_field_names()

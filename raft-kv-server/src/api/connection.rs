@@ -1,4 +1,5 @@
-//! The connection of the current request. Its requests share one flow control, so they stall together.
+//! The connection of the current request. Its requests share one flow control, so they stall
+//! together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -41,7 +42,8 @@ impl Connection {
             turn.exclusive.lock().take_if(|_| turn.since.elapsed() >= TURN_TIME);
             return Some(turn);
         }
-        let turn = Arc::new(BodyTurn { since: Instant::now(), exclusive: Mutex::new(Some(new()?)) });
+        let turn =
+            Arc::new(BodyTurn { since: Instant::now(), exclusive: Mutex::new(Some(new()?)) });
         *current = Arc::downgrade(&turn);
         Some(turn)
     }

@@ -108,9 +108,11 @@ where
         let streams = self.is_streaming || STREAMS.contains(&request.uri().path());
         let request = if streams {
             let memory = request.extensions().get().cloned();
-            // A worker has only one session, and its long reports must not keep others from connecting.
+            // A worker has only one session, and its long reports must not keep others from
+            // connecting.
             let counts_buffer = request.uri().path() != SESSION;
-            request.map(|body| Body::new(TimedMessages::new(body, self.read, memory, counts_buffer)))
+            request
+                .map(|body| Body::new(TimedMessages::new(body, self.read, memory, counts_buffer)))
         } else {
             request.map(|body| Body::new(TimedBody::new(body, self.read)))
         };
@@ -146,14 +148,20 @@ impl ReadTimer {
     /// Starts the timer unless it runs, and fails when it ends.
     fn wait(&mut self, context: &mut Context) -> NextFrame {
         loop {
-            ready!(self.over.get_or_insert_with(|| Box::pin(sleep(self.within))).as_mut().poll(context));
+            ready!(
+                self.over
+                    .get_or_insert_with(|| Box::pin(sleep(self.within)))
+                    .as_mut()
+                    .poll(context)
+            );
             if self.is_over() {
                 return Poll::Ready(Some(Err(deadline_exceeded().into())));
             }
         }
     }
 
-    /// Whether the time has passed. It begins again if this member has held the connection back during it.
+    /// Whether the time has passed. It begins again if this member has held the connection back
+    /// during it.
     fn is_over(&mut self) -> bool {
         let was_paused =
             || Connection::current().paused_at.lock().is_some_and(|at| at.elapsed() < self.within);
@@ -163,11 +171,17 @@ impl ReadTimer {
 }
 
 impl Guard for ReadTimer {
-    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
+    fn poll(
+        &mut self,
+        context: &mut Context,
+        read: impl FnOnce(&mut Context) -> NextFrame,
+    ) -> NextFrame {
         match read(context) {
             Poll::Pending => self.wait(context),
             // A body that arrives byte by byte also fails after the timeout.
-            Poll::Ready(Some(Ok(_))) if self.is_over() => Poll::Ready(Some(Err(deadline_exceeded().into()))),
+            Poll::Ready(Some(Ok(_))) if self.is_over() => {
+                Poll::Ready(Some(Err(deadline_exceeded().into())))
+            }
             next => next,
         }
     }
@@ -220,8 +234,8 @@ struct MessageTimer {
     timer: ReadTimer,
     unfinished: UnfinishedMessage,
     memory: Option<RequestMemory>,
-    /// Whether the longest message still counts after it was processed. tonic keeps a buffer of this size
-    /// until the stream ends.
+    /// Whether the longest message still counts after it was processed. tonic keeps a buffer of
+    /// this size until the stream ends.
     counts_buffer: bool,
 }
 
@@ -236,7 +250,11 @@ impl<B> TimedMessages<B> {
 }
 
 impl Guard for MessageTimer {
-    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
+    fn poll(
+        &mut self,
+        context: &mut Context,
+        read: impl FnOnce(&mut Context) -> NextFrame,
+    ) -> NextFrame {
         // The service requests more data after it has processed all complete messages.
         if let Some(memory) = &self.memory {
             let buffer = if self.counts_buffer { self.unfinished.longest } else { 0 };
@@ -248,7 +266,11 @@ impl Guard for MessageTimer {
         {
             self.timer.over = None;
         }
-        if next.is_pending() && self.unfinished.arrived > 0 { self.timer.wait(context) } else { next }
+        if next.is_pending() && self.unfinished.arrived > 0 {
+            self.timer.wait(context)
+        } else {
+            next
+        }
     }
 }
 
@@ -277,8 +299,9 @@ mod tests {
     #[tokio::test]
     async fn request_ends_at_the_deadline_of_the_client() {
         let one = TestCluster::start().await;
-        let mut client =
-            LockClient::new(crate::listener::routes::grpc(one.etcd.clone()).prepare().into_axum_router());
+        let mut client = LockClient::new(
+            crate::listener::routes::grpc(one.etcd.clone()).prepare().into_axum_router(),
+        );
         let lock = || LockRequest { name: "l".into(), lease: 0 };
         client.lock(lock()).await.unwrap();
         // The second call waits for the lock that the first one holds.
@@ -286,7 +309,10 @@ mod tests {
         waits.metadata_mut().insert("grpc-timeout", "30m".parse().unwrap());
         let ended = tokio::time::timeout(Duration::from_secs(20), client.lock(waits)).await;
         let status = ended.expect("the member ends the call").unwrap_err();
-        assert_eq!((status.code(), status.message()), (Code::DeadlineExceeded, "context deadline exceeded"));
+        assert_eq!(
+            (status.code(), status.message()),
+            (Code::DeadlineExceeded, "context deadline exceeded")
+        );
     }
 
     /// Part of a message, followed by nothing or by single bytes.
@@ -295,7 +321,8 @@ mod tests {
         let one = TestCluster::start().await;
         let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
         let message = put.encode_to_vec();
-        let part = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message[..2]].concat());
+        let part =
+            Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message[..2]].concat());
         for drips in [false, true] {
             let first = Ok::<_, Infallible>(Frame::data(part.clone()));
             let rest = stream::unfold((), move |()| async move {
@@ -311,9 +338,11 @@ mod tests {
                 .body(Body::new(body))
                 .unwrap();
             let kv = KvServer::new(KvService::new(one.etcd.clone()));
-            let mut kv = Deadlines { is_streaming: false, inner: kv, read: Duration::from_millis(30) };
+            let mut kv =
+                Deadlines { is_streaming: false, inner: kv, read: Duration::from_millis(30) };
             let response = kv.ready().await.unwrap().call(request);
-            let response = tokio::time::timeout(Duration::from_secs(20), response).await.expect("it ends");
+            let response =
+                tokio::time::timeout(Duration::from_secs(20), response).await.expect("it ends");
             assert_eq!(response.unwrap().headers()["grpc-status"], "4");
         }
     }
@@ -360,10 +389,12 @@ mod tests {
             let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
             let memory = RequestMemory::take(&budget, caller).unwrap();
             let parts = [long.clone(), long.clone(), message(3)].map(Bytes::from);
-            let body =
-                StreamBody::new(stream::iter(parts).map(|part| Ok::<_, Infallible>(Frame::data(part))));
+            let body = StreamBody::new(
+                stream::iter(parts).map(|part| Ok::<_, Infallible>(Frame::data(part))),
+            );
             let body = memory.count_body(Request::new(body), None).into_body();
-            let mut body = TimedMessages::new(body, REQUEST_READ_TIMEOUT, Some(memory), counts_buffer);
+            let mut body =
+                TimedMessages::new(body, REQUEST_READ_TIMEOUT, Some(memory), counts_buffer);
             while body.frame().await.transpose().unwrap().is_some() {}
             assert_eq!(budget.used(), expect);
         }
@@ -371,7 +402,8 @@ mod tests {
 
     #[tokio::test]
     async fn complete_request_is_unchanged() {
-        let body = TimedBody::new(http_body_util::Full::new(Bytes::from("all")), Duration::from_secs(60));
+        let body =
+            TimedBody::new(http_body_util::Full::new(Bytes::from("all")), Duration::from_secs(60));
         assert_eq!(body.collect().await.unwrap().to_bytes(), "all");
     }
 }

@@ -1,7 +1,7 @@
 //! When a stream or a long wait leaves this member, so that its client continues at another one.
 //!
-//! etcd's Go client gives up a watch or a lease after the exact error [`NO_LEADER`]. After any other
-//! `Unavailable`, it continues at its next endpoint without the application noticing.
+//! etcd's Go client gives up a watch or a lease after the exact error [`NO_LEADER`]. After any
+//! other `Unavailable`, it continues at its next endpoint without the application noticing.
 
 use std::future::pending;
 use std::time::Duration;
@@ -25,7 +25,8 @@ impl EtcdApi {
         self.client.election_timeout()
     }
 
-    /// Completes when this member lags, or has had no leader for three election timeouts, as in etcd.
+    /// Completes when this member lags, or has had no leader for three election timeouts, as in
+    /// etcd.
     pub(crate) fn departure(&self) -> Departure {
         let leaderless = self.leaderless(3 * self.election_timeout());
         let lagging = self.client.lagging();
@@ -37,8 +38,8 @@ impl EtcdApi {
         })
     }
 
-    /// The [`departure`](Self::departure) for a call of etcd's API. As in etcd, a client that does not require a
-    /// leader stays, unless the operator has limited the lag of this member.
+    /// The [`departure`](Self::departure) for a call of etcd's API. As in etcd, a client that does
+    /// not require a leader stays, unless the operator has limited the lag of this member.
     pub(crate) fn departure_if(&self, needs_leader: bool) -> Departure {
         match self.client.max_lag() {
             _ if needs_leader => self.departure(),

@@ -14,7 +14,11 @@ pub type NextFrame = Poll<Option<Result<Frame<Bytes>, BoxError>>>;
 /// Sees each read of a body.
 pub trait Guard {
     /// Calls `read`, and returns its result or an error.
-    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame;
+    fn poll(
+        &mut self,
+        context: &mut Context,
+        read: impl FnOnce(&mut Context) -> NextFrame,
+    ) -> NextFrame;
 
     /// The size of what it has read and not returned yet.
     fn held_bytes(&self) -> usize {
@@ -26,7 +30,9 @@ pub trait Guard {
 #[derive(Debug)]
 pub struct GuardedBody<B, G>(pub(super) B, pub(super) G);
 
-impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin, G: Guard + Unpin> Body for GuardedBody<B, G> {
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin, G: Guard + Unpin> Body
+    for GuardedBody<B, G>
+{
     type Data = Bytes;
     type Error = BoxError;
 

@@ -1,5 +1,5 @@
-//! What all services share: the member and its caller, time limits, the end of streams, memory budgets, and the gRPC
-//! status of each error.
+//! What all services share: the member and its caller, time limits, the end of streams, memory
+//! budgets, and the gRPC status of each error.
 
 pub(crate) mod connection;
 pub mod deadline;
@@ -51,7 +51,8 @@ pub struct ApiOptions {
     pub has_gateway: bool,
     /// Maximum number of learners that wait for `MemberPromote`.
     pub max_learners: usize,
-    /// Whether peer URLs are listed with `https://`, or else with `http://`. Tools compare them with their own.
+    /// Whether peer URLs are listed with `https://`, or else with `http://`. Tools compare them
+    /// with their own.
     pub has_https_peers: bool,
 }
 
@@ -109,8 +110,8 @@ impl CallerIdentity {
     }
 }
 
-/// The sender of a request, as the request itself shows it: by its headers, and by the certificate of
-/// its connection.
+/// The sender of a request, as the request itself shows it: by its headers, and by the certificate
+/// of its connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Sender<'a> {
     /// The metadata of the request.
@@ -131,7 +132,8 @@ impl<'a> Sender<'a> {
     }
 
     fn token(self) -> Option<&'a str> {
-        let text = |name: &str| self.headers.get(name)?.to_str().ok().filter(|text| !text.is_empty());
+        let text =
+            |name: &str| self.headers.get(name)?.to_str().ok().filter(|text| !text.is_empty());
         text("token").or_else(|| text("authorization"))
     }
 }
@@ -269,8 +271,8 @@ impl EtcdApi {
         })
     }
 
-    /// The client that acts for `identity`, with the current users and roles. Its token does not expire while
-    /// `identity` exists.
+    /// The client that acts for `identity`, with the current users and roles. Its token does not
+    /// expire while `identity` exists.
     ///
     /// # Errors
     /// `Unauthenticated` for an invalid token.
@@ -304,7 +306,11 @@ impl EtcdApi {
     }
 
     /// The client with the permissions of `caller`, for requests received with `certificate`.
-    pub(crate) fn client_as(&self, caller: Caller, certificate: Option<&ClientCertificate>) -> LocalMember {
+    pub(crate) fn client_as(
+        &self,
+        caller: Caller,
+        certificate: Option<&ClientCertificate>,
+    ) -> LocalMember {
         let client = self.client.clone().acting_as(caller).patient();
         match certificate {
             Some(certificate) => client.with_certificate(certificate),
@@ -331,8 +337,9 @@ impl EtcdApi {
         role == RaftRole::Learner && !self.client.is_replica()
     }
 
-    /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any other new member
-    /// serves all: clients may know its address already, and do not retry this error.
+    /// As in etcd, a member that was added with `--learner` serves only serializable reads. Any
+    /// other new member serves all: clients may know its address already, and do not retry this
+    /// error.
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
         if !serializable && self.is_learner() && self.client.awaits_promotion() {
             return Err(Status::failed_precondition(status::text::LEARNER));

@@ -2,9 +2,10 @@
 //! its body that has arrived, until its response is sent. Each caller has a share of the budget, so
 //! that requests which one client does not finish leave enough memory for the others.
 //!
-//! When half of a share is used, the caller's connections take turns, so that some bodies get complete. The others
-//! are not read, which slows their senders down. Within a connection that is impossible: a body that is not read
-//! blocks all others. So a body fails if unfinished ones alone fill the share.
+//! When half of a share is used, the caller's connections take turns, so that some bodies get
+//! complete. The others are not read, which slows their senders down. Within a connection that is
+//! impossible: a body that is not read blocks all others. So a body fails if unfinished ones alone
+//! fill the share.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 pub struct RequestBudget {
     memory: Arc<FairBudget<NodeId>>,
-    /// Counts the large bodies that are complete. They return their memory without help from their client.
+    /// Counts the large bodies that are complete. They return their memory without help from their
+    /// client.
     complete: Arc<FairBudget<NodeId>>,
     /// One turn for each caller.
     turns: FairQueue<NodeId>,
@@ -100,7 +102,8 @@ impl RequestMemory {
     /// # Errors
     /// `Unavailable` if the caller has used up its share.
     pub fn take(budget: &Arc<RequestBudget>, caller: Identity) -> Result<Self, Status> {
-        let share = budget.memory.try_take(caller.node, OPEN_REQUEST_BYTES, caller.role == Role::Manager);
+        let share =
+            budget.memory.try_take(caller.node, OPEN_REQUEST_BYTES, caller.role == Role::Manager);
         let share = share.ok_or_else(exhausted)?;
         Ok(Self(Arc::new(Mutex::new(HeldMemory {
             budget: budget.clone(),
@@ -114,14 +117,25 @@ impl RequestMemory {
     }
 
     /// The same request, whose body is counted as it arrives. `received` also gets its bytes.
-    pub fn count<B>(&self, mut request: Request<B>, received: Option<Counter>) -> Request<CountedBody<B>> {
+    pub fn count<B>(
+        &self,
+        mut request: Request<B>,
+        received: Option<Counter>,
+    ) -> Request<CountedBody<B>> {
         request.extensions_mut().insert(self.clone());
         self.count_body(request, received)
     }
 
-    /// Like [`count`](Self::count), but the service can't [release](Self::keep) a part of the memory.
-    pub fn count_body<B>(&self, request: Request<B>, received: Option<Counter>) -> Request<CountedBody<B>> {
-        request.map(|inner| GuardedBody(inner, BodyCounter { memory: self.clone(), received, paused: None }))
+    /// Like [`count`](Self::count), but the service can't [release](Self::keep) a part of the
+    /// memory.
+    pub fn count_body<B>(
+        &self,
+        request: Request<B>,
+        received: Option<Counter>,
+    ) -> Request<CountedBody<B>> {
+        request.map(|inner| {
+            GuardedBody(inner, BodyCounter { memory: self.clone(), received, paused: None })
+        })
     }
 
     fn arrived(&self, bytes: usize) -> Room {
@@ -133,14 +147,19 @@ impl RequestMemory {
                 return Room::None;
             }
             if held.turn.is_none() && needed > SMALL_REQUEST_BYTES {
-                held.turn = Connection::current().join_turn(|| held.budget.turns.try_turn(held.caller, 1));
+                held.turn =
+                    Connection::current().join_turn(|| held.budget.turns.try_turn(held.caller, 1));
                 if held.turn.is_none() {
                     return Room::NoTurn;
                 }
             }
             // The rest is for new requests.
             if !held.share.resize_within(needed, |free| free - free / 8) {
-                return if held.budget.complete.is_used_by(held.caller) { Room::Soon } else { Room::None };
+                return if held.budget.complete.is_used_by(held.caller) {
+                    Room::Soon
+                } else {
+                    Room::None
+                };
             }
         }
         held.body += bytes;
@@ -189,7 +208,12 @@ struct PausedFrame {
 
 impl BodyCounter {
     /// Returns a frame, or keeps it until there is memory for it.
-    fn admit(&mut self, context: &mut Context, frame: Frame<Bytes>, since: Option<Instant>) -> NextFrame {
+    fn admit(
+        &mut self,
+        context: &mut Context,
+        frame: Frame<Bytes>,
+        since: Option<Instant>,
+    ) -> NextFrame {
         let since = match self.memory.arrived(frame.data_ref().map_or(0, Bytes::len)) {
             Room::Taken => return Poll::Ready(Some(Ok(frame))),
             Room::NoTurn => None,
@@ -202,7 +226,8 @@ impl BodyCounter {
             }
         };
         *Connection::current().paused_at.lock() = Some(Instant::now());
-        self.paused = Some(Box::new(PausedFrame { frame, since, retry: Box::pin(sleep(RETRY_INTERVAL)) }));
+        self.paused =
+            Some(Box::new(PausedFrame { frame, since, retry: Box::pin(sleep(RETRY_INTERVAL)) }));
         // The next poll starts the timer.
         context.waker().wake_by_ref();
         Poll::Pending
@@ -210,7 +235,11 @@ impl BodyCounter {
 }
 
 impl Guard for BodyCounter {
-    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
+    fn poll(
+        &mut self,
+        context: &mut Context,
+        read: impl FnOnce(&mut Context) -> NextFrame,
+    ) -> NextFrame {
         if let Some(paused) = &mut self.paused {
             ready!(paused.retry.as_mut().poll(context));
         }
@@ -359,8 +388,8 @@ mod tests {
         Ok((memory, request.into_body()))
     }
 
-    /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after the other, each
-    /// in a second. Returns the number that fail.
+    /// Each connection sends so many bodies of 1 MiB at once, in parts. They are answered one after
+    /// the other, each in a second. Returns the number that fail.
     async fn failures_in_burst(connections: usize, bodies: usize) -> usize {
         let budget = RequestBudget::new(64 * MIB, 0);
         let disk = tokio::sync::Mutex::new(());
@@ -374,7 +403,11 @@ mod tests {
             TimedBody::new(body, REQUEST_READ_TIMEOUT).collect().await?;
             assert!(budget.used() <= 32 * MIB, "a caller has half of the budget");
             for (node, bytes) in [(1, 100), (2, MIB)] {
-                request(&budget, node, bytes)?.1.collect().now_or_never().expect("others do not wait")?;
+                request(&budget, node, bytes)?
+                    .1
+                    .collect()
+                    .now_or_never()
+                    .expect("others do not wait")?;
             }
             let _disk = disk.lock().await;
             sleep(Duration::from_secs(1)).await;
@@ -385,7 +418,9 @@ mod tests {
         assert_eq!(budget.used(), 0);
         let errors = results.into_iter().flatten().filter_map(Result::err);
         errors
-            .inspect(|error| assert_eq!(error.downcast_ref::<Status>().unwrap().code(), Code::Unavailable))
+            .inspect(|error| {
+                assert_eq!(error.downcast_ref::<Status>().unwrap().code(), Code::Unavailable)
+            })
             .count()
     }
 
@@ -411,7 +446,8 @@ mod tests {
     #[tokio::test]
     async fn open_requests_of_one_caller_are_limited() {
         let budget = RequestBudget::new(100 * OPEN_REQUEST_BYTES, 0);
-        let open: Vec<_> = std::iter::from_fn(|| RequestMemory::take(&budget, caller(1)).ok()).collect();
+        let open: Vec<_> =
+            std::iter::from_fn(|| RequestMemory::take(&budget, caller(1)).ok()).collect();
         assert_eq!(open.len(), 50);
         assert!(RequestMemory::take(&budget, caller(2)).is_ok());
     }

@@ -1,9 +1,10 @@
-//! The memory budget for responses that are being sent. The whole member has one budget. Responses and batches of
-//! watch events take their part of it until the transport has sent them. One caller can only use its share, and one
-//! connection half of that. Small responses have a budget of their own, so they never wait for large ones.
+//! The memory budget for responses that are being sent. The whole member has one budget. Responses
+//! and batches of watch events take their part of it until the transport has sent them. One caller
+//! can only use its share, and one connection half of that. Small responses have a budget of their
+//! own, so they never wait for large ones.
 //!
-//! If others wait for budget, responses without a reader are aborted. That drops their whole body, and so returns
-//! their budget wherever it is.
+//! If others wait for budget, responses without a reader are aborted. That drops their whole body,
+//! and so returns their budget wherever it is.
 //!
 //! To avoid deadlocks, a response never waits for more budget while it holds some.
 
@@ -24,7 +25,8 @@ use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::{Mutex, MutexGuard};
 use raft_kv::limits::{
-    RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES, UNCOUNTED_RESPONSE_BYTES,
+    RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
+    UNCOUNTED_RESPONSE_BYTES,
 };
 use raft_kv::serving::{FairBudget, FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
@@ -64,7 +66,8 @@ struct Shared {
     sends: Mutex<PendingSends>,
 }
 
-/// The budget for responses of similar sizes, in units. One that is larger than a share takes all of it.
+/// The budget for responses of similar sizes, in units. One that is larger than a share takes all
+/// of it.
 #[derive(Debug)]
 struct Lane {
     callers: FairQueue<Option<NodeId>>,
@@ -105,7 +108,8 @@ struct PendingSend {
 }
 
 impl PendingSend {
-    /// Whether it uses the budget, and its client has not read for `stall`, as far as the transport shows.
+    /// Whether it uses the budget, and its client has not read for `stall`, as far as the transport
+    /// shows.
     fn is_stalled(&self, stall: Duration) -> bool {
         let last_write = self.connection.as_ref().map(|connection| *connection.last_write.lock());
         (!self.held.is_empty() || self.claims.load(Ordering::Relaxed) > 0)
@@ -168,8 +172,8 @@ impl Drop for Claim {
 }
 
 impl ResponseBudget {
-    /// Creates a budget of this many bytes, of which one caller can use `share` bytes. Small responses have a
-    /// quarter of that in addition.
+    /// Creates a budget of this many bytes, of which one caller can use `share` bytes. Small
+    /// responses have a quarter of that in addition.
     pub fn shared(bytes: usize, share: usize) -> Self {
         let small = Lane::new(bytes / 4, share / 4);
         let large = Lane::new(bytes, share);
@@ -179,7 +183,13 @@ impl ResponseBudget {
             waiting: FairBudget::new(bytes / 4, 0),
             sends: Mutex::default(),
         });
-        Self { shared, caller: None, connection: None, claims: Arc::default(), stall: RESPONSE_STALL_TIMEOUT }
+        Self {
+            shared,
+            caller: None,
+            connection: None,
+            claims: Arc::default(),
+            stall: RESPONSE_STALL_TIMEOUT,
+        }
     }
 
     /// Creates a budget of this many bytes, all of which one caller can use.
@@ -190,7 +200,12 @@ impl ResponseBudget {
     /// The same budget, for the responses to the current call of `caller`.
     #[must_use]
     pub fn for_caller(&self, caller: Option<NodeId>) -> Self {
-        Self { caller, connection: Some(Connection::current().id), claims: Arc::default(), ..self.clone() }
+        Self {
+            caller,
+            connection: Some(Connection::current().id),
+            claims: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// Sets how long a client may stop reading before its response can be aborted.
@@ -205,11 +220,14 @@ impl ResponseBudget {
         self.shared.large.callers.free() * UNIT
     }
 
-    /// The budget for a response, with the units that it takes of its connection's share and of its caller's.
+    /// The budget for a response, with the units that it takes of its connection's share and of its
+    /// caller's.
     fn lane(&self, bytes: usize) -> Option<(&Lane, [usize; 2])> {
-        let lane = if bytes <= SMALL_RESPONSE_BYTES { &self.shared.small } else { &self.shared.large };
+        let lane =
+            if bytes <= SMALL_RESPONSE_BYTES { &self.shared.small } else { &self.shared.large };
         let units = bytes.div_ceil(UNIT);
-        (bytes > UNCOUNTED_RESPONSE_BYTES).then(|| (lane, [self.connection.map_or(0, |_| units), units]))
+        (bytes > UNCOUNTED_RESPONSE_BYTES)
+            .then(|| (lane, [self.connection.map_or(0, |_| units), units]))
     }
 
     fn claim(&self) -> Claim {
@@ -281,8 +299,8 @@ impl ResponseBudget {
         SendTracker { whole: false, budget: self.clone(), send: Arc::new(Mutex::new(send)) }
     }
 
-    /// Turns a stream of responses with their budget into a stream of responses. They must take it from this
-    /// value or its clones.
+    /// Turns a stream of responses with their budget into a stream of responses. They must take it
+    /// from this value or its clones.
     pub fn limit<S>(&self, responses: S) -> BudgetedStream<S> {
         BudgetedStream { inner: responses, sent: self.parts(Vec::new()) }
     }
@@ -327,7 +345,11 @@ impl ResponseBudget {
             drop(response);
             // It may grow in the meantime.
             held = self
-                .take(if bytes > SMALL_RESPONSE_BYTES { bytes + bytes / 4 } else { SMALL_RESPONSE_BYTES })
+                .take(if bytes > SMALL_RESPONSE_BYTES {
+                    bytes + bytes / 4
+                } else {
+                    SMALL_RESPONSE_BYTES
+                })
                 .await;
             response = send_request().await?;
         }
@@ -348,7 +370,8 @@ impl ResponseBudget {
 
     /// Keeps what `bytes` need of the held budget, and returns the rest.
     pub fn shrink(&self, held: BudgetPermit, bytes: usize) -> BudgetPermit {
-        let Some(mut held) = held.0.and_then(Arc::into_inner).filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES)
+        let Some(mut held) =
+            held.0.and_then(Arc::into_inner).filter(|_| bytes > UNCOUNTED_RESPONSE_BYTES)
         else {
             return BudgetPermit::default();
         };
@@ -402,7 +425,8 @@ pub struct BudgetedStream<S> {
 }
 
 /// The responses of a call, each with its budget.
-pub type BudgetedResponses<T> = BudgetedStream<BoxStream<'static, (Result<T, tonic::Status>, BudgetPermit)>>;
+pub type BudgetedResponses<T> =
+    BudgetedStream<BoxStream<'static, (Result<T, tonic::Status>, BudgetPermit)>>;
 
 impl<S> BudgetedStream<S> {
     /// The underlying stream.
@@ -542,7 +566,9 @@ where
     B::Error: Into<axum::BoxError>,
 {
     match tracker {
-        Some(tracker) => axum::body::Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker)),
+        Some(tracker) => {
+            axum::body::Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker))
+        }
         None => axum::body::Body::new(inner),
     }
 }
@@ -582,9 +608,8 @@ where
 
 fn with_budget(mut response: Response<Body>) -> Response<Body> {
     match response.extensions_mut().remove::<SendTracker>() {
-        Some(tracker) => {
-            response.map(|inner| Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker)))
-        }
+        Some(tracker) => response
+            .map(|inner| Body::new(BudgetedBody::new(axum::body::Body::new(inner), tracker))),
         None => response,
     }
 }

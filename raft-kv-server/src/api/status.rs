@@ -2,7 +2,8 @@
 //! both.
 //!
 //! An error without an equivalent in etcd gets the closest code and its own text. No text may
-//! contain the address of a member. A test lists every error, so a new one can't get its code by accident.
+//! contain the address of a member. A test lists every error, so a new one can't get its code by
+//! accident.
 
 use raft_kv::auth::AuthRejection;
 use raft_kv::cluster::MemberField;
@@ -35,7 +36,8 @@ pub mod text {
     pub const NO_LEADER: &str = "etcdserver: no leader";
     /// A request that learners do not serve.
     pub const LEARNER: &str = "etcdserver: rpc not supported for learner";
-    /// A request for which there is no room at the moment. Go's client would give etcd's exact text etcd's code.
+    /// A request for which there is no room at the moment. Go's client would give etcd's exact text
+    /// etcd's code.
     pub const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests; try again";
     /// A request that exceeds a size limit.
     pub const TOO_LARGE: &str = "etcdserver: request is too large";
@@ -64,9 +66,13 @@ pub fn rejected(rejection: Rejection) -> Status {
         Rejection::TooManyOps { .. } | Rejection::NestedTooDeep { .. } => {
             (InvalidArgument, text::TOO_MANY_OPS)
         }
-        Rejection::DuplicateKey { .. } => (InvalidArgument, "etcdserver: duplicate key given in txn request"),
+        Rejection::DuplicateKey { .. } => {
+            (InvalidArgument, "etcdserver: duplicate key given in txn request")
+        }
         Rejection::EmptyRange => (InvalidArgument, "mvcc: watcher range is empty"),
-        Rejection::Compacted { .. } => (OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
+        Rejection::Compacted { .. } => {
+            (OutOfRange, "etcdserver: mvcc: required revision has been compacted")
+        }
         Rejection::FutureRevision { .. } => {
             (OutOfRange, "etcdserver: mvcc: required revision is a future revision")
         }
@@ -83,10 +89,13 @@ pub fn rejected(rejection: Rejection) -> Status {
         Rejection::MemberConflict { field: MemberField::Name, .. } => {
             return Status::failed_precondition("another member has that name; choose another");
         }
-        Rejection::MemberConflict { .. } => (FailedPrecondition, "etcdserver: Peer URLs already exists"),
-        Rejection::MemberRequired { .. } => {
-            (FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members")
+        Rejection::MemberConflict { .. } => {
+            (FailedPrecondition, "etcdserver: Peer URLs already exists")
         }
+        Rejection::MemberRequired { .. } => (
+            FailedPrecondition,
+            "etcdserver: re-configuration failed due to not enough started members",
+        ),
         Rejection::TooManyMembers { .. } => {
             (FailedPrecondition, "etcdserver: too many learner members in cluster")
         }
@@ -94,7 +103,9 @@ pub fn rejected(rejection: Rejection) -> Status {
         | Rejection::AlarmActive { kind: AlarmKind::NoSpace | AlarmKind::DiskLow } => {
             (ResourceExhausted, "etcdserver: mvcc: database space exceeded")
         }
-        Rejection::AlarmActive { kind: AlarmKind::Corrupt } => (DataLoss, "etcdserver: corrupt cluster"),
+        Rejection::AlarmActive { kind: AlarmKind::Corrupt } => {
+            (DataLoss, "etcdserver: corrupt cluster")
+        }
         Rejection::Auth(why) => return auth(why),
         Rejection::NotAllowed { .. } => (PermissionDenied, "etcdserver: permission denied"),
         Rejection::RequestSuperseded { .. }
@@ -118,7 +129,9 @@ pub fn rejected(rejection: Rejection) -> Status {
         | Rejection::Fenced { .. }
         | Rejection::FenceClosed { .. }
         | Rejection::SessionReplaced => return with_own_text(Aborted),
-        Rejection::Exists { .. } | Rejection::NameTaken { .. } => return with_own_text(AlreadyExists),
+        Rejection::Exists { .. } | Rejection::NameTaken { .. } => {
+            return with_own_text(AlreadyExists);
+        }
         Rejection::ObjectNotFound { .. } => return with_own_text(NotFound),
         _ => return with_own_text(InvalidArgument),
     };
@@ -133,22 +146,30 @@ fn auth(why: &AuthRejection) -> Status {
             (InvalidArgument, "etcdserver: user name is empty")
         }
         AuthRejection::InvalidToken => (Unauthenticated, "etcdserver: invalid auth token"),
-        AuthRejection::OldRevision => (InvalidArgument, "etcdserver: revision of auth store is old"),
+        AuthRejection::OldRevision => {
+            (InvalidArgument, "etcdserver: revision of auth store is old")
+        }
         AuthRejection::Failed | AuthRejection::NoPassword => {
             (InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
         }
-        AuthRejection::NotEnabled => (FailedPrecondition, "etcdserver: authentication is not enabled"),
+        AuthRejection::NotEnabled => {
+            (FailedPrecondition, "etcdserver: authentication is not enabled")
+        }
         AuthRejection::RootMissing => (FailedPrecondition, "etcdserver: root user does not exist"),
         AuthRejection::RootRoleMissing => {
             (FailedPrecondition, "etcdserver: root user does not have root role")
         }
-        AuthRejection::InvalidAuthManagement => (InvalidArgument, "etcdserver: invalid auth management"),
+        AuthRejection::InvalidAuthManagement => {
+            (InvalidArgument, "etcdserver: invalid auth management")
+        }
         AuthRejection::UserExists => (FailedPrecondition, "etcdserver: user name already exists"),
         AuthRejection::UserNotFound => (FailedPrecondition, "etcdserver: user name not found"),
         AuthRejection::RoleExists => (FailedPrecondition, "etcdserver: role name already exists"),
         AuthRejection::RoleNotFound => (FailedPrecondition, "etcdserver: role name not found"),
         AuthRejection::RoleEmpty => (InvalidArgument, "etcdserver: role name is empty"),
-        AuthRejection::RoleNotGranted => (FailedPrecondition, "etcdserver: role is not granted to the user"),
+        AuthRejection::RoleNotGranted => {
+            (FailedPrecondition, "etcdserver: role is not granted to the user")
+        }
         AuthRejection::PermissionNotGranted => {
             (FailedPrecondition, "etcdserver: permission is not granted to the role")
         }
@@ -165,7 +186,9 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::NotLeader => Status::unavailable("etcdserver: leader changed"),
         // etcd has the code `ResourceExhausted` for this, which clients take as final.
         NotDone::Busy => Status::unavailable(text::TOO_MANY_REQUESTS),
-        NotDone::TooManyJoinFailures { .. } => Status::resource_exhausted("etcdserver: too many requests"),
+        NotDone::TooManyJoinFailures { .. } => {
+            Status::resource_exhausted("etcdserver: too many requests")
+        }
         // etcd has no such limits.
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
@@ -182,7 +205,9 @@ fn not_done(why: &NotDone) -> Status {
 fn unknown(why: &Unknown) -> Status {
     Status::unavailable(match why {
         Unknown::Deadline | Unknown::SkippedBySnapshot => "etcdserver: request timed out",
-        Unknown::LeaderChanged => "etcdserver: request timed out, possibly due to previous leader failure",
+        Unknown::LeaderChanged => {
+            "etcdserver: request timed out, possibly due to previous leader failure"
+        }
         Unknown::ConnectionLost => "etcdserver: request timed out, possibly due to connection lost",
         Unknown::ShuttingDown => "etcdserver: server stopped",
         Unknown::ResponseTooLarge => return Status::resource_exhausted(why.to_string()),

@@ -1,7 +1,9 @@
-//! Ends an HTTP/2 request whose client has stopped reading, and so releases all that the response holds.
+//! Ends an HTTP/2 request whose client has stopped reading, and so releases all that the response
+//! holds.
 //!
-//! The response can't end itself: the transport polls it only when the client has made room. So the body tells the
-//! future of its request when it has passed on data, and that future ends if no more is requested.
+//! The response can't end itself: the transport polls it only when the client has made room. So the
+//! body tells the future of its request when it has passed on data, and that future ends if no more
+//! is requested.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -22,7 +24,8 @@ pub fn note_poll(had_data: bool) {
     let _ = HAD_DATA.try_with(|noted| noted.set(Some(had_data)));
 }
 
-/// Runs `request`, which sends a response, until its client has taken nothing for [`CLIENT_SILENCE_TIMEOUT`].
+/// Runs `request`, which sends a response, until its client has taken nothing for
+/// [`CLIENT_SILENCE_TIMEOUT`].
 pub async fn while_read(request: impl Future<Output = ()>) {
     let mut request = pin!(request);
     let mut timeout: Option<Pin<Box<Sleep>>> = None;

@@ -48,7 +48,11 @@ impl AuthService {
 
     /// Rejects a change that the caller may not make, before its password is hashed: hashing is
     /// expensive, and only administrators may trigger it.
-    async fn check_change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<(), Status> {
+    async fn check_change<T>(
+        &self,
+        request: &Request<T>,
+        change: AuthChange,
+    ) -> Result<(), Status> {
         self.etcd.client_of(request)?.may_perform(AdminAction::Auth(change)).await.map_err(status)
     }
 
@@ -56,8 +60,9 @@ impl AuthService {
     async fn hashed(&self, password: String, hashed: &str) -> Result<Option<PasswordHash>, Status> {
         if !hashed.is_empty() {
             let text = STANDARD.decode(hashed).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-            let unread =
-                || rejected(Rejection::invalid("password hash", "it is not a bcrypt hash in base64"));
+            let unread = || {
+                rejected(Rejection::invalid("password hash", "it is not a bcrypt hash in base64"))
+            };
             return text.ok_or_else(unread).map(|hash| Some(hash.into()));
         }
         let _turn = self.hashes.acquire().await.expect("it is never closed");
@@ -104,18 +109,27 @@ fn shown(permission: Permission) -> authpb::Permission {
 
 #[tonic::async_trait]
 impl Auth for AuthService {
-    async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> RpcResult<AuthEnableResponse> {
+    async fn auth_enable(
+        &self,
+        request: Request<AuthEnableRequest>,
+    ) -> RpcResult<AuthEnableResponse> {
         // The member generates the key.
         let change = AuthChange::enable();
         Ok(Response::new(AuthEnableResponse { header: self.change(&request, change).await? }))
     }
 
-    async fn auth_disable(&self, request: Request<AuthDisableRequest>) -> RpcResult<AuthDisableResponse> {
+    async fn auth_disable(
+        &self,
+        request: Request<AuthDisableRequest>,
+    ) -> RpcResult<AuthDisableResponse> {
         let header = self.change(&request, AuthChange::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
-    async fn auth_status(&self, request: Request<AuthStatusRequest>) -> RpcResult<AuthStatusResponse> {
+    async fn auth_status(
+        &self,
+        request: Request<AuthStatusRequest>,
+    ) -> RpcResult<AuthStatusResponse> {
         match run_query(self.etcd.client_of(&request)?, AuthQuery::Status).await? {
             (header, AuthQueryResponse::Status { enabled, revision }) => {
                 Ok(Response::new(AuthStatusResponse { header, enabled, auth_revision: revision }))
@@ -124,7 +138,10 @@ impl Auth for AuthService {
         }
     }
 
-    async fn authenticate(&self, request: Request<AuthenticateRequest>) -> RpcResult<AuthenticateResponse> {
+    async fn authenticate(
+        &self,
+        request: Request<AuthenticateRequest>,
+    ) -> RpcResult<AuthenticateResponse> {
         // The caller's token may have expired, so it is ignored.
         let client = self.etcd.client_for(&CallerIdentity::of(&request).without_token())?;
         let AuthenticateRequest { name, password } = request.into_inner();
@@ -132,10 +149,14 @@ impl Auth for AuthService {
         Ok(Response::new(AuthenticateResponse { header: header(at), token }))
     }
 
-    async fn user_add(&self, mut request: Request<AuthUserAddRequest>) -> RpcResult<AuthUserAddResponse> {
+    async fn user_add(
+        &self,
+        mut request: Request<AuthUserAddRequest>,
+    ) -> RpcResult<AuthUserAddResponse> {
         let AuthUserAddRequest { name, password, options, hashed_password } =
             std::mem::take(request.get_mut());
-        self.check_change(&request, AuthChange::UserAdd { name: name.clone(), password: None }).await?;
+        self.check_change(&request, AuthChange::UserAdd { name: name.clone(), password: None })
+            .await?;
         let password = match options.is_some_and(|options| options.no_password) {
             true => None,
             false => self.hashed(password, &hashed_password).await?,
@@ -144,13 +165,19 @@ impl Auth for AuthService {
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
-    async fn user_get(&self, request: Request<AuthUserGetRequest>) -> RpcResult<AuthUserGetResponse> {
+    async fn user_get(
+        &self,
+        request: Request<AuthUserGetRequest>,
+    ) -> RpcResult<AuthUserGetResponse> {
         let client = self.etcd.client_of(&request)?;
         let (header, view) = run_query(client, AuthQuery::User(request.into_inner().name)).await?;
         Ok(Response::new(AuthUserGetResponse { header, roles: names(view)? }))
     }
 
-    async fn user_list(&self, request: Request<AuthUserListRequest>) -> RpcResult<AuthUserListResponse> {
+    async fn user_list(
+        &self,
+        request: Request<AuthUserListRequest>,
+    ) -> RpcResult<AuthUserListResponse> {
         let (header, view) = run_query(self.etcd.client_of(&request)?, AuthQuery::Users).await?;
         Ok(Response::new(AuthUserListResponse { header, users: names(view)? }))
     }
@@ -169,7 +196,11 @@ impl Auth for AuthService {
     ) -> RpcResult<AuthUserChangePasswordResponse> {
         let AuthUserChangePasswordRequest { name, password, hashed_password } =
             std::mem::take(request.get_mut());
-        self.check_change(&request, AuthChange::UserPassword { name: name.clone(), password: None }).await?;
+        self.check_change(
+            &request,
+            AuthChange::UserPassword { name: name.clone(), password: None },
+        )
+        .await?;
         let password = self.hashed(password, &hashed_password).await?;
         let header = self.change(&request, AuthChange::UserPassword { name, password }).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
@@ -193,12 +224,18 @@ impl Auth for AuthService {
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
-    async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> RpcResult<AuthRoleAddResponse> {
+    async fn role_add(
+        &self,
+        request: Request<AuthRoleAddRequest>,
+    ) -> RpcResult<AuthRoleAddResponse> {
         let change = AuthChange::RoleAdd { role: request.get_ref().name.clone() };
         Ok(Response::new(AuthRoleAddResponse { header: self.change(&request, change).await? }))
     }
 
-    async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> RpcResult<AuthRoleGetResponse> {
+    async fn role_get(
+        &self,
+        request: Request<AuthRoleGetRequest>,
+    ) -> RpcResult<AuthRoleGetResponse> {
         let client = self.etcd.client_of(&request)?;
         match run_query(client, AuthQuery::Role(request.into_inner().role)).await? {
             (header, AuthQueryResponse::Permissions(held)) => {
@@ -209,7 +246,10 @@ impl Auth for AuthService {
         }
     }
 
-    async fn role_list(&self, request: Request<AuthRoleListRequest>) -> RpcResult<AuthRoleListResponse> {
+    async fn role_list(
+        &self,
+        request: Request<AuthRoleListRequest>,
+    ) -> RpcResult<AuthRoleListResponse> {
         let (header, view) = run_query(self.etcd.client_of(&request)?, AuthQuery::Roles).await?;
         Ok(Response::new(AuthRoleListResponse { header, roles: names(view)? }))
     }
@@ -236,7 +276,9 @@ impl Auth for AuthService {
             }
         };
         let change = AuthChange::RoleGrant { role: name, permission };
-        Ok(Response::new(AuthRoleGrantPermissionResponse { header: self.change(&request, change).await? }))
+        Ok(Response::new(AuthRoleGrantPermissionResponse {
+            header: self.change(&request, change).await?,
+        }))
     }
 
     async fn role_revoke_permission(
@@ -245,6 +287,8 @@ impl Auth for AuthService {
     ) -> RpcResult<AuthRoleRevokePermissionResponse> {
         let AuthRoleRevokePermissionRequest { role, key, range_end } = request.get_ref().clone();
         let change = AuthChange::RoleRevoke { role, range: KeyRange::span(key, range_end) };
-        Ok(Response::new(AuthRoleRevokePermissionResponse { header: self.change(&request, change).await? }))
+        Ok(Response::new(AuthRoleRevokePermissionResponse {
+            header: self.change(&request, change).await?,
+        }))
     }
 }

@@ -16,9 +16,13 @@ use crate::api::status::{status, text};
 use crate::api::{EtcdApi, RpcResult};
 
 impl EtcdApi {
-    /// The client for a change of the members. Rejects callers without permission before any lookup,
-    /// so that they do not learn which members exist.
-    async fn manager<T>(&self, request: &Request<T>, change: AdminAction) -> Result<LocalMember, Status> {
+    /// The client for a change of the members. Rejects callers without permission before any
+    /// lookup, so that they do not learn which members exist.
+    async fn manager<T>(
+        &self,
+        request: &Request<T>,
+        change: AdminAction,
+    ) -> Result<LocalMember, Status> {
         let client = self.client_of(request)?;
         client.may_perform(change).await.map_err(status)?;
         Ok(client)
@@ -30,7 +34,8 @@ impl EtcdApi {
         let scheme = if self.options().has_https_peers { "https" } else { "http" };
         let message = |Member { record, role }| {
             // An announced voter needs no promotion.
-            let is_learner = if record.is_announced() { waiting.contains(&record.id) } else { !role.votes() };
+            let is_learner =
+                if record.is_announced() { waiting.contains(&record.id) } else { !role.votes() };
             let has_url = !record.client_url.is_empty();
             pb::Member {
                 id: record.id.0,
@@ -48,8 +53,9 @@ impl EtcdApi {
 impl Cluster for EtcdApi {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let MemberAddRequest { peer_ur_ls: ref urls, is_learner } = *request.get_ref();
-        let client =
-            self.manager(&request, AdminAction::AddMember { addr: urls.concat(), is_learner }).await?;
+        let client = self
+            .manager(&request, AdminAction::AddMember { addr: urls.concat(), is_learner })
+            .await?;
         let addr = address(urls)?;
         let (_, before) = client.members().await.map_err(status)?;
         let is_new = before.iter().all(|member| member.record.addr != addr);
@@ -69,7 +75,10 @@ impl Cluster for EtcdApi {
         }))
     }
 
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
+    async fn member_remove(
+        &self,
+        request: Request<MemberRemoveRequest>,
+    ) -> RpcResult<MemberRemoveResponse> {
         // As in etcd, a member that responds is removed too. The request can't say whether that is
         // intended.
         let id = NodeId(request.get_ref().id);
@@ -77,10 +86,16 @@ impl Cluster for EtcdApi {
         let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
         let (header, members) = client.member_remove(id, force).await.map_err(status)?;
         let members = self.listed(members);
-        Ok(Response::new(MemberRemoveResponse { header: convert::header_without_revision(header), members }))
+        Ok(Response::new(MemberRemoveResponse {
+            header: convert::header_without_revision(header),
+            members,
+        }))
     }
 
-    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
+    async fn member_update(
+        &self,
+        request: Request<MemberUpdateRequest>,
+    ) -> RpcResult<MemberUpdateResponse> {
         let id = NodeId(request.get_ref().id);
         let addr = request.get_ref().peer_ur_ls.concat();
         let wanted = MemberRecord { id, addr, ..MemberRecord::default() };
@@ -93,10 +108,16 @@ impl Cluster for EtcdApi {
         let record = MemberRecord { addr, ..known.record };
         let (header, members) = client.member_update(record).await.map_err(status)?;
         let members = self.listed(members);
-        Ok(Response::new(MemberUpdateResponse { header: convert::header_without_revision(header), members }))
+        Ok(Response::new(MemberUpdateResponse {
+            header: convert::header_without_revision(header),
+            members,
+        }))
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
+    async fn member_list(
+        &self,
+        request: Request<MemberListRequest>,
+    ) -> RpcResult<MemberListResponse> {
         let client = self.client_of(&request)?;
         // Without a quorum, this list shows which members have to be brought back.
         let listed = if request.get_ref().linearizable {
@@ -106,7 +127,10 @@ impl Cluster for EtcdApi {
         };
         let (header, members) = listed.map_err(status)?;
         let members = self.listed(members);
-        Ok(Response::new(MemberListResponse { header: convert::header_without_revision(header), members }))
+        Ok(Response::new(MemberListResponse {
+            header: convert::header_without_revision(header),
+            members,
+        }))
     }
 
     async fn member_promote(
@@ -120,8 +144,9 @@ impl Cluster for EtcdApi {
         if members.iter().any(voter) {
             return Err(Status::failed_precondition(text::NOT_LEARNER));
         }
-        let is_replica =
-            members.iter().any(|member| member.record.id == id && member.role == MemberRole::Replica);
+        let is_replica = members
+            .iter()
+            .any(|member| member.record.id == id && member.role == MemberRole::Replica);
         let (header, members) = client.member_promote(id).await.map_err(|error| match error {
             Error::Rejected(Rejection::InvalidMemberChange { .. }) if !is_replica => {
                 Status::failed_precondition(text::LEARNER_NOT_READY)
@@ -129,7 +154,10 @@ impl Cluster for EtcdApi {
             other => status(other),
         })?;
         let members = self.listed(members);
-        Ok(Response::new(MemberPromoteResponse { header: convert::header_without_revision(header), members }))
+        Ok(Response::new(MemberPromoteResponse {
+            header: convert::header_without_revision(header),
+            members,
+        }))
     }
 }
 
@@ -141,7 +169,9 @@ fn address(urls: &[String]) -> Result<String, Status> {
     let known = matches!(url.scheme_str(), Some("http" | "https"));
     let plain = matches!(url.path(), "" | "/") && url.query().is_none();
     match (url.host(), url.port_u16()) {
-        (Some(host), Some(port)) if known && plain && !host.is_empty() => Ok(format!("{host}:{port}")),
+        (Some(host), Some(port)) if known && plain && !host.is_empty() => {
+            Ok(format!("{host}:{port}"))
+        }
         _ => Err(bad()),
     }
 }

@@ -1,5 +1,5 @@
-//! What the services for locks and elections have in common: etcd's errors, and what ends the wait of a
-//! caller. [`raft_kv::locks::Election`] keeps the queue.
+//! What the services for locks and elections have in common: etcd's errors, and what ends the wait
+//! of a caller. [`raft_kv::locks::Election`] keeps the queue.
 
 use bytes::Bytes;
 use raft_kv::locks::Candidate;
@@ -11,10 +11,13 @@ use crate::api::departure::Departure;
 use crate::api::{CallerIdentity, EtcdApi, Sender, status};
 
 /// etcd runs locks and elections through a client of its own, and returns the text of an error
-/// without its code. Limits that etcd does not have keep their code, so that clients can wait and retry.
+/// without its code. Limits that etcd does not have keep their code, so that clients can wait and
+/// retry.
 pub(super) fn failed(error: Error) -> Status {
-    let is_limit_of_etcd =
-        matches!(error, Error::Rejected(Rejection::QuotaExceeded { .. } | Rejection::AlarmActive { .. }));
+    let is_limit_of_etcd = matches!(
+        error,
+        Error::Rejected(Rejection::QuotaExceeded { .. } | Rejection::AlarmActive { .. })
+    );
     let status = status::status(error);
     let is_own_limit = status.code() == Code::ResourceExhausted && !is_limit_of_etcd;
     if is_own_limit { status } else { Status::unknown(status.message()) }
@@ -45,8 +48,8 @@ impl AuthorizedWait {
         self.etcd.departure_if(self.needs_leader)
     }
 
-    /// Waits until `candidate` is the first of `queue`. Returns it with the header of that moment; `None` if its
-    /// lease has ended.
+    /// Waits until `candidate` is the first of `queue`. Returns it with the header of that moment;
+    /// `None` if its lease has ended.
     pub(super) async fn until_first(
         self,
         queue: &KeyRange,
@@ -58,8 +61,8 @@ impl AuthorizedWait {
                 Ok(first?.map(|header| (candidate, header)))
             }
             status = departure => {
-                // The client continues elsewhere with the same key. A delete from here could arrive when the client
-                // already holds the lock.
+                // The client continues elsewhere with the same key. A delete from here could arrive
+                // when the client already holds the lock.
                 candidate.keep();
                 Err(status)
             }
@@ -94,7 +97,8 @@ impl AuthorizedWait {
 
     async fn check(&self, read: &KeyRange, written: Option<&KeyRange>) -> Result<(), Status> {
         // A change of users can also give the caller an identity, or take it away.
-        let client = self.etcd.client_for(&self.identity)?.resolve_caller().await.map_err(status::status)?;
+        let client =
+            self.etcd.client_for(&self.identity)?.resolve_caller().await.map_err(status::status)?;
         client.may_watch(read).map_err(status::status)?;
         written.map_or(Ok(()), |key| client.may_write(key)).map_err(status::status)
     }

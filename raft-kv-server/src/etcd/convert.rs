@@ -5,8 +5,9 @@
 use raft_kv::kv::{CompareOp, CompareTarget, SortOrder, SortTarget};
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::{
-    Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, Revision, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Txn, TxnOp, TxnOpResponse,
+    TxnResponse,
 };
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
@@ -55,7 +56,11 @@ pub fn event(event: Event) -> mvccpb::Event {
         EventKind::Put => mvccpb::event::EventType::Put,
         EventKind::Delete => mvccpb::event::EventType::Delete,
     };
-    mvccpb::Event { r#type: kind as i32, kv: Some(key_value(event.kv)), prev_kv: event.prev.map(key_value) }
+    mvccpb::Event {
+        r#type: kind as i32,
+        kv: Some(key_value(event.kv)),
+        prev_kv: event.prev.map(key_value),
+    }
 }
 
 /// Converts and validates a range request.
@@ -142,9 +147,13 @@ pub(super) fn txn_within(request: pb::TxnRequest, most: usize) -> Converted<Txn>
 
 fn op(op: pb::RequestOp, left: usize) -> Converted<TxnOp> {
     match op.request {
-        Some(request_op::Request::RequestRange(request)) => range_request(request).map(TxnOp::Range),
+        Some(request_op::Request::RequestRange(request)) => {
+            range_request(request).map(TxnOp::Range)
+        }
         Some(request_op::Request::RequestPut(request)) => put_request(request).map(TxnOp::Put),
-        Some(request_op::Request::RequestDeleteRange(request)) => delete_request(request).map(TxnOp::Delete),
+        Some(request_op::Request::RequestDeleteRange(request)) => {
+            delete_request(request).map(TxnOp::Delete)
+        }
         Some(request_op::Request::RequestTxn(request)) => txn_within(request, left).map(TxnOp::Txn),
         None => Err(Status::invalid_argument(text::KEY_NOT_FOUND)),
     }
@@ -168,7 +177,9 @@ fn compare(compare: pb::Compare) -> Converted<Compare> {
         (Some(relation), Some(target)) => (operator(relation), compare_target(target, given)),
         // Only existing keys have a value to compare.
         (None, Some(Target::Value)) => (CompareOp::Greater, CompareTarget::Version(0)),
-        (None, _) | (Some(CompareResult::Equal), None) => (CompareOp::Greater, CompareTarget::Version(-1)),
+        (None, _) | (Some(CompareResult::Equal), None) => {
+            (CompareOp::Greater, CompareTarget::Version(-1))
+        }
         (Some(_), None) => (CompareOp::Less, CompareTarget::Version(0)),
     };
     Ok(Compare { range, op, target })
@@ -187,7 +198,9 @@ fn compare_target(target: Target, given: Option<TargetUnion>) -> CompareTarget {
     match (target, given) {
         (Target::Version, Some(TargetUnion::Version(version))) => CompareTarget::Version(version),
         (Target::Version, _) => CompareTarget::Version(0),
-        (Target::Create, Some(TargetUnion::CreateRevision(revision))) => CompareTarget::Create(revision),
+        (Target::Create, Some(TargetUnion::CreateRevision(revision))) => {
+            CompareTarget::Create(revision)
+        }
         (Target::Create, _) => CompareTarget::Create(0),
         (Target::Mod, Some(TargetUnion::ModRevision(revision))) => CompareTarget::Mod(revision),
         (Target::Mod, _) => CompareTarget::Mod(0),
@@ -241,7 +254,11 @@ fn changes(response: &TxnResponse) -> bool {
     })
 }
 
-fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> Vec<pb::ResponseOp> {
+fn within(
+    responses: Vec<TxnOpResponse>,
+    at: &mut Revision,
+    after: Revision,
+) -> Vec<pb::ResponseOp> {
     let mut one = |response: TxnOpResponse| match response {
         TxnOpResponse::Range(response) => {
             response_op::Response::ResponseRange(ranged(revision_only(*at), response))
@@ -249,7 +266,10 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
         TxnOpResponse::Put(response) => {
             *at = after;
             let prev_kv = response.prev.map(key_value);
-            response_op::Response::ResponsePut(pb::PutResponse { header: revision_only(*at), prev_kv })
+            response_op::Response::ResponsePut(pb::PutResponse {
+                header: revision_only(*at),
+                prev_kv,
+            })
         }
         TxnOpResponse::Delete(response) => {
             if response.deleted > 0 {
@@ -271,7 +291,9 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
 }
 
 /// The numbers of the keys that a rollback or an undo leaves as they are.
-pub fn kept_counts(counts: raft_kv::backups::KeptCounts) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
+pub fn kept_counts(
+    counts: raft_kv::backups::KeptCounts,
+) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
     let raft_kv::backups::KeptCounts { leased, observed, control, .. } = counts;
     Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
 }

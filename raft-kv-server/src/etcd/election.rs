@@ -37,7 +37,8 @@ impl election_server::Election for EtcdApi {
         if candidate.earlier_value.as_ref().is_some_and(|earlier| *earlier != value) {
             candidate.proclaim(value).await.map_err(failed)?.ok_or_else(not_leader)?;
         }
-        let (candidate, _) = wait.until_first(election.keys(), candidate).await?.ok_or_else(not_leader)?;
+        let (candidate, _) =
+            wait.until_first(election.keys(), candidate).await?.ok_or_else(not_leader)?;
         // As in etcd, this is the header of the candidacy.
         let header = convert::header(candidate.header);
         let CandidateKey { key, created, lease } = candidate.keep();
@@ -84,7 +85,8 @@ impl election_server::Election for EtcdApi {
 
     async fn resign(&self, request: Request<ResignRequest>) -> RpcResult<ResignResponse> {
         let client = self.client_of(&request)?;
-        let header = candidate_key(request.into_inner().leader)?.resign(&client).await.map_err(failed)?;
+        let header =
+            candidate_key(request.into_inner().leader)?.resign(&client).await.map_err(failed)?;
         Ok(Response::new(ResignResponse { header: convert::header(header) }))
     }
 }

@@ -64,7 +64,8 @@ fn put_bytes(field: u8, bytes: &[u8], out: &mut BytesMut) {
 impl KeyCollector for EncodedKeys {
     fn add(&mut self, kv: KeyValueRef<'_>) {
         let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
-        let len = bytes_len(kv.key) + numbers.map(number_len).iter().sum::<usize>() + bytes_len(kv.value);
+        let len =
+            bytes_len(kv.key) + numbers.map(number_len).iter().sum::<usize>() + bytes_len(kv.value);
         let out = &mut self.buffer;
         let needed = 1 + encoded_len_varint(len as u64) + len;
         if out.capacity() - out.len() < needed {

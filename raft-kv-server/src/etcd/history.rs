@@ -70,7 +70,10 @@ fn changes(changes: Vec<KeyChange>) -> Vec<pb::KeyChange> {
 
 #[tonic::async_trait]
 impl History for EtcdApi {
-    async fn changes(&self, request: Request<pb::ChangesRequest>) -> RpcResult<pb::ChangesResponse> {
+    async fn changes(
+        &self,
+        request: Request<pb::ChangesRequest>,
+    ) -> RpcResult<pb::ChangesResponse> {
         let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = HistoryRequest::new(keys(asked.key, asked.range_end))
@@ -88,7 +91,10 @@ impl History for EtcdApi {
         }))
     }
 
-    async fn diff(&self, request: Request<pb::HistoryDiffRequest>) -> RpcResult<pb::HistoryDiffResponse> {
+    async fn diff(
+        &self,
+        request: Request<pb::HistoryDiffRequest>,
+    ) -> RpcResult<pb::HistoryDiffResponse> {
         let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = DiffRequest::new(moment(asked.from), moment(asked.to))
@@ -105,7 +111,10 @@ impl History for EtcdApi {
         }))
     }
 
-    async fn preview_undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::PreviewUndoResponse> {
+    async fn preview_undo(
+        &self,
+        request: Request<pb::UndoRequest>,
+    ) -> RpcResult<pb::PreviewUndoResponse> {
         let client = self.client_of(&request)?;
         let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
         Ok(Response::new(pb::PreviewUndoResponse {

@@ -116,17 +116,22 @@ impl KeyCalls {
     ) -> Result<Response<ResponseBody>, Status> {
         // The calls that are not boxed determine the size of this future, which is moved.
         let (message, permit) = match call {
-            KeyCall::Range => match self.kv.range_for(sender, decode(message)?, EncodedKeys::size).await? {
-                RangeAnswer::Whole(header, response, permit) => {
-                    (encoded_keys::finish(header, response), permit)
+            KeyCall::Range => {
+                match self.kv.range_for(sender, decode(message)?, EncodedKeys::size).await? {
+                    RangeAnswer::Whole(header, response, permit) => {
+                        (encoded_keys::finish(header, response), permit)
+                    }
+                    RangeAnswer::TooLarge(large) => {
+                        let response =
+                            Box::pin(large_response(*large, self.etcd.budget().clone())).await?;
+                        return Ok(response.map(|body| Body::new(body).into()));
+                    }
                 }
-                RangeAnswer::TooLarge(large) => {
-                    let response = Box::pin(large_response(*large, self.etcd.budget().clone())).await?;
-                    return Ok(response.map(|body| Body::new(body).into()));
-                }
-            },
+            }
             KeyCall::Put => encode(self.kv.put_for(sender, decode(message)?).await?),
-            KeyCall::DeleteRange => encode(Box::pin(self.kv.delete_for(sender, decode(message)?)).await?),
+            KeyCall::DeleteRange => {
+                encode(Box::pin(self.kv.delete_for(sender, decode(message)?)).await?)
+            }
             KeyCall::Txn => encode(Box::pin(self.kv.txn_for(sender, decode(message)?)).await?),
         };
         let mut body = ResponseBody::message(message);
@@ -134,13 +139,18 @@ impl KeyCalls {
             body = response_budget::body(body, Some(self.etcd.budget().tracker(permit))).into();
         }
         let mut response = Response::new(body);
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         Ok(response)
     }
 }
 
 /// A body that begins with what was already read of it.
-fn whole_body<B>((first, next): (Bytes, Option<Result<Frame<Bytes>, BoxError>>), rest: TimedBody<B>) -> Body
+fn whole_body<B>(
+    (first, next): (Bytes, Option<Result<Frame<Bytes>, BoxError>>),
+    rest: TimedBody<B>,
+) -> Body
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: Into<BoxError>,
@@ -149,8 +159,8 @@ where
     Body::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// Reads a message that arrives in one piece, without its prefix. The error contains what was read of
-/// any other body.
+/// Reads a message that arrives in one piece, without its prefix. The error contains what was read
+/// of any other body.
 async fn read_message<B>(headers: &HeaderMap, body: &mut TimedBody<B>) -> Result<Bytes, FirstParts>
 where
     B: http_body::Body<Data = Bytes> + Unpin,
@@ -174,7 +184,8 @@ where
         };
         return Err(Box::new((first, Some(next))));
     }
-    let message = codec::single_message(&first).filter(|message| message.len() <= MAX_CLIENT_MESSAGE_BYTES);
+    let message =
+        codec::single_message(&first).filter(|message| message.len() <= MAX_CLIENT_MESSAGE_BYTES);
     message.ok_or_else(|| Box::new((first, None)))
 }
 
@@ -214,11 +225,14 @@ mod tests {
     }
 
     /// The message, and the status: from the trailers or, without a message, from the headers.
-    async fn read(response: Response<impl http_body::Body<Data = Bytes>>) -> (Bytes, Option<Status>) {
+    async fn read(
+        response: Response<impl http_body::Body<Data = Bytes>>,
+    ) -> (Bytes, Option<Status>) {
         assert_eq!(response.headers()["content-type"], "application/grpc");
         let rejected = Status::from_header_map(response.headers());
         let Ok(body) = response.into_body().collect().await else { panic!("the body is complete") };
-        let status = rejected.or_else(|| Status::from_header_map(body.trailers().expect("a status")));
+        let status =
+            rejected.or_else(|| Status::from_header_map(body.trailers().expect("a status")));
         (body.to_bytes(), status)
     }
 
@@ -227,7 +241,8 @@ mod tests {
         let one = TestCluster::start().await;
         let tonic = crate::listener::routes::grpc(one.etcd.clone()).prepare().into_axum_router();
         let calls = KeyCalls::new(one.etcd.clone(), tonic.clone());
-        let identity = Identity { cluster: one.etcd.cluster(), node: one.etcd.member(), role: Role::Manager };
+        let identity =
+            Identity { cluster: one.etcd.cluster(), node: one.etcd.member(), role: Role::Manager };
         let certificate = ClientCertificate::new(identity, Default::default());
         let key = |number: usize| Bytes::from(format!("k{number}"));
         for number in 0..9 {
@@ -237,13 +252,19 @@ mod tests {
             let (_, status) = read(calls.respond(KeyCall::Put, put, &certificate).await).await;
             assert_eq!(status.unwrap().code(), Code::Ok);
         }
-        let range = |from, to| pb::RangeRequest { key: key(from), range_end: key(to), ..Default::default() };
+        let range = |from, to| pb::RangeRequest {
+            key: key(from),
+            range_end: key(to),
+            ..Default::default()
+        };
         let get = framed(pb::RangeRequest { key: key(3), ..Default::default() });
         let all = &framed(range(0, 9))[..];
         let compressed = [&[1][..], &all[1..]].concat();
         let too_long = [&[0][..], &u32::MAX.to_be_bytes(), &all[5..]].concat();
-        let delete = framed(pb::DeleteRangeRequest { key: key(99), prev_kv: true, ..Default::default() });
-        let kept = framed(pb::PutRequest { key: key(99), ignore_value: true, ..Default::default() });
+        let delete =
+            framed(pb::DeleteRangeRequest { key: key(99), prev_kv: true, ..Default::default() });
+        let kept =
+            framed(pb::PutRequest { key: key(99), ignore_value: true, ..Default::default() });
         let txn = framed(pb::TxnRequest {
             success: vec![pb::RequestOp {
                 request: Some(pb::request_op::Request::RequestRange(range(0, 9))),
@@ -272,13 +293,20 @@ mod tests {
         for (name, encoding, parts) in cases {
             let path = format!("/etcdserverpb.KV/{name}");
             let call = KeyCall::of(&path).unwrap();
-            let own = read(calls.respond(call, request(&path, encoding, &parts), &certificate).await).await;
+            let own =
+                read(calls.respond(call, request(&path, encoding, &parts), &certificate).await)
+                    .await;
             let mut asked = request(&path, encoding, &parts);
             asked.extensions_mut().insert(certificate.clone());
             let Ok(theirs) = tonic.clone().oneshot(asked).await;
             let theirs = read(theirs).await;
-            let text = |status: Option<Status>| status.map(|it| (it.code(), it.message().to_owned()));
-            assert_eq!((own.0, text(own.1)), (theirs.0, text(theirs.1)), "{name} {encoding:?} {parts:?}");
+            let text =
+                |status: Option<Status>| status.map(|it| (it.code(), it.message().to_owned()));
+            assert_eq!(
+                (own.0, text(own.1)),
+                (theirs.0, text(theirs.1)),
+                "{name} {encoding:?} {parts:?}"
+            );
         }
     }
 }

@@ -3,11 +3,14 @@
 use futures_util::{Stream, StreamExt, stream};
 use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream, SortOrder, SortTarget};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, UNCOUNTED_RESPONSE_BYTES};
-use raft_kv::{Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown};
+use raft_kv::{
+    Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown,
+};
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse as PbRangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse as PbRangeResponse, RangeStreamResponse, TxnRequest,
+    TxnResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -135,7 +138,8 @@ impl KvService {
         let client = self.etcd.client_of_sender(sender)?;
         if request.is_read_only() {
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
-            let result = self.etcd.budget_for(&client).fetch(size, || client.txn(request.clone())).await;
+            let result =
+                self.etcd.budget_for(&client).fetch(size, || client.txn(request.clone())).await;
             let ((header, response), permit) = result.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
         }
@@ -172,7 +176,10 @@ fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<PbRangeResponse> {
         let (identity, request) = split(request);
-        match self.range_for::<Vec<KeyValue>>(Sender::of(&identity), request, |kvs| kvs_bytes(kvs)).await? {
+        match self
+            .range_for::<Vec<KeyValue>>(Sender::of(&identity), request, |kvs| kvs_bytes(kvs))
+            .await?
+        {
             RangeAnswer::Whole(header, response, permit) => {
                 Ok(self.with_permit((convert::range_response(header, response), permit)))
             }
@@ -186,22 +193,30 @@ impl Kv for KvService {
 
     type RangeStreamStream = BudgetedResponses<RangeStreamResponse>;
 
-    async fn range_stream(&self, request: Request<RangeRequest>) -> RpcResult<Self::RangeStreamStream> {
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> RpcResult<Self::RangeStreamStream> {
         let (identity, request) = split(request);
         let mut request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of(&identity)?;
         let budget = self.etcd.budget_for(&client);
         match (request.sort_target, request.sort_order) {
-            (SortTarget::Key, SortOrder::Ascend | SortOrder::None) => request.sort_order = SortOrder::None,
+            (SortTarget::Key, SortOrder::Ascend | SortOrder::None) => {
+                request.sort_order = SortOrder::None
+            }
             // etcd accepts a sort target without an order. The sorted keys are a single part.
             (_, SortOrder::None) if !request.has_filters() => {
                 let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
                 let found = budget.fetch(size, || client.range_as(request.clone())).await;
                 let ((header, response), permit) = found.map_err(status)?;
-                let whole =
-                    RangeStreamResponse { range_response: Some(convert::range_response(header, response)) };
-                return Ok(budget.limit(stream::iter([(Ok(whole), permit)]).boxed()).into_response());
+                let whole = RangeStreamResponse {
+                    range_response: Some(convert::range_response(header, response)),
+                };
+                return Ok(budget
+                    .limit(stream::iter([(Ok(whole), permit)]).boxed())
+                    .into_response());
             }
             _ => {}
         }
@@ -219,7 +234,10 @@ impl Kv for KvService {
         self.put_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
     }
 
-    async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> RpcResult<DeleteRangeResponse> {
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> RpcResult<DeleteRangeResponse> {
         let (identity, request) = split(request);
         self.delete_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
     }

@@ -80,9 +80,9 @@ where
         Box::pin(async move {
             let mut response = response.await?;
             match response.extensions_mut().remove::<LargeRange>() {
-                Some(large) => {
-                    Ok(Box::pin(large_response(large, budget)).await.unwrap_or_else(Status::into_http))
-                }
+                Some(large) => Ok(Box::pin(large_response(large, budget))
+                    .await
+                    .unwrap_or_else(Status::into_http)),
                 None => Ok(with_go_error(response)),
             }
         })
@@ -100,7 +100,8 @@ fn with_go_error(response: Response<Body>) -> Response<Body> {
 }
 
 fn message_too_large(status: &Status) -> Option<Status> {
-    let numbers = status.message().strip_prefix("Error, decoded message length too large: found ")?;
+    let numbers =
+        status.message().strip_prefix("Error, decoded message length too large: found ")?;
     let (found, limit) = numbers.strip_suffix(" bytes")?.split_once(" bytes, the limit is: ")?;
     let text = format!("grpc: received message larger than max ({found} vs. {limit})");
     Some(Status::resource_exhausted(text))
@@ -123,16 +124,23 @@ pub(super) async fn large_response(
 ) -> Result<Response<Body>, Status> {
     let LargeRange { client, request } = large;
     let budget = budget.for_caller(client.node());
-    let (header, measured) = client.range_measure(request.clone(), measure).await.map_err(status::status)?;
+    let (header, measured) =
+        client.range_measure(request.clone(), measure).await.map_err(status::status)?;
     let whole = head(header, &measured);
-    let len = u32::try_from(whole.len() as u64 + measured.sum)
-        .map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages"))?;
+    let len = u32::try_from(whole.len() as u64 + measured.sum).map_err(|_| {
+        Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages")
+    })?;
     let first = Bytes::from([&prefix(len)[..], &whole].concat());
     let rest = open(&client, request, header).await?;
-    let frames =
-        stream::iter([Ok(Frame::data(first))]).chain(message_parts(rest, measured.sum, budget.clone()));
-    let body =
-        response_budget::body(StreamBody::new(frames.boxed()), Some(budget.tracker(BudgetPermit::default())));
+    let frames = stream::iter([Ok(Frame::data(first))]).chain(message_parts(
+        rest,
+        measured.sum,
+        budget.clone(),
+    ));
+    let body = response_budget::body(
+        StreamBody::new(frames.boxed()),
+        Some(budget.tracker(BudgetPermit::default())),
+    );
     let mut response = Response::new(Body::new(body));
     response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
     Ok(response)
@@ -150,7 +158,11 @@ fn head(header: Header, measured: &RangeMeasure) -> Vec<u8> {
 }
 
 /// Reads the range again, at the revision at which it was measured.
-async fn open(client: &LocalMember, request: RangeRequest, measured: Header) -> Result<RangeStream, Status> {
+async fn open(
+    client: &LocalMember,
+    request: RangeRequest,
+    measured: Header,
+) -> Result<RangeStream, Status> {
     let revision = if request.revision > 0 { request.revision } else { measured.revision };
     let pinned = RangeRequest { revision, serializable: true, ..request };
     client.range_stream(pinned).await.map_err(status::status)
@@ -173,7 +185,10 @@ fn message_parts(
         };
         let Some(chunk) = chunk else {
             if left != 0 {
-                return Some((Err(Status::internal("the range changed while it was being sent")), None));
+                return Some((
+                    Err(Status::internal("the range changed while it was being sent")),
+                    None,
+                ));
             }
             let mut trailers = HeaderMap::new();
             trailers.insert("grpc-status", HeaderValue::from_static("0"));
@@ -183,7 +198,9 @@ fn message_parts(
         let bytes = Bytes::from(pb::RangeResponse { kvs, ..Default::default() }.encode_to_vec());
         match left.checked_sub(bytes.len() as u64) {
             Some(left) => Some((Ok(Frame::data(bytes)), Some((range, left, budget, held)))),
-            None => Some((Err(Status::internal("the range changed while it was being sent")), None)),
+            None => {
+                Some((Err(Status::internal("the range changed while it was being sent")), None))
+            }
         }
     })
 }
@@ -202,8 +219,8 @@ mod tests {
             let status = Status::from_header_map(response.headers()).expect("an error status");
             assert_eq!((status.code(), status.message()), (code, text));
         };
-        let found =
-            "Error, decoded message length too large: found 3000009 bytes, the limit is: 2097152 bytes";
+        let found = "Error, decoded message length too large: found 3000009 bytes, the limit is: \
+                     2097152 bytes";
         let text = "grpc: received message larger than max (3000009 vs. 2097152)";
         check(Status::out_of_range(found), Code::ResourceExhausted, text);
         let compacted = "etcdserver: mvcc: required revision has been compacted";

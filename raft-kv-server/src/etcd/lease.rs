@@ -7,9 +7,9 @@ use futures_util::{Stream, StreamExt, stream};
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -20,15 +20,18 @@ use crate::api::{EtcdApi, RpcResult, Sender};
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
 const RENEWALS: usize = 64;
-/// Sends a client to another member. It is not etcd's text, at which the Go client would give up its leases: see
-/// [`departure`](crate::api::departure).
+/// Sends a client to another member. It is not etcd's text, at which the Go client would give up
+/// its leases: see [`departure`](crate::api::departure).
 const LEAVE: &str = "etcdserver: no leader at this member; renew at another one";
 /// Pause before a renewal is retried because the member was overloaded.
 const PAUSE: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl Lease for EtcdApi {
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+    async fn lease_grant(
+        &self,
+        request: Request<LeaseGrantRequest>,
+    ) -> RpcResult<LeaseGrantResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let request = request.into_inner();
@@ -39,14 +42,18 @@ impl Lease for EtcdApi {
         Ok(Response::new(LeaseGrantResponse { header: convert::header(header), id, ttl, error }))
     }
 
-    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> RpcResult<LeaseRevokeResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let header = client.lease_revoke(request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(LeaseRevokeResponse { header: convert::header(header) }))
     }
 
-    type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
+    type LeaseKeepAliveStream =
+        Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
 
     async fn lease_keep_alive(
         &self,
@@ -68,9 +75,12 @@ impl Lease for EtcdApi {
                 renewals(client, self.own_client().timeout(), request.into_inner()).boxed(),
             ));
         }
-        // The leases have little time. The timeout is for a member that hears its leader, but can't reach it.
+        // The leases have little time. The timeout is for a member that hears its leader, but can't
+        // reach it.
         let renewals = renewals(client, 2 * self.election_timeout(), request.into_inner());
-        Ok(Response::new(until_leaderless(renewals, self.leaderless(self.election_timeout() / 2)).boxed()))
+        Ok(Response::new(
+            until_leaderless(renewals, self.leaderless(self.election_timeout() / 2)).boxed(),
+        ))
     }
 
     async fn lease_time_to_live(
@@ -80,7 +90,8 @@ impl Lease for EtcdApi {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let request = request.into_inner();
-        let (header, lease) = client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
+        let (header, lease) =
+            client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
         Ok(Response::new(LeaseTimeToLiveResponse {
             header: convert::header(header),
             id: request.id,
@@ -90,7 +101,10 @@ impl Lease for EtcdApi {
         }))
     }
 
-    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> RpcResult<LeaseLeasesResponse> {
         let client = self.client_of(&request)?;
         self.check_learner(false)?;
         let (header, leases) = client.leases().await.map_err(status)?;
@@ -113,8 +127,8 @@ fn until_leaderless<T>(
     })
 }
 
-/// Renews the leases in `requests`, each within `timeout`, until a renewal fails or the stream ends. `client`
-/// returns the client that acts for the caller now.
+/// Renews the leases in `requests`, each within `timeout`, until a renewal fails or the stream
+/// ends. `client` returns the client that acts for the caller now.
 fn renewals<C, S>(
     client: C,
     timeout: Duration,

@@ -12,8 +12,8 @@ use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
-    HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
-    StatusResponse, alarm_request,
+    HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse,
+    StatusRequest, StatusResponse, alarm_request,
 };
 use tonic::{Request, Response, Status};
 
@@ -41,9 +41,11 @@ fn shown(kind: AlarmKind) -> AlarmKind {
 
 /// The alarms as etcd messages, without duplicates.
 fn alarms(raised: impl IntoIterator<Item = (NodeId, AlarmKind)>) -> Vec<AlarmMember> {
-    let raised: BTreeSet<_> = raised.into_iter().map(|(member, kind)| (member, shown(kind))).collect();
+    let raised: BTreeSet<_> =
+        raised.into_iter().map(|(member, kind)| (member, shown(kind))).collect();
     let alarm = |(member, kind): (NodeId, AlarmKind)| {
-        let alarm = if kind == AlarmKind::Corrupt { AlarmType::Corrupt } else { AlarmType::Nospace };
+        let alarm =
+            if kind == AlarmKind::Corrupt { AlarmType::Corrupt } else { AlarmType::Nospace };
         AlarmMember { member_id: member.0, alarm: alarm as i32 }
     };
     raised.into_iter().map(alarm).collect()
@@ -76,22 +78,31 @@ impl Maintenance for EtcdApi {
         match (action, kind) {
             (Ok(Action::Get), kind) => response(
                 header,
-                before.into_iter().filter(|(_, one)| kind.is_none_or(|kind| kind == shown(*one))).collect(),
+                before
+                    .into_iter()
+                    .filter(|(_, one)| kind.is_none_or(|kind| kind == shown(*one)))
+                    .collect(),
             ),
             (Ok(Action::Activate), Some(kind)) => {
-                let (header, _) = client.alarm(StoreAlarm::Activate(member, kind)).await.map_err(status)?;
+                let (header, _) =
+                    client.alarm(StoreAlarm::Activate(member, kind)).await.map_err(status)?;
                 response(header, vec![(member, kind)])
             }
             (Ok(Action::Deactivate), kind) => {
                 // Select the alarms to clear; without a kind, all of them. `etcdctl alarm disarm`
                 // does that.
                 let selected = |&(raised_by, raised): &(NodeId, AlarmKind)| {
-                    (member.0 == 0 || raised_by == member) && kind.is_none_or(|kind| kind == shown(raised))
+                    (member.0 == 0 || raised_by == member)
+                        && kind.is_none_or(|kind| kind == shown(raised))
                 };
                 let ended: Vec<_> = before.into_iter().filter(selected).collect();
                 let mut last = header;
                 for (member, kind) in &ended {
-                    last = client.alarm(StoreAlarm::Deactivate(*member, *kind)).await.map_err(status)?.0;
+                    last = client
+                        .alarm(StoreAlarm::Deactivate(*member, *kind))
+                        .await
+                        .map_err(status)?
+                        .0;
                 }
                 response(last, ended)
             }
@@ -113,8 +124,8 @@ impl Maintenance for EtcdApi {
             format!("memberID:{} alarm:{kind} ", raised.member_id)
         }));
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        // What the quota counts. Tools compare it with the quota, and defragment if less of it is in
-        // use. `etcdctl` divides by it.
+        // What the quota counts. Tools compare it with the quota, and defragment if less of it is
+        // in use. `etcdctl` divides by it.
         let size = info.usage.bytes.max(1);
         Ok(Response::new(StatusResponse {
             header: convert::header(header),
@@ -134,7 +145,10 @@ impl Maintenance for EtcdApi {
         }))
     }
 
-    async fn defragment(&self, request: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
+    async fn defragment(
+        &self,
+        request: Request<DefragmentRequest>,
+    ) -> RpcResult<DefragmentResponse> {
         self.client_of(&request)?.may_manage().await.map_err(status)?;
         // There is nothing to defragment: free space is reused automatically.
         Ok(Response::new(DefragmentResponse::default()))
@@ -168,7 +182,10 @@ impl Maintenance for EtcdApi {
         Ok(Response::new(Box::pin(parts)))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
+    async fn move_leader(
+        &self,
+        request: Request<MoveLeaderRequest>,
+    ) -> RpcResult<MoveLeaderResponse> {
         let client = self.client_of(&request)?;
         let to = NodeId(request.into_inner().target_id);
         // Only administrators may learn which member is the leader.
@@ -178,9 +195,9 @@ impl Maintenance for EtcdApi {
             return Err(Status::failed_precondition(text::NOT_LEADER));
         }
         client.move_leader(Some(to)).await.map_err(|error| match error {
-            Error::Rejected(Rejection::InvalidMemberChange { .. } | Rejection::MemberNotFound { .. }) => {
-                Status::failed_precondition(text::BAD_TRANSFEREE)
-            }
+            Error::Rejected(
+                Rejection::InvalidMemberChange { .. } | Rejection::MemberNotFound { .. },
+            ) => Status::failed_precondition(text::BAD_TRANSFEREE),
             other => status(other),
         })?;
         Ok(Response::new(MoveLeaderResponse::default()))

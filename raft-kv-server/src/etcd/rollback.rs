@@ -11,10 +11,10 @@ use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{Header, LocalMember};
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::{
-    CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference, ListPointsRequest,
-    ListPointsResponse, Point, RemovePointRequest, RemovePointResponse, RemoveScheduleRequest,
-    RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule, SetScheduleRequest,
-    SetScheduleResponse,
+    CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference,
+    ListPointsRequest, ListPointsResponse, Point, RemovePointRequest, RemovePointResponse,
+    RemoveScheduleRequest, RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule,
+    SetScheduleRequest, SetScheduleResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -92,30 +92,49 @@ async fn send_all(
 
 #[tonic::async_trait]
 impl Rollback for EtcdApi {
-    async fn create_point(&self, request: Request<CreatePointRequest>) -> RpcResult<CreatePointResponse> {
+    async fn create_point(
+        &self,
+        request: Request<CreatePointRequest>,
+    ) -> RpcResult<CreatePointResponse> {
         let client = self.client_of(&request)?;
         let CreatePointRequest { name, revision, expires, comment } = request.into_inner();
         let set = |number: i64| Some(number).filter(|number| *number != 0);
         let expires = set(expires).map(|millis| from_millis(millis.max(0)));
         let new = NewPoint::default().at(set(revision)).expires(expires).comment(comment);
         let (header, made) = client.point_create(&name, new).await.map_err(status)?;
-        Ok(Response::new(CreatePointResponse { header: convert::header(header), point: Some(point(made)) }))
+        Ok(Response::new(CreatePointResponse {
+            header: convert::header(header),
+            point: Some(point(made)),
+        }))
     }
 
-    async fn list_points(&self, request: Request<ListPointsRequest>) -> RpcResult<ListPointsResponse> {
+    async fn list_points(
+        &self,
+        request: Request<ListPointsRequest>,
+    ) -> RpcResult<ListPointsResponse> {
         let (header, list) = self.client_of(&request)?.points().await.map_err(status)?;
         let points = list.points.into_iter().map(point).collect();
         let schedules = list.schedules.into_iter().map(schedule).collect();
         Ok(Response::new(ListPointsResponse { header: convert::header(header), points, schedules }))
     }
 
-    async fn remove_point(&self, request: Request<RemovePointRequest>) -> RpcResult<RemovePointResponse> {
+    async fn remove_point(
+        &self,
+        request: Request<RemovePointRequest>,
+    ) -> RpcResult<RemovePointResponse> {
         let client = self.client_of(&request)?;
-        let (header, gone) = client.point_remove(&request.into_inner().name).await.map_err(status)?;
-        Ok(Response::new(RemovePointResponse { header: convert::header(header), point: Some(point(gone)) }))
+        let (header, gone) =
+            client.point_remove(&request.into_inner().name).await.map_err(status)?;
+        Ok(Response::new(RemovePointResponse {
+            header: convert::header(header),
+            point: Some(point(gone)),
+        }))
     }
 
-    async fn set_schedule(&self, request: Request<SetScheduleRequest>) -> RpcResult<SetScheduleResponse> {
+    async fn set_schedule(
+        &self,
+        request: Request<SetScheduleRequest>,
+    ) -> RpcResult<SetScheduleResponse> {
         let client = self.client_of(&request)?;
         let Schedule { name, every, keep, .. } = request.into_inner().schedule.unwrap_or_default();
         let schedule = PointSchedule { name, every: Duration::from_secs(every), keep };
@@ -137,7 +156,8 @@ impl Rollback for EtcdApi {
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         let client = self.client_of(&request)?;
         let DiffRequest { point, prefix, count_only } = request.into_inner();
-        let request = raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
+        let request =
+            raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let (parts, taken) = mpsc::channel(1);
         tokio::spawn(send_all(client, request, parts));
         Ok(Response::new(ReceiverStream::new(taken)))
@@ -147,7 +167,8 @@ impl Rollback for EtcdApi {
         let client = self.client_of(&request)?;
         let RollBackRequest { point, prefix, keep_secrets } = request.into_inner();
         let secrets = if keep_secrets { SecretRollback::Keep } else { SecretRollback::Check };
-        let (header, done) = client.rollback_with(&point, given(prefix), secrets).await.map_err(status)?;
+        let (header, done) =
+            client.rollback_with(&point, given(prefix), secrets).await.map_err(status)?;
         Ok(Response::new(RollBackResponse {
             header: convert::header(header),
             to: done.to,

@@ -68,11 +68,14 @@ fn unary_route(call: Arc<UnaryCall>) -> MethodRouter {
         let result = async {
             let head = RequestHead::of(parts)?;
             let deadline = deadline(&head);
-            let response = async { call(head, whole_body(body, REQUEST_READ_TIMEOUT).await?)?.await };
+            let response =
+                async { call(head, whole_body(body, REQUEST_READ_TIMEOUT).await?)?.await };
             before(deadline, response).await.unwrap_or_else(|| Err(deadline_exceeded()))
         };
         match result.await {
-            Ok((bytes, tracker)) => failure::json(StatusCode::OK, response_budget::bytes(bytes, tracker)),
+            Ok((bytes, tracker)) => {
+                failure::json(StatusCode::OK, response_budget::bytes(bytes, tracker))
+            }
             Err(status) => failure::plain(&status),
         }
     })
@@ -101,7 +104,9 @@ where
             Ok((deadline, head.with(message)))
         };
         match request.await {
-            Ok((deadline, request)) => streamed(deadline, call(service, request), None, connection).await,
+            Ok((deadline, request)) => {
+                streamed(deadline, call(service, request), None, connection).await
+            }
             Err(status) => failure::plain(&status),
         }
     })
@@ -128,7 +133,8 @@ where
         };
         let deadline = deadline(&head);
         let mut messages = Messages::of(body, REQUEST_READ_TIMEOUT, memory);
-        // An invalid beginning of the body is reported by the HTTP status. etcd does not respond to it.
+        // An invalid beginning of the body is reported by the HTTP status. etcd does not respond to
+        // it.
         let arrives = Instant::now() + REQUEST_READ_TIMEOUT;
         let arrives = deadline.map_or(arrives, |deadline| deadline.min(arrives));
         let first = match before(Some(arrives), messages.next::<Q>()).await {
@@ -151,8 +157,9 @@ fn requests<Q: FromJson>(
     at_end: AtBodyEnd,
     gone: oneshot::Receiver<Infallible>,
 ) -> Streaming<Q> {
-    let frames =
-        stream::unfold((first, messages, Some(gone)), move |(first, mut messages, gone)| async move {
+    let frames = stream::unfold(
+        (first, messages, Some(gone)),
+        move |(first, mut messages, gone)| async move {
             let mut gone = gone?;
             let next = match first {
                 Some(first) => Some(first),
@@ -172,7 +179,8 @@ fn requests<Q: FromJson>(
                 let _ = gone.await;
             }
             None
-        });
+        },
+    );
     let limit = Some(MAX_JSON_REQUEST_BYTES);
     Streaming::new_request(ProstDecoder::<Q>::default(), StreamBody::new(frames), None, limit)
 }
@@ -200,7 +208,10 @@ where
                 (Some(tracker), Some(connection)) => Some(tracker.with_whole_frames(connection)),
                 (tracker, _) => tracker,
             };
-            (Lines { responses: Some(Box::pin(response.into_inner())), deadline, _here: here }, tracker)
+            (
+                Lines { responses: Some(Box::pin(response.into_inner())), deadline, _here: here },
+                tracker,
+            )
         }
         Some(Err(status)) => return failed(&status),
         None => return failed(&deadline_exceeded()),
@@ -210,8 +221,10 @@ where
         Some(Err(status)) => failed(&status),
         Some(Ok(first)) => {
             let rest = stream::unfold(responses, |mut responses| async move {
-                let line =
-                    responses.next().await?.unwrap_or_else(|status| failure::in_stream(&status).into());
+                let line = responses
+                    .next()
+                    .await?
+                    .unwrap_or_else(|status| failure::in_stream(&status).into());
                 Some((line, responses))
             });
             let lines = stream::once(async { first }).chain(rest).map(Ok::<_, Infallible>);
@@ -231,8 +244,9 @@ struct Lines<T> {
 impl<A: Serialize, T: Stream<Item = Result<A, Status>>> Lines<T> {
     async fn next(&mut self) -> Option<Result<Bytes, Status>> {
         let responses = self.responses.as_mut()?;
-        let next =
-            before(self.deadline, responses.next()).await.unwrap_or_else(|| Some(Err(deadline_exceeded())));
+        let next = before(self.deadline, responses.next())
+            .await
+            .unwrap_or_else(|| Some(Err(deadline_exceeded())));
         let line = next.map(|response| response.and_then(|response| line(&response)));
         if !matches!(line, Some(Ok(_))) {
             self.responses = None;

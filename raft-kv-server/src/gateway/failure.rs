@@ -38,7 +38,9 @@ pub fn http_status(code: Code) -> StatusCode {
         Code::Ok => StatusCode::OK,
         // The client has closed the request; this status has no name.
         Code::Cancelled => StatusCode::from_u16(499).expect("the status is valid"),
-        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
+        Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
+            StatusCode::BAD_REQUEST
+        }
         Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
@@ -55,7 +57,8 @@ pub fn http_status(code: Code) -> StatusCode {
 pub fn plain(status: &Status) -> Response {
     let error = status.message();
     let code = status.code() as i32;
-    let body = serde_json::to_vec(&Plain { error, message: error, code }).expect("texts and a number");
+    let body =
+        serde_json::to_vec(&Plain { error, message: error, code }).expect("texts and a number");
     json(http_status(status.code()), Body::from(body))
 }
 

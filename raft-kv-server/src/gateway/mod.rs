@@ -53,8 +53,8 @@ pub fn router(services: impl IntoIterator<Item = Vec<Route>>) -> Router {
     let mut router = Router::new();
     for prefix in PREFIXES {
         for (path, method) in &routes {
-            router =
-                router.route(&format!("{prefix}/{path}"), method.clone().fallback(failure::wrong_method));
+            router = router
+                .route(&format!("{prefix}/{path}"), method.clone().fallback(failure::wrong_method));
         }
         router = router.route(&format!("{prefix}/"), any(failure::not_found));
         router = router.route(&format!("{prefix}/{{*rest}}"), any(failure::not_found));
@@ -76,8 +76,9 @@ pub fn kv<K: Kv>(kv: &Arc<K>) -> Vec<Route> {
 /// The calls of the Watch service.
 pub fn watch<W: Watch>(watch: &Arc<W>) -> Vec<Route> {
     // A body with a single create request ends long before the first event.
-    let route =
-        both_stream(watch, AtBodyEnd::Stay, |service, request| async move { service.watch(request).await });
+    let route = both_stream(watch, AtBodyEnd::Stay, |service, request| async move {
+        service.watch(request).await
+    });
     vec![("watch", route)]
 }
 

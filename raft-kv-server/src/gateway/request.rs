@@ -86,7 +86,8 @@ pub async fn whole_body(body: Body, within: Duration) -> Result<bytes::Bytes, St
         if error.is::<http_body_util::LengthLimitError>() {
             rejected(JsonError::TooLarge)
         } else {
-            status_in(&*error).unwrap_or_else(|| Status::cancelled("the request body is incomplete"))
+            status_in(&*error)
+                .unwrap_or_else(|| Status::cancelled("the request body is incomplete"))
         }
     })?;
     Ok(whole.to_bytes())
@@ -162,11 +163,15 @@ impl Messages {
                 }
                 ended @ (Some(Err(_)) | None) => {
                     self.over = true;
-                    if let Some(status) = ended.and_then(Result::err).and_then(|error| status_in(&error)) {
+                    if let Some(status) =
+                        ended.and_then(Result::err).and_then(|error| status_in(&error))
+                    {
                         return Some(Err(status));
                     }
                     if !self.splitter.is_between() {
-                        return Some(Err(rejected(JsonError::Invalid("unexpected EOF".to_owned()))));
+                        return Some(Err(rejected(JsonError::Invalid(
+                            "unexpected EOF".to_owned(),
+                        ))));
                     }
                 }
             }
@@ -203,7 +208,8 @@ mod tests {
     #[tokio::test]
     async fn stalled_request_body_times_out() {
         for begin in ["", "{", r#"{"key":"aw=="}"#] {
-            let rejected = in_time(message::<RangeRequest>(stalled(begin), SOON)).await.unwrap_err();
+            let rejected =
+                in_time(message::<RangeRequest>(stalled(begin), SOON)).await.unwrap_err();
             let expect = (Code::DeadlineExceeded, "context deadline exceeded");
             assert_eq!((rejected.code(), rejected.message()), expect, "{begin}");
         }
@@ -218,7 +224,8 @@ mod tests {
     async fn a_body_without_room_fails_with_its_own_status() {
         let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
         let memory = RequestMemory::take(&RequestBudget::new(64 * 1024, 0), caller).unwrap();
-        let body = memory.count(http::Request::new(Body::from(" ".repeat(64 * 1024))), None).into_body();
+        let body =
+            memory.count(http::Request::new(Body::from(" ".repeat(64 * 1024))), None).into_body();
         assert_eq!(
             message::<RangeRequest>(Body::new(body), SOON).await.unwrap_err().code(),
             Code::Unavailable

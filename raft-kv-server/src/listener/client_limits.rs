@@ -37,7 +37,12 @@ impl ConnectionSlots {
     }
 
     /// Exchanges the place of a handshake for that of a client with a valid certificate.
-    pub fn admit(&self, handshake: ConnectionSlot, from: IpAddr, role: Role) -> Option<ConnectionSlot> {
+    pub fn admit(
+        &self,
+        handshake: ConnectionSlot,
+        from: IpAddr,
+        role: Role,
+    ) -> Option<ConnectionSlot> {
         drop(handshake);
         // Operators on a member's machine use its certificate as well.
         self.0.try_take((source_of(from), Some(role)), 1, role == Role::Manager)
@@ -65,19 +70,23 @@ pub struct HandshakeQueue {
 impl HandshakeQueue {
     /// The queue of a listener with so many connections.
     pub fn new(max_connections: usize) -> Self {
-        let turns = || FairQueue::new(limits::MAX_CLIENT_HANDSHAKES, limits::MAX_CLIENT_HANDSHAKES / 2);
+        let turns =
+            || FairQueue::new(limits::MAX_CLIENT_HANDSHAKES, limits::MAX_CLIENT_HANDSHAKES / 2);
         // At least as many as have a turn, so that clients that do continue are not disconnected.
         let most = (max_connections / 4).max(2 * limits::MAX_CLIENT_HANDSHAKES);
         let stage = || ConnectionStage::new(most);
         Self { silent: stage(), started: stage(), known: turns(), others: turns() }
     }
 
-    /// Waits for `readable`, which completes when the client has sent something. Before that, it gets
-    /// no turn.
+    /// Waits for `readable`, which completes when the client has sent something. Before that, it
+    /// gets no turn.
     ///
     /// # Errors
     /// [`HandshakeError`] after a timeout, or if too many other clients connected since.
-    pub async fn first_data<T>(&self, readable: impl Future<Output = T>) -> Result<T, HandshakeError> {
+    pub async fn first_data<T>(
+        &self,
+        readable: impl Future<Output = T>,
+    ) -> Result<T, HandshakeError> {
         let timeout = tokio::time::timeout(limits::CLIENT_HANDSHAKE_TIMEOUT, readable);
         self.silent.run(timeout).await?.map_err(|_| timed_out())
     }
@@ -106,8 +115,8 @@ fn timed_out() -> HandshakeError {
     HandshakeError::of("deadline", why)
 }
 
-/// Clients at the same stage of their connection. If there are too many, the one that has been there
-/// longest is disconnected. Clients that do not continue thus only displace each other.
+/// Clients at the same stage of their connection. If there are too many, the one that has been
+/// there longest is disconnected. Clients that do not continue thus only displace each other.
 #[derive(Debug)]
 pub struct ConnectionStage {
     most: usize,

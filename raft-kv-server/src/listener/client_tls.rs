@@ -23,7 +23,9 @@ type AddToTls = fn(EtcdClientTls, &Contents) -> Result<EtcdClientTls, Rejection>
 /// Reads a regular file. Others, such as pipes, can block forever, or have no end.
 fn read_file(file: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     let content = match std::fs::metadata(file) {
-        Ok(found) if !found.is_file() => return Err(format!("{}: it is not a regular file", file.display())),
+        Ok(found) if !found.is_file() => {
+            return Err(format!("{}: it is not a regular file", file.display()));
+        }
         Ok(_) => std::fs::read(file),
         Err(error) => Err(error),
     };
@@ -52,7 +54,8 @@ impl FileSet {
 
     /// Reads the files. Returns whether they have changed.
     fn read(&mut self) -> Result<bool, String> {
-        let contents = self.files.iter().map(|file| read_file(file)).collect::<Result<Contents, _>>()?;
+        let contents =
+            self.files.iter().map(|file| read_file(file)).collect::<Result<Contents, _>>()?;
         if contents == self.used {
             return Ok(false);
         }
@@ -122,7 +125,8 @@ impl ClientTlsFiles {
         }
         match (etcd_cert, etcd_key) {
             (Some(cert), Some(key)) => {
-                let add: AddToTls = |tls, contents| tls.with_server_certificate(&contents[0], &contents[1]);
+                let add: AddToTls =
+                    |tls, contents| tls.with_server_certificate(&contents[0], &contents[1]);
                 sets.push(FileSet::new("etcd-cert, etcd-key", vec![cert, key], add)?);
             }
             (None, None) => {}
@@ -137,8 +141,8 @@ impl ClientTlsFiles {
         })
     }
 
-    /// Uses the certificates for the listener of `node`, and reads the files again until it ends. Call
-    /// this within a tokio runtime.
+    /// Uses the certificates for the listener of `node`, and reads the files again until it ends.
+    /// Call this within a tokio runtime.
     pub fn keep_current(mut self, node: &Node) {
         if self.0.is_empty() {
             return;
@@ -146,8 +150,8 @@ impl ClientTlsFiles {
         let trust = node.trust();
         let (sender, problems) = mpsc::channel(1);
         trust.set_etcd_client_tls(self.tls());
-        // A file can be on the network, and block for as long as that fails. The process can end without
-        // this thread, but not without those of the runtime.
+        // A file can be on the network, and block for as long as that fails. The process can end
+        // without this thread, but not without those of the runtime.
         thread::spawn(move || {
             while sender.blocking_send(self.problem()).is_ok() {
                 thread::sleep(READ_INTERVAL);
@@ -195,7 +199,9 @@ mod tests {
     fn member(issued: SystemTime) -> Credentials {
         let (node, name, hosts) = (NodeId(1), String::new(), Vec::new());
         let subject = Subject { cluster: CLUSTER, node, role: Role::Manager, name, hosts };
-        RootKey::generate(CLUSTER, issued).issue_credentials(&subject, issued, LEAF_VALIDITY).unwrap()
+        RootKey::generate(CLUSTER, issued)
+            .issue_credentials(&subject, issued, LEAF_VALIDITY)
+            .unwrap()
     }
 
     #[test]
@@ -247,12 +253,18 @@ mod tests {
     fn problems_name_the_setting_and_the_file() {
         let missing = || Some(PathBuf::from("no/such/file"));
         let why = |result: Result<ClientTlsFiles, String>| result.err().expect("it fails");
-        assert!(why(ClientTlsFiles::read(missing(), None, None)).starts_with("client-ca: no/such/file: "));
+        assert!(
+            why(ClientTlsFiles::read(missing(), None, None))
+                .starts_with("client-ca: no/such/file: ")
+        );
         let device = Some(PathBuf::from("/dev/null"));
         assert!(
-            why(ClientTlsFiles::read(device, None, None)).contains("/dev/null: it is not a regular file")
+            why(ClientTlsFiles::read(device, None, None))
+                .contains("/dev/null: it is not a regular file")
         );
-        assert!(why(ClientTlsFiles::read(None, missing(), None)).contains("must be given together"));
+        assert!(
+            why(ClientTlsFiles::read(None, missing(), None)).contains("must be given together")
+        );
         assert!(ClientTlsFiles::read(None, None, None).is_ok());
     }
 }

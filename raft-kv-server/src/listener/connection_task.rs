@@ -1,9 +1,9 @@
 //! Serves an HTTP/2 connection and its short requests in one task.
 //!
-//! hyper starts a task for each request. To schedule it, and to wake the task of the connection when
-//! the response is ready, costs about as much as a simple request itself. [`ConnectionTask`] polls the
-//! requests together with their connection, each only when it was woken. The connection comes last, so
-//! responses that are ready at the same time are written together.
+//! hyper starts a task for each request. To schedule it, and to wake the task of the connection
+//! when the response is ready, costs about as much as a simple request itself. [`ConnectionTask`]
+//! polls the requests together with their connection, each only when it was woken. The connection
+//! comes last, so responses that are ready at the same time are written together.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 
 use crate::api::unread_response::while_read;
 
-/// Maximum number of requests that a connection serves in its own task at the same time. Further ones
-/// get a task each, so that several processors can serve a busy connection.
+/// Maximum number of requests that a connection serves in its own task at the same time. Further
+/// ones get a task each, so that several processors can serve a busy connection.
 const MAX_OWN_REQUESTS: u32 = 32;
 /// How often the parts of a task are polled before other tasks have their turn.
 const MAX_ROUNDS: usize = 8;
@@ -59,8 +59,8 @@ impl Wake for PartWaker {
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Starts the requests of a connection. The HTTP library calls it with each request directly after the
-/// service was called.
+/// Starts the requests of a connection. The HTTP library calls it with each request directly after
+/// the service was called.
 #[derive(Clone, Default)]
 pub struct RequestStarter(Arc<StartedRequests>);
 
@@ -72,8 +72,8 @@ struct StartedRequests {
 }
 
 impl RequestStarter {
-    /// Gives the next request a task of its own. For requests that can take long to process, or that
-    /// respond with a stream.
+    /// Gives the next request a task of its own. For requests that can take long to process, or
+    /// that respond with a stream.
     pub fn start_next_apart(&self) {
         self.0.is_next_apart.store(true, Ordering::Relaxed);
     }
@@ -115,8 +115,8 @@ impl ConnectionTask {
         Self { woken, connection, watch, started, requests: Vec::new(), busy: 0 }
     }
 
-    /// Serves `connection` and its requests until it ends or `watch` completes. Call it again, without
-    /// waiting for anything else, to continue after `watch`.
+    /// Serves `connection` and its requests until it ends or `watch` completes. Call it again,
+    /// without waiting for anything else, to continue after `watch`.
     pub async fn run<C: Future, W: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
@@ -149,7 +149,8 @@ impl ConnectionTask {
                     return Poll::Ready(Either::Right(result));
                 }
             }
-            let idle = self.woken.parts.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire);
+            let idle =
+                self.woken.parts.compare_exchange(RUNNING, 0, Ordering::AcqRel, Ordering::Acquire);
             if idle.is_ok() {
                 return Poll::Pending;
             }
@@ -184,7 +185,8 @@ impl ConnectionTask {
                 continue;
             }
             if place as usize == self.requests.len() {
-                self.requests.push(RequestPlace { waker: waker(1 << place, &self.woken), request: None });
+                self.requests
+                    .push(RequestPlace { waker: waker(1 << place, &self.woken), request: None });
             }
             self.requests[place as usize].request = Some(request);
             self.busy |= 1 << place;
@@ -214,8 +216,9 @@ mod tests {
 
     use super::*;
 
-    /// Serves a connection that starts `count` requests at once, the first one apart. Each of them has to
-    /// wait several times. Returns the number of those that ran in the task of the connection.
+    /// Serves a connection that starts `count` requests at once, the first one apart. Each of them
+    /// has to wait several times. Returns the number of those that ran in the task of the
+    /// connection.
     async fn served_in_own_task(count: u32) -> usize {
         let started = RequestStarter::default();
         let mut served = ConnectionTask::new(started.clone());
@@ -246,8 +249,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_serves_its_first_requests_itself() {
-        for (count, expect) in [(1, 0), (2, 1), (MAX_OWN_REQUESTS + 1, 32), (MAX_OWN_REQUESTS + 9, 32)] {
-            assert_eq!(tokio::spawn(served_in_own_task(count)).await.unwrap(), expect, "{count} requests");
+        for (count, expect) in
+            [(1, 0), (2, 1), (MAX_OWN_REQUESTS + 1, 32), (MAX_OWN_REQUESTS + 9, 32)]
+        {
+            assert_eq!(
+                tokio::spawn(served_in_own_task(count)).await.unwrap(),
+                expect,
+                "{count} requests"
+            );
         }
     }
 

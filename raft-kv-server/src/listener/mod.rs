@@ -1,10 +1,10 @@
 //! The client listener. Each connection can carry gRPC, JSON and HTTP pages.
 //!
-//! By default, clients need TLS 1.3 and a certificate before any HTTP is read. When thousands of them connect at
-//! once, their handshakes are served in order of arrival, and one that has started is completed.
-//! The number of connections is limited, for each address and in total, so that the store always
-//! has enough file descriptors. When a client's certificate is no longer trusted, its open
-//! connections are closed too. Permissions on keys are checked elsewhere.
+//! By default, clients need TLS 1.3 and a certificate before any HTTP is read. When thousands of
+//! them connect at once, their handshakes are served in order of arrival, and one that has started
+//! is completed. The number of connections is limited, for each address and in total, so that the
+//! store always has enough file descriptors. When a client's certificate is no longer trusted, its
+//! open connections are closed too. Permissions on keys are checked elsewhere.
 
 mod client_limits;
 pub mod client_tls;
@@ -36,7 +36,9 @@ use parking_lot::Mutex;
 use raft_kv::certificates::{Identity, LiveTrust};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
-use raft_kv::tls::{ClientCertificate, ClientPolicy, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
+use raft_kv::tls::{
+    ClientCertificate, ClientPolicy, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT,
+};
 use raft_kv::{Leadership, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use rustix::net::sockopt;
@@ -109,7 +111,8 @@ enum ListenerState {
 }
 
 impl ClientListener {
-    /// Serves the clients of `node` on the address in its `Config::client_addr`. Call it within a tokio runtime.
+    /// Serves the clients of `node` on the address in its `Config::client_addr`. Call it within a
+    /// tokio runtime.
     ///
     /// # Errors
     /// As [`ListenerBuilder::open`].
@@ -180,14 +183,15 @@ impl ListenerBuilder {
         Self { workers, ..self }
     }
 
-    /// Also serves a gRPC service of your own, to callers whose certificate has one of `roles`. Others get
-    /// `PermissionDenied`. [`caller`] tells a handler who is calling.
+    /// Also serves a gRPC service of your own, to callers whose certificate has one of `roles`.
+    /// Others get `PermissionDenied`. [`caller`] tells a handler who is calling.
     ///
-    /// The limits on connections and memory apply as for the built-in services. Users and their permissions do not:
-    /// [`EtcdApi::client_of`] returns a client that has those of the caller.
+    /// The limits on connections and memory apply as for the built-in services. Users and their
+    /// permissions do not: [`EtcdApi::client_of`] returns a client that has those of the caller.
     pub fn grpc<S>(mut self, service: S, roles: &[Role]) -> Self
     where
-        S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible> + NamedService,
+        S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible>
+            + NamedService,
         S: Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
     {
@@ -224,18 +228,19 @@ impl ListenerBuilder {
     /// Begins to serve. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The member has no client address, or has had a listener before; two services have the same name; the
-    /// system's error if the socket cannot be used.
+    /// The member has no client address, or has had a listener before; two services have the same
+    /// name; the system's error if the socket cannot be used.
     pub fn open(self) -> io::Result<ClientListener> {
         let Self { socket, mut sockets, policy, etcd, trust, workers, own } = self;
         own.check_names()?;
-        let no_socket =
-            "the member has no socket for clients; set `Config::client_addr`, and open only one listener";
+        let no_socket = "the member has no socket for clients; set `Config::client_addr`, and open \
+                         only one listener";
         if let Some(socket) = socket {
             sockets.insert(0, Socket::tcp(socket, true)?);
         }
         let addr = sockets.first().ok_or_else(|| io::Error::other(no_socket))?.addr;
-        let json_api = if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
+        let json_api =
+            if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (stage, _) = watch::channel(ListenerState::Open);
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
@@ -369,14 +374,15 @@ impl ListenerContext {
             return Ok((slot, None));
         }
         let of_worker = self.worker_connections.try_take(peer.node, 1, false);
-        let of_worker = of_worker
-            .ok_or_else(|| refused("there are too many connections of workers, or too many of this one"))?;
+        let of_worker = of_worker.ok_or_else(|| {
+            refused("there are too many connections of workers, or too many of this one")
+        })?;
         Ok((slot, Some(of_worker)))
     }
 }
 
-/// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it counts
-/// its leaders, and does the leader's work while it leads. Call this within a tokio runtime.
+/// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it
+/// counts its leaders, and does the leader's work while it leads. Call this within a tokio runtime.
 pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> BackgroundTasks {
     let local = etcd.own_client();
     let mut tasks = etcd.own_client().background_tasks();
@@ -414,8 +420,8 @@ pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
     http.http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(limits::MAX_CLIENT_STREAMS)
-        // Requests that the client cancelled before they were read. By default, more than 20 at once close the
-        // connection, and with it all its other requests.
+        // Requests that the client cancelled before they were read. By default, more than 20 at
+        // once close the connection, and with it all its other requests.
         .max_pending_accept_reset_streams(limits::MAX_CLIENT_STREAMS as usize)
         .max_header_list_size(limits::MAX_CLIENT_HEADER_BYTES)
         .initial_stream_window_size(STREAM_WINDOW)
@@ -427,8 +433,12 @@ pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
     http
 }
 
-/// Waits for the next connection on `port`. Errors, such as a lack of file descriptors, are logged and retried.
-async fn next_connection<T>(port: &str, mut poll: impl FnMut(&mut Context<'_>) -> Poll<io::Result<T>>) -> T {
+/// Waits for the next connection on `port`. Errors, such as a lack of file descriptors, are logged
+/// and retried.
+async fn next_connection<T>(
+    port: &str,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<io::Result<T>>,
+) -> T {
     static FAILED: LogLimit = LogLimit::new();
     loop {
         let error = match std::future::poll_fn(&mut poll).await {
@@ -446,10 +456,12 @@ async fn next_connection<T>(port: &str, mut poll: impl FnMut(&mut Context<'_>) -
 async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
     static REFUSED: LogLimit = LogLimit::new();
     loop {
-        let (stream, from) = next_connection("etcd API", |context| socket.poll_accept(context)).await;
+        let (stream, from) =
+            next_connection("etcd API", |context| socket.poll_accept(context)).await;
         let is_known = shared.known.contains(from.ip(), socket::local_ip(&stream));
         if let Some(slot) = shared.connections.accept(from.ip(), is_known) {
-            let connection = NewConnection { stream, protocols: socket.protocols, from, is_known, slot };
+            let connection =
+                NewConnection { stream, protocols: socket.protocols, from, is_known, slot };
             tokio::spawn(start_connection(shared.clone(), connection));
             continue;
         }
@@ -460,8 +472,8 @@ async fn accept(shared: Arc<ListenerContext>, socket: Socket) {
                 %from,
                 open,
                 omitted,
-                "refused a client: there are too many connections, or too many from its address; close idle \
-                 ones, or raise the limit on open files"
+                "refused a client: there are too many connections, or too many from its address; \
+                 close idle ones, or raise the limit on open files"
             );
         }
         shared.close_unused();
@@ -479,7 +491,10 @@ struct NewConnection {
 }
 
 /// Identifies the client, with a TLS handshake if its socket requires one or it begins one.
-async fn admit_client(shared: &ListenerContext, connection: NewConnection) -> Result<Client, HandshakeError> {
+async fn admit_client(
+    shared: &ListenerContext,
+    connection: NewConnection,
+) -> Result<Client, HandshakeError> {
     let NewConnection { stream, protocols, from, is_known, slot } = connection;
     if let Stream::Left(tcp) = &stream {
         set_options(tcp).map_err(|error| HandshakeError::from_io_error(&error))?;
@@ -495,7 +510,8 @@ async fn admit_client(shared: &ListenerContext, connection: NewConnection) -> Re
     };
     let certificate = match &peer {
         Some(peer) => {
-            // The certificate chain is valid. The node must also be admitted before anything is served.
+            // The certificate chain is valid. The node must also be admitted before anything is
+            // served.
             shared.trust.https_admitted(peer).await?;
             peer.certificate().clone()
         }
@@ -643,7 +659,9 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
                         Either::Left(grpc.clone().oneshot(request))
                     }
                     RequestTarget::Workers => Either::Left(workers.clone().oneshot(request)),
-                    RequestTarget::Own(service) => Either::Left(own.router(service).oneshot(request)),
+                    RequestTarget::Own(service) => {
+                        Either::Left(own.router(service).oneshot(request))
+                    }
                     RequestTarget::Pages => Either::Left(pages.clone().oneshot(request)),
                     RequestTarget::Rejected => at_once(rejection(is_grpc)),
                 };
@@ -662,7 +680,8 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         })
     };
     let current = Connection::new();
-    let service = hyper::service::service_fn(move |request| current.clone().serve(respond(request)));
+    let service =
+        hyper::service::service_fn(move |request| current.clone().serve(respond(request)));
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
     loop {
         let change = task.run(connection.as_mut(), pin!(watch.next())).await;
@@ -736,8 +755,11 @@ impl ConnectionWatch<'_> {
                 }
             }
             let Some(peer) = self.peer else { continue };
-            let Err(fault) = self.shared.trust.still_admits(peer, SystemTime::now()) else { continue };
-            // The client can reconnect with a renewed certificate, so requests in progress may finish.
+            let Err(fault) = self.shared.trust.still_admits(peer, SystemTime::now()) else {
+                continue;
+            };
+            // The client can reconnect with a renewed certificate, so requests in progress may
+            // finish.
             let may_finish = [UNKNOWN_ROOT, REPLACED].contains(&fault.reason);
             let is_new = self.close_at.is_none();
             if is_new {
@@ -799,7 +821,8 @@ fn http_with_window(
             shared.windows.take_up_to(node, CONNECTION_WINDOW as usize, smallest as usize)
         }
     };
-    let window = share.as_ref().and_then(|share| u32::try_from(share.amount()).ok()).unwrap_or(smallest);
+    let window =
+        share.as_ref().and_then(|share| u32::try_from(share.amount()).ok()).unwrap_or(smallest);
     let mut http = http_builder(requests);
     http.http2().initial_connection_window_size(window).max_concurrent_streams(shared.max_streams);
     (http, share)
@@ -893,7 +916,8 @@ mod tests {
         };
         // A complete request: GET, http, /.
         let request = |number: u32| frame(HEADERS, 5, 2 * number + 1, &[0x82, 0x86, 0x84]);
-        let mut sent = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+        let mut sent =
+            [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
         for number in 0..CANCELLED {
             sent.extend(request(number));
             sent.extend(frame(RST_STREAM, 0, 2 * number + 1, &8_u32.to_be_bytes()));
@@ -903,8 +927,9 @@ mod tests {
         let (mut client, server) = tokio::io::duplex(sent.len());
         client.write_all(&sent).await.unwrap();
         tokio::spawn(async move {
-            let respond =
-                |_: Request<Incoming>| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) };
+            let respond = |_: Request<Incoming>| async {
+                Ok::<_, Infallible>(Response::new(Full::<Bytes>::default()))
+            };
             let http = http_builder(TokioExecutor::new());
             http.serve_connection(TokioIo::new(server), service_fn(respond)).await
         });
@@ -930,7 +955,8 @@ mod tests {
             let mut task = ConnectionTask::new(started.clone());
             let mut http = http_builder(started);
             http.http1().timer(HeaderTimer(stream.has_unanswered_data()));
-            let respond = move |_| ready(Ok::<_, Infallible>(until_sent(Response::new(body()), None, None)));
+            let respond =
+                move |_| ready(Ok::<_, Infallible>(until_sent(Response::new(body()), None, None)));
             let connection = http.serve_connection(TokioIo::new(stream), service_fn(respond));
             task.run(pin!(connection), pin!(std::future::pending::<()>())).await;
         });
@@ -947,7 +973,8 @@ mod tests {
             tokio::time::sleep(100 * limits::CLIENT_HEADER_TIMEOUT).await;
         }
         client.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
-        let closed = tokio::time::timeout(2 * limits::CLIENT_HEADER_TIMEOUT, client.read(&mut response));
+        let closed =
+            tokio::time::timeout(2 * limits::CLIENT_HEADER_TIMEOUT, client.read(&mut response));
         assert_eq!(closed.await.unwrap().unwrap(), 0);
     }
 
@@ -957,12 +984,13 @@ mod tests {
         let holder = Arc::downgrade(&held);
         // Long pauses, with much data between them.
         let stream = connect(move || {
-            let parts = futures_util::stream::unfold((holder.upgrade(), 0), |(held, number)| async move {
-                if number % 1000 == 0 {
-                    tokio::time::sleep(2 * limits::CLIENT_SILENCE_TIMEOUT).await;
-                }
-                Some((Ok::<_, Infallible>(vec![0; 16 * 1024]), (held, number + 1)))
-            });
+            let parts =
+                futures_util::stream::unfold((holder.upgrade(), 0), |(held, number)| async move {
+                    if number % 1000 == 0 {
+                        tokio::time::sleep(2 * limits::CLIENT_SILENCE_TIMEOUT).await;
+                    }
+                    Some((Ok::<_, Infallible>(vec![0; 16 * 1024]), (held, number + 1)))
+                });
             axum::body::Body::from_stream(parts)
         });
         let mut http2 = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
@@ -993,7 +1021,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_leader_counts_once_for_each_election() {
-        let leadership = |term, leader| Leadership { term, role: RaftRole::Follower, leader, ready: false };
+        let leadership =
+            |term, leader| Leadership { term, role: RaftRole::Follower, leader, ready: false };
         let (current, receiver) = watch::channel(leadership(1, None));
         let metrics = Arc::new(Metrics::new());
         let counting = tokio::spawn(count_leaders(metrics.clone(), receiver));

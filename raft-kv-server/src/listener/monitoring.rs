@@ -1,10 +1,10 @@
 //! The listeners for probes and metrics, whose clients have no certificate: `--metrics-addr` for
 //! Kubernetes and Prometheus, and a Unix socket in the data directory for `raft-kv ready`.
 //!
-//! The first one is open before the member serves requests, so that a member that waits for something
-//! is live, but not ready. They serve only pages that anyone may read. Each connection serves one
-//! request within a limited time. If there are too many connections, the oldest is closed, so clients
-//! that do nothing can't lock out a probe.
+//! The first one is open before the member serves requests, so that a member that waits for
+//! something is live, but not ready. They serve only pages that anyone may read. Each connection
+//! serves one request within a limited time. If there are too many connections, the oldest is
+//! closed, so clients that do nothing can't lock out a probe.
 
 use std::io;
 use std::sync::Arc;
@@ -63,9 +63,9 @@ fn acceptor(trust: &LiveTrust, policy: Option<&ClientPolicy>) -> TlsAcceptor {
 }
 
 impl MonitoringListener {
-    /// Serves `sockets` for a member that does not serve requests yet. With TLS, the certificate is one that
-    /// nobody trusts until the member has its own, and clients must satisfy `policy` if there is one. Call this
-    /// within a tokio runtime.
+    /// Serves `sockets` for a member that does not serve requests yet. With TLS, the certificate is
+    /// one that nobody trusts until the member has its own, and clients must satisfy `policy` if
+    /// there is one. Call this within a tokio runtime.
     ///
     /// # Errors
     /// That certificate can't be created.
@@ -82,7 +82,11 @@ impl MonitoringListener {
         let mut early = JoinSet::new();
         for socket in sockets {
             let with_tls = socket.protocols.tls;
-            early.spawn(accept(pages.clone(), move |context| socket.poll_accept(context), with_tls));
+            early.spawn(accept(
+                pages.clone(),
+                move |context| socket.poll_accept(context),
+                with_tls,
+            ));
         }
         Ok(Self { pages, policy, early, tasks: None })
     }
@@ -111,7 +115,8 @@ impl MonitoringListener {
                 tasks.serve("monitoring-socket", accept(self.pages.clone(), next, false));
             }
             Err(error) => {
-                tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv ready` fails");
+                tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv \
+                                        ready` fails");
             }
         }
     }

@@ -26,8 +26,8 @@ pub fn max_client_connections(files: usize) -> usize {
         tracing::warn!(
             files,
             connections,
-            "the limit on open files reduces the number of client connections; raise it with `ulimit -n`, or \
-             with `LimitNOFILE` for systemd"
+            "the limit on open files reduces the number of client connections; raise it with \
+             `ulimit -n`, or with `LimitNOFILE` for systemd"
         );
     }
     connections.min(MAX_CLIENT_CONNECTIONS)

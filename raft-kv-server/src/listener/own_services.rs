@@ -11,8 +11,9 @@ use tonic::Status;
 const RESERVED_PACKAGES: [&str; 6] =
     ["etcdserverpb.", "v3lockpb.", "v3electionpb.", "raftkv.", "grpc.health.", "grpc.reflection."];
 
-/// The node that has sent a request to a service of [`ListenerBuilder::grpc`](super::ListenerBuilder::grpc), by its
-/// verified certificate. The ID of a worker is the one that its tasks have.
+/// The node that has sent a request to a service of
+/// [`ListenerBuilder::grpc`](super::ListenerBuilder::grpc), by its verified certificate. The ID of
+/// a worker is the one that its tasks have.
 ///
 /// # Errors
 /// `Unauthenticated` if the request has not come through a client listener.
@@ -49,7 +50,9 @@ impl OwnServices {
         for (number, OwnService { name, .. }) in self.0.iter().enumerate() {
             let is_reserved = RESERVED_PACKAGES.iter().any(|package| name.starts_with(package));
             if is_reserved || self.0[..number].iter().any(|earlier| earlier.name == *name) {
-                let why = format!("the name of the gRPC service {name} is taken; use a package of your own");
+                let why = format!(
+                    "the name of the gRPC service {name} is taken; use a package of your own"
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
             }
         }
@@ -60,7 +63,11 @@ impl OwnServices {
     pub fn find(&self, role: Role, path: &str) -> Option<Access> {
         let name = path.split('/').nth(1)?;
         let number = self.0.iter().position(|service| service.name == name)?;
-        Some(if self.0[number].roles.contains(&role) { Access::Granted(number) } else { Access::Denied })
+        Some(if self.0[number].roles.contains(&role) {
+            Access::Granted(number)
+        } else {
+            Access::Denied
+        })
     }
 
     pub fn router(&self, number: usize) -> axum::Router {

@@ -28,8 +28,8 @@ pub enum ListenAddr {
     Unix(PathBuf),
 }
 
-/// A URL to listen on: `http://IP:PORT`, `https://IP:PORT`, `unix://PATH` or `unixs://PATH`. The only possible
-/// host name is `localhost`.
+/// A URL to listen on: `http://IP:PORT`, `https://IP:PORT`, `unix://PATH` or `unixs://PATH`. The
+/// only possible host name is `localhost`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenUrl {
     /// The address.
@@ -47,12 +47,15 @@ impl FromStr for ListenUrl {
             "http" | "https" => {
                 let addr = rest.trim_end_matches('/').replace("localhost:", "127.0.0.1:");
                 let addr = if addr.starts_with(':') { format!("0.0.0.0{addr}") } else { addr };
-                ListenAddr::Tcp(addr.parse().map_err(|_| format!("expected IP:PORT instead of {rest}"))?)
+                ListenAddr::Tcp(
+                    addr.parse().map_err(|_| format!("expected IP:PORT instead of {rest}"))?,
+                )
             }
             "unix" | "unixs" if !rest.is_empty() => ListenAddr::Unix(rest.into()),
             _ => {
                 return Err(
-                    "expected https://IP:PORT, http://IP:PORT, unixs://PATH or unix://PATH".to_owned()
+                    "expected https://IP:PORT, http://IP:PORT, unixs://PATH or unix://PATH"
+                        .to_owned(),
                 );
             }
         };
@@ -87,7 +90,9 @@ impl ListenUrl {
         let listener = match &self.addr {
             ListenAddr::Tcp(addr) if addr.ip().is_unspecified() => bind_all(addr.port())?,
             ListenAddr::Tcp(addr) => std::net::TcpListener::bind(addr)?,
-            ListenAddr::Unix(path) => return Socket::new(Either::Right(bind_unix(path)?), self.is_tls),
+            ListenAddr::Unix(path) => {
+                return Socket::new(Either::Right(bind_unix(path)?), self.is_tls);
+            }
         };
         Socket::tcp(listener, self.is_tls)
     }
@@ -145,7 +150,8 @@ impl Socket {
     /// The system's error if it can't be used.
     pub fn tcp(listener: std::net::TcpListener, is_tls: bool) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        // The standard library lets only 128 clients wait. The others would try again a second later, or more.
+        // The standard library lets only 128 clients wait. The others would try again a second
+        // later, or more.
         rustix::net::listen(&listener, MAX_UNACCEPTED_CLIENTS)?;
         Self::new(Either::Left(TcpListener::from_std(listener)?), is_tls)
     }
@@ -158,14 +164,17 @@ impl Socket {
     }
 
     /// The next connection, and the address of its client.
-    pub(super) fn poll_accept(&self, context: &mut Context<'_>) -> Poll<io::Result<(Stream, SocketAddr)>> {
+    pub(super) fn poll_accept(
+        &self,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<(Stream, SocketAddr)>> {
         match &self.listener {
             Either::Left(tcp) => tcp.poll_accept(context).map_ok(|(stream, from)| {
                 (Either::Left(stream), SocketAddr::new(from.ip().to_canonical(), from.port()))
             }),
-            Either::Right(unix) => {
-                unix.poll_accept(context).map_ok(|(stream, _)| (Either::Right(stream), THIS_MACHINE))
-            }
+            Either::Right(unix) => unix
+                .poll_accept(context)
+                .map_ok(|(stream, _)| (Either::Right(stream), THIS_MACHINE)),
         }
     }
 }

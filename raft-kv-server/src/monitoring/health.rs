@@ -2,8 +2,8 @@
 //!
 //! `/livez` fails if a restart can help, `/readyz` if requests should go to another member.
 //! `/health` comes from etcd 3.4 and checks the whole cluster, unless the query contains
-//! `serializable=true`. No check takes longer than [`CHECK_TIMEOUT`]. The texts contain nothing that
-//! only clients with a certificate may know.
+//! `serializable=true`. No check takes longer than [`CHECK_TIMEOUT`]. The texts contain nothing
+//! that only clients with a certificate may know.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,12 +69,15 @@ impl CheckedMember {
 
 pub(super) fn router(member: &CheckedMember) -> Router {
     let old = member.clone();
-    let mut router = Router::new()
-        .route("/health", get(async move |RawQuery(query): RawQuery| health(&old, &Query::new(query)).await));
+    let mut router = Router::new().route(
+        "/health",
+        get(async move |RawQuery(query): RawQuery| health(&old, &Query::new(query)).await),
+    );
     for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
         router = probe(router, path.to_owned(), checks, member);
         for (place, check) in checks.iter().enumerate() {
-            router = probe(router, format!("{path}/{}", check.name()), &checks[place..=place], member);
+            router =
+                probe(router, format!("{path}/{}", check.name()), &checks[place..=place], member);
         }
     }
     router
@@ -82,7 +85,8 @@ pub(super) fn router(member: &CheckedMember) -> Router {
 
 fn probe(router: Router, path: String, checks: &'static [Check], member: &CheckedMember) -> Router {
     let member = member.clone();
-    let response = async move |RawQuery(query): RawQuery| run(&member, checks, &Query::new(query)).await;
+    let response =
+        async move |RawQuery(query): RawQuery| run(&member, checks, &Query::new(query)).await;
     router.route(&path, get(response))
 }
 
@@ -131,7 +135,11 @@ async fn health(member: &CheckedMember, query: &Query) -> Response {
         .into_response()
 }
 
-async fn why_unhealthy(member: &CheckedMember, query: &Query, serializable: bool) -> Option<String> {
+async fn why_unhealthy(
+    member: &CheckedMember,
+    query: &Query,
+    serializable: bool,
+) -> Option<String> {
     let RunningMember { etcd, linearizable_read } = match member {
         CheckedMember::Starting(why) => return Some((*why).to_owned()),
         CheckedMember::Running(member) => &**member,
@@ -207,12 +215,14 @@ impl Check {
             Self::DataCorruption => Ok(()),
             Self::SerializableRead => read(etcd, true).await,
             Self::OwnData => match read(etcd, true).await {
-                Err(Error::NotDone(NotDone::NoState | NotDone::ShuttingDown | NotDone::Lagging { .. })) => {
-                    Ok(())
-                }
+                Err(Error::NotDone(
+                    NotDone::NoState | NotDone::ShuttingDown | NotDone::Lagging { .. },
+                )) => Ok(()),
                 result => result,
             },
-            Self::LinearizableRead if etcd.own_client().is_disk_stalled() => return Err(DISK_STALLED.into()),
+            Self::LinearizableRead if etcd.own_client().is_disk_stalled() => {
+                return Err(DISK_STALLED.into());
+            }
             Self::LinearizableRead if !etcd.has_leader() => return Err("RAFT NO LEADER".into()),
             Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
             Self::NonLearner if etcd.is_learner() => {
@@ -234,7 +244,8 @@ fn public_text(error: Error) -> String {
 
 /// The smallest possible read.
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
-    let request = RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
+    let request =
+        RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
     match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
         // A witness says so only after it has reached a quorum, if the read needs one.
         Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),

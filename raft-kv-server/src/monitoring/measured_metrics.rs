@@ -1,5 +1,5 @@
-//! What the member has measured, as metrics: durations, proposals, the traffic with the others, its CA
-//! and rollback points.
+//! What the member has measured, as metrics: durations, proposals, the traffic with the others, its
+//! CA and rollback points.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,8 @@ const SLOW_READ: f64 = 0.512;
 pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMetrics) {
     let help = "Write requests of this member's clients that wait for their result";
     gauge(registry, "etcd_server_proposals_pending", help, metrics.proposals.pending);
-    let help = "Write requests of this member's clients that timed out, or whose outcome is unknown";
+    let help =
+        "Write requests of this member's clients that timed out, or whose outcome is unknown";
     counter(registry, "etcd_server_proposals_failed", help, metrics.proposals.failed);
     let slow = metrics.stages.apply.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_APPLY);
     let help = "Number of batches of log entries that took longer than 128 ms to apply";
@@ -43,7 +44,8 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
         ),
         (
             "raft_kv_commit_duration_seconds",
-            "Time from proposing log entries until a quorum has stored them; only measured by the leader",
+            "Time from proposing log entries until a quorum has stored them; only measured by the \
+             leader",
             &metrics.stages.commit,
         ),
         (
@@ -64,20 +66,29 @@ pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMet
     ] {
         registry.register(name, help, Durations(histogram.clone()));
     }
-    let help = "Whether the data directory still contains damaged data that the member has replaced";
+    let help =
+        "Whether the data directory still contains damaged data that the member has replaced";
     gauge(registry, "raft_kv_damaged_data", help, i64::from(metrics.damaged_data));
     let tasks = metrics.background_tasks.iter();
-    let tasks = tasks.map(|(name, is_failing)| ([("task", *name)], ConstGauge::new(u32::from(*is_failing))));
-    let help =
-        "Whether a background task fails again and again, or makes no progress; `raft-kv status` says why";
+    let tasks = tasks
+        .map(|(name, is_failing)| ([("task", *name)], ConstGauge::new(u32::from(*is_failing))));
+    let help = "Whether a background task fails again and again, or makes no progress; `raft-kv \
+                status` says why";
     registry.register("raft_kv_background_task_failing", help, Labeled(tasks.collect()));
     peers(registry, own, &metrics.peers);
     if let Some(expires) = metrics.ca_expires {
-        let help = "Time when the first certificate of the cluster's CA expires, in seconds since 1970";
+        let help =
+            "Time when the first certificate of the cluster's CA expires, in seconds since 1970";
         gauge(registry, "raft_kv_ca_expiry_timestamp_seconds", help, to_seconds(expires));
-        gauge(registry, "raft_kv_rollback_points", "Number of rollback points", metrics.points.len());
+        gauge(
+            registry,
+            "raft_kv_rollback_points",
+            "Number of rollback points",
+            metrics.points.len(),
+        );
         let newest = metrics.points.iter().max().map_or(0, |created| to_seconds(*created));
-        let help = "Time when the newest rollback point was created, in seconds since 1970; 0 for none";
+        let help =
+            "Time when the newest rollback point was created, in seconds since 1970; 0 for none";
         gauge(registry, "raft_kv_rollback_point_created_timestamp_seconds", help, newest);
     }
 }
@@ -112,7 +123,11 @@ fn controllers(registry: &mut Registry, all: &[ControllerStatus]) {
         Labeled(all.iter().map(|one| ([("controller", one.name.clone())], metric(one))).collect())
     }
     let depths = each(all, |one| ConstGauge::new(one.queue_depth as i64));
-    registry.register("raft_kv_controller_queue_depth", "Number of keys that wait for a controller", depths);
+    registry.register(
+        "raft_kv_controller_queue_depth",
+        "Number of keys that wait for a controller",
+        depths,
+    );
     let durations = each(all, |one| Durations(one.durations.clone()));
     registry.register(
         "raft_kv_controller_reconcile_duration_seconds",
@@ -134,14 +149,21 @@ fn peers(registry: &mut Registry, own: NodeId, peers: &[PeerTraffic]) {
         label: &'static str,
         metric: impl Fn(&PeerTraffic) -> M,
     ) -> Labeled<[(&'static str, String); 1], M> {
-        Labeled(peers.iter().map(|peer| ([(label, peer.member.to_string())], metric(peer))).collect())
+        Labeled(
+            peers.iter().map(|peer| ([(label, peer.member.to_string())], metric(peer))).collect(),
+        )
     }
     let sent = each(peers, "To", |peer| ConstCounter::new(peer.sent_bytes));
     registry.register("etcd_network_peer_sent_bytes", "Bytes sent to another member", sent);
     let received = each(peers, "From", |peer| ConstCounter::new(peer.received_bytes));
-    registry.register("etcd_network_peer_received_bytes", "Bytes received from another member", received);
+    registry.register(
+        "etcd_network_peer_received_bytes",
+        "Bytes received from another member",
+        received,
+    );
     let failures = each(peers, "To", |peer| ConstCounter::new(peer.send_failures));
-    let help = "How often messages to another member were dropped, most likely because it can't be reached";
+    let help = "How often messages to another member were dropped, most likely because it can't be \
+                reached";
     registry.register("etcd_network_peer_sent_failures", help, failures);
     let round_trips = each(peers, "To", |peer| Durations(peer.round_trip.clone()));
     let help = "Round-trip time to another member, measured once a second";

@@ -44,9 +44,14 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
         snapshots(&mut registry, &counts);
     }
     let rotation = etcd.own_client().local_rotation().unwrap_or_default();
-    rotation_metrics(&mut registry, rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)));
+    rotation_metrics(
+        &mut registry,
+        rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)),
+    );
     join_failures(&mut registry, &etcd.own_client().join_failures());
-    if let Ok(mut open) = Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await {
+    if let Ok(mut open) =
+        Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await
+    {
         let unstored = etcd.own_client().alerts_in_memory();
         for alert in unstored.iter().filter(|alert| alert.ended.is_none()) {
             *open.entry(alert.kind).or_default() += 1;
@@ -71,16 +76,18 @@ pub(super) fn response(page: String) -> Response {
 
 /// The number of active alerts by cause.
 fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
-    let counts = open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
+    let counts =
+        open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
     let help = "Active alerts by cause; `raft-kv alert ls` lists them";
     registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
 }
 
 /// Failed attempts to join with a token.
 fn join_failures(registry: &mut Registry, failures: &[(&'static str, u64)]) {
-    let counts = failures.iter().map(|(reason, count)| ([("reason", *reason)], ConstCounter::new(*count)));
-    let help = "Failed attempts to join, enroll or rejoin with a token at this member since its start, by \
-        reason";
+    let counts =
+        failures.iter().map(|(reason, count)| ([("reason", *reason)], ConstCounter::new(*count)));
+    let help = "Failed attempts to join, enroll or rejoin with a token at this member since its \
+                start, by reason";
     registry.register("raft_kv_join_failures", help, Labeled(counts.collect()));
 }
 
@@ -91,8 +98,8 @@ fn rotation_metrics(registry: &mut Registry, rotation: Option<(RotationPhase, us
         Some((RotationPhase::Introduce, _)) => 1,
         Some((RotationPhase::Reissue, _)) => 2,
     };
-    let help =
-        "The phase of the root rotation: 0 none, 1 the new root is introduced, 2 certificates are reissued";
+    let help = "The phase of the root rotation: 0 none, 1 the new root is introduced, 2 \
+                certificates are reissued";
     gauge(registry, "raft_kv_ca_rotation_phase", help, phase);
     let pending = rotation.map_or(0, |(_, pending)| pending);
     gauge(registry, "raft_kv_ca_pending_nodes", "Nodes that the root rotation waits for", pending);
@@ -158,10 +165,15 @@ fn member(registry: &mut Registry, info: &Info) {
         ),
         ("etcd_server_id", "The ID of this member", "server_id", &id),
     ] {
-        registry.register(name, help, Labeled(vec![([(label, value.to_owned())], ConstGauge::new(1))]));
+        registry.register(
+            name,
+            help,
+            Labeled(vec![([(label, value.to_owned())], ConstGauge::new(1))]),
+        );
     }
     gauge(registry, "raft_kv_raft_term", "The current Raft term", info.term);
-    let help = "The epoch of the cluster: 1, plus one for each restore or recovery from quorum loss";
+    let help =
+        "The epoch of the cluster: 1, plus one for each restore or recovery from quorum loss";
     gauge(registry, "raft_kv_epoch", help, info.epoch);
     let help = "Expiry time of this member's certificate, in seconds since 1970";
     gauge(
@@ -183,7 +195,12 @@ fn member(registry: &mut Registry, info: &Info) {
         "Number of bytes read by the last complete scrub",
         info.scrub.bytes,
     );
-    counter(registry, "raft_kv_scrub_rounds", "Number of complete scrubs since the start", info.scrub.rounds);
+    counter(
+        registry,
+        "raft_kv_scrub_rounds",
+        "Number of complete scrubs since the start",
+        info.scrub.rounds,
+    );
     counter(
         registry,
         "raft_kv_scrub_problems",
@@ -204,7 +221,11 @@ fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
     counter(registry, "raft_kv_snapshot_reused_bytes", help, counts.reused);
     for (name, help, all) in [
         ("raft_kv_snapshot_sending", "Snapshots that this member is sending", &counts.sending),
-        ("raft_kv_snapshot_receiving", "Snapshots that this member is receiving", &counts.receiving),
+        (
+            "raft_kv_snapshot_receiving",
+            "Snapshots that this member is receiving",
+            &counts.receiving,
+        ),
     ] {
         gauge(registry, name, help, all.len());
         let (done, bytes) =
@@ -270,7 +291,10 @@ mod tests {
     #[test]
     fn process_times_are_parsed_with_any_process_name() {
         let stat = "12 (a) b) c) S 1 2 3 4 5 6 7 8 9 10 70 30 0 0 20 0 1 0 500 6";
-        assert_eq!([14, 15, 22].map(|number| stat_field(stat, number)), [Some(70), Some(30), Some(500)]);
+        assert_eq!(
+            [14, 15, 22].map(|number| stat_field(stat, number)),
+            [Some(70), Some(30), Some(500)]
+        );
         assert_eq!((stat_field("", 14), stat_field("1 (x) S 1", 14)), (None, None));
     }
 }

@@ -1,5 +1,5 @@
-//! `/metrics/recent`: a few metrics of the last hours as JSON, for the plots of `raft-kv console`. They are
-//! kept in memory, so a restart removes them.
+//! `/metrics/recent`: a few metrics of the last hours as JSON, for the plots of `raft-kv console`.
+//! They are kept in memory, so a restart removes them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: six hours.
 const MAX_SAMPLES: usize = 6 * 360;
 
-/// What a member measured since the previous sample. Durations are in seconds, and rounded up to the limit
-/// of a bucket; they are `None` if nothing was measured.
+/// What a member measured since the previous sample. Durations are in seconds, and rounded up to
+/// the limit of a bucket; they are `None` if nothing was measured.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
     /// The end of the interval, in seconds since 1970.
@@ -96,7 +96,10 @@ impl Totals {
     /// The rates and durations since `before`.
     fn since(&self, before: &Self) -> Sample {
         let added = |now: &Buckets, before: &Buckets| -> Buckets {
-            now.iter().zip(before).map(|((limit, now), (_, before))| (*limit, now - before)).collect()
+            now.iter()
+                .zip(before)
+                .map(|((limit, now), (_, before))| (*limit, now - before))
+                .collect()
         };
         let requests = added(&self.requests, &before.requests);
         let syncs = added(&self.syncs, &before.syncs);
@@ -112,7 +115,8 @@ impl Totals {
     }
 }
 
-/// The limit of the bucket with this percentile. The last bucket has no limit, and counts as the one before.
+/// The limit of the bucket with this percentile. The last bucket has no limit, and counts as the
+/// one before.
 fn percentile(buckets: &Buckets, percent: u64) -> Option<f64> {
     let all: u64 = buckets.iter().map(|(_, count)| count).sum();
     let mut counted = 0;
@@ -130,7 +134,8 @@ mod tests {
 
     #[test]
     fn a_sample_describes_its_interval() {
-        let buckets = |counts: [u64; 3]| [0.001, 0.002, f64::INFINITY].into_iter().zip(counts).collect();
+        let buckets =
+            |counts: [u64; 3]| [0.001, 0.002, f64::INFINITY].into_iter().zip(counts).collect();
         let before = Totals {
             at: Instant::now(),
             revision: 5,
@@ -138,11 +143,22 @@ mod tests {
             syncs: buckets([7, 0, 0]),
         };
         let at = before.at + SAMPLE_INTERVAL;
-        let now = Totals { at, revision: 25, requests: buckets([90, 900, 10]), syncs: buckets([7, 0, 0]) };
+        let now = Totals {
+            at,
+            revision: 25,
+            requests: buckets([90, 900, 10]),
+            syncs: buckets([7, 0, 0]),
+        };
         let (request_p50, request_p99) = (Some(0.001), Some(0.002));
         assert_eq!(
             now.since(&before),
-            Sample { requests: 10.0, revisions: 2.0, request_p50, request_p99, ..Sample::default() }
+            Sample {
+                requests: 10.0,
+                revisions: 2.0,
+                request_p50,
+                request_p99,
+                ..Sample::default()
+            }
         );
     }
 

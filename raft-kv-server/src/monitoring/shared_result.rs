@@ -1,5 +1,5 @@
-//! A result that callers share: anyone can request a page as often as they like, but only one request
-//! at a time does the work, and the others get its result.
+//! A result that callers share: anyone can request a page as often as they like, but only one
+//! request at a time does the work, and the others get its result.
 
 use std::time::Duration;
 

@@ -24,8 +24,11 @@ const PAGE: u32 = 100;
 /// The status for `error`, with the error itself for the clients of `raft-kv-grpc`.
 pub fn status(error: Error) -> Status {
     // The details of a disk failure are only logged.
-    let error =
-        if matches!(error, Error::Stopped(_)) { Error::Unknown(Unknown::ShuttingDown) } else { error };
+    let error = if matches!(error, Error::Stopped(_)) {
+        Error::Unknown(Unknown::ShuttingDown)
+    } else {
+        error
+    };
     with_error(crate::api::status::status(error.clone()), &error)
 }
 
@@ -61,8 +64,8 @@ fenced! {
     AddIndexRequest RemoveIndexRequest
 }
 
-/// For changes. Checks the caller's permission, and then writes with the member's own permissions and
-/// the request's fence. Nobody can write these keys directly.
+/// For changes. Checks the caller's permission, and then writes with the member's own permissions
+/// and the request's fence. Nobody can write these keys directly.
 pub async fn changing<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
@@ -107,18 +110,20 @@ async fn fence_of(own: &Client, (name, term): (&str, u64)) -> Result<Option<Fenc
     if name.is_empty() && term == 0 {
         return Ok(None);
     }
-    // A change never acquires a fence: after a restore, its term may be one of the past that was lost.
+    // A change never acquires a fence: after a restore, its term may be one of the past that was
+    // lost.
     Fence::held_by(own, fence_name(name), term).await.map(Some)
 }
 
 /// The requested page.
 pub fn page(after: Bytes, limit: u32) -> Page {
-    let limit = if limit == 0 { PAGE as usize } else { (limit as usize).min(MAX_KEYS_PER_LIST_STEP) };
+    let limit =
+        if limit == 0 { PAGE as usize } else { (limit as usize).min(MAX_KEYS_PER_LIST_STEP) };
     Page { after: Some(after).filter(|after| !after.is_empty()), limit }
 }
 
-/// Streams the changes of `subject`. The stream ends with the first error, or when the client should
-/// continue at another member.
+/// Streams the changes of `subject`. The stream ends with the first error, or when the client
+/// should continue at another member.
 pub fn stream<R, T: Send + 'static>(
     etcd: &EtcdApi,
     request: &Request<R>,

@@ -6,10 +6,10 @@ use raft_kv::orchestration::{Fence, FollowTarget, Index, ObjectBy, ObjectKey};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
-    AcquireFenceRequest, AddIndexRequest, AddIndexResponse, ApplyRequest, ApplyResponse, CreateObjectRequest,
-    DeleteObjectRequest, GetObjectRequest, ListObjectsRequest, ListObjectsResponse, ObjectResponse,
-    ObjectsChanged, RemoveIndexRequest, SetObjectStatusRequest, StateResponse, UpdateObjectRequest,
-    WatchObjectsRequest,
+    AcquireFenceRequest, AddIndexRequest, AddIndexResponse, ApplyRequest, ApplyResponse,
+    CreateObjectRequest, DeleteObjectRequest, GetObjectRequest, ListObjectsRequest,
+    ListObjectsResponse, ObjectResponse, ObjectsChanged, RemoveIndexRequest,
+    SetObjectStatusRequest, StateResponse, UpdateObjectRequest, WatchObjectsRequest,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -43,7 +43,10 @@ impl State for EtcdApi {
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn set_status(&self, request: Request<SetObjectStatusRequest>) -> RpcResult<StateResponse> {
+    async fn set_status(
+        &self,
+        request: Request<SetObjectStatusRequest>,
+    ) -> RpcResult<StateResponse> {
         let orchestrator = service::changing(self, &request).await?;
         let SetObjectStatusRequest { key, status: new_status, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
@@ -55,9 +58,16 @@ impl State for EtcdApi {
         let orchestrator = service::reading(self, &request)?;
         let GetObjectRequest { kind, id, name } = request.into_inner();
         let found = match (id.is_empty(), name.is_empty()) {
-            (false, true) => orchestrator.object(&ObjectKey { kind: kind.clone(), id: id.clone() }).await,
+            (false, true) => {
+                orchestrator.object(&ObjectKey { kind: kind.clone(), id: id.clone() }).await
+            }
             (true, false) => orchestrator.object_named(&kind, &name).await,
-            _ => return Err(rejected(Rejection::invalid("object", "specify either an ID or a name"))),
+            _ => {
+                return Err(rejected(Rejection::invalid(
+                    "object",
+                    "specify either an ID or a name",
+                )));
+            }
         };
         let what = format!("{kind} {id}{name}");
         found
@@ -68,7 +78,8 @@ impl State for EtcdApi {
 
     async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
         let orchestrator = service::reading(self, &request)?;
-        let ListObjectsRequest { kind, label, refers_to, index, after, limit } = request.into_inner();
+        let ListObjectsRequest { kind, label, refers_to, index, after, limit } =
+            request.into_inner();
         let by = match (label, refers_to, index) {
             (None, None, None) => ObjectBy::All,
             (Some(label), None, None) => ObjectBy::Label(label.name, label.value),
@@ -81,7 +92,8 @@ impl State for EtcdApi {
                 )));
             }
         };
-        let listed = orchestrator.objects(&kind, by, service::page(after, limit)).await.map_err(status)?;
+        let listed =
+            orchestrator.objects(&kind, by, service::page(after, limit)).await.map_err(status)?;
         Ok(Response::new(ListObjectsResponse {
             objects: listed.items.into_iter().map(messages::object).collect(),
             revision: listed.revision,
@@ -117,7 +129,10 @@ impl State for EtcdApi {
         Ok(Response::new(ApplyResponse { revision, changed }))
     }
 
-    async fn acquire_fence(&self, request: Request<AcquireFenceRequest>) -> RpcResult<StateResponse> {
+    async fn acquire_fence(
+        &self,
+        request: Request<AcquireFenceRequest>,
+    ) -> RpcResult<StateResponse> {
         let own = service::allowed(self, &request).await?;
         let AcquireFenceRequest { name, term } = request.into_inner();
         Fence::acquire(&own, service::fence_name(&name), term).await.map_err(status)?;

@@ -8,9 +8,10 @@ use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateTaskRequest, DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest,
-    GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse, NodeResponse,
-    NodesChanged, SetDesiredRequest, SetTaskStatusRequest, StateResponse, TaskResponse, TasksChanged,
-    TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest, WatchNodesRequest, WatchTasksRequest,
+    GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse,
+    NodeResponse, NodesChanged, SetDesiredRequest, SetTaskStatusRequest, StateResponse,
+    TaskResponse, TasksChanged, TrimTasksRequest, TrimTasksResponse, UpdateNodeRequest,
+    WatchNodesRequest, WatchTasksRequest,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -94,7 +95,8 @@ impl Tasks for EtcdApi {
         let orchestrator = service::reading(self, &request)?;
         let ListTasksRequest { by: which, after, limit } = request.into_inner();
         let which = by(which).map_err(rejected)?;
-        let listed = orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
+        let listed =
+            orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
         Ok(Response::new(ListTasksResponse {
             tasks: listed.items.into_iter().map(messages::task).collect(),
             revision: listed.revision,
@@ -138,7 +140,10 @@ impl Tasks for EtcdApi {
 
     type WatchNodesStream = ReceiverStream<Result<NodesChanged, Status>>;
 
-    async fn watch_nodes(&self, request: Request<WatchNodesRequest>) -> RpcResult<Self::WatchNodesStream> {
+    async fn watch_nodes(
+        &self,
+        request: Request<WatchNodesRequest>,
+    ) -> RpcResult<Self::WatchNodesStream> {
         let after = request.get_ref().after_revision;
         service::stream(self, &request, FollowTarget::Workers, after, messages::nodes_changed)
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::try_join;
 use raft_kv::certificates::Identity;
 use raft_kv::limits::MAX_WORKER_MESSAGE_BYTES;
-use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
+use raft_kv::orchestration::session::{
+    self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES,
+};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
@@ -15,8 +17,8 @@ use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy, WorkerOpen,
-    WorkerReport, WorkerSays,
+    ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy,
+    WorkerOpen, WorkerReport, WorkerSays,
 };
 use raft_kv_grpc::worker_messages;
 use tokio::sync::mpsc;
@@ -84,9 +86,13 @@ pub fn permission_denied() -> Status {
 impl Worker for WorkerService {
     type SessionStream = ReceiverStream<Result<ManagerSays, Status>>;
 
-    async fn session(&self, request: Request<Streaming<WorkerSays>>) -> RpcResult<Self::SessionStream> {
+    async fn session(
+        &self,
+        request: Request<Streaming<WorkerSays>>,
+    ) -> RpcResult<Self::SessionStream> {
         let identity = request.extensions().get().map(ClientCertificate::identity);
-        let Some(Identity { node, .. }) = identity.filter(|identity| identity.role == Role::Worker) else {
+        let Some(Identity { node, .. }) = identity.filter(|identity| identity.role == Role::Worker)
+        else {
             return Err(permission_denied());
         };
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
@@ -198,11 +204,14 @@ async fn send_updates(
     mut session: session::Session<Client, SystemClock>,
     messages: &MessageSender,
 ) -> Result<(), SessionEnd> {
-    while send(messages, ManagerMessage::Update(worker_messages::update(session.next().await?))).await {}
+    while send(messages, ManagerMessage::Update(worker_messages::update(session.next().await?)))
+        .await
+    {}
     Ok(())
 }
 
-/// Heartbeats do not wait behind a report, so a backlog of reports adds no load and costs no session.
+/// Heartbeats do not wait behind a report, so a backlog of reports adds no load and costs no
+/// session.
 async fn store_reports(
     voice: &SessionHandle<Client, SystemClock>,
     mut reports: mpsc::Receiver<WorkerReport>,
@@ -240,7 +249,9 @@ async fn answer_requests(
                 Box::pin(voice.describe(name, description)).await?;
                 continue;
             }
-            Some(Says::Open(_)) | None => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake)),
+            Some(Says::Open(_)) | None => {
+                return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake));
+            }
         };
         if !send(messages, response).await {
             return Ok(());
@@ -248,15 +259,20 @@ async fn answer_requests(
     }
 }
 
-/// Renews the session. There is a time limit, because this member may hear its leader, but not reach it.
+/// Renews the session. There is a time limit, because this member may hear its leader, but not
+/// reach it.
 async fn renewed(
     voice: &SessionHandle<Client, SystemClock>,
     limit: Duration,
 ) -> Result<ManagerMessage, Error> {
-    timeout(limit, voice.heartbeat()).await.unwrap_or(Err(Error::NotDone(NotDone::Deadline))).map(beat_of)
+    timeout(limit, voice.heartbeat())
+        .await
+        .unwrap_or(Err(Error::NotDone(NotDone::Deadline)))
+        .map(beat_of)
 }
 
-/// Responds to the heartbeats that wait behind several delayed reports. The worker would take this member for hung.
+/// Responds to the heartbeats that wait behind several delayed reports. The worker would take this
+/// member for hung.
 async fn keep_beating(
     voice: &SessionHandle<Client, SystemClock>,
     interval: Duration,
@@ -271,7 +287,9 @@ async fn keep_beating(
 }
 
 fn beat_of(beat: Duration) -> ManagerMessage {
-    ManagerMessage::Beat(WorkerBeat { milliseconds: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX) })
+    ManagerMessage::Beat(WorkerBeat {
+        milliseconds: u32::try_from(beat.as_millis()).unwrap_or(u32::MAX),
+    })
 }
 
 async fn reported(

@@ -1,8 +1,8 @@
 //! OpenTelemetry traces of sampled requests: a span for the request, and one for each stage that it
 //! went through in this member. They contain no keys or values.
 //!
-//! A task sends them. If the collector is too slow or does not respond, traces are lost, and requests
-//! are not delayed. Without a [`Tracer`], requests are not looked at.
+//! A task sends them. If the collector is too slow or does not respond, traces are lost, and
+//! requests are not delayed. Without a [`Tracer`], requests are not looked at.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -57,8 +57,8 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Starts to send the traces of a member, for the share `ratio` of its requests. Call it within a
-    /// tokio runtime.
+    /// Starts to send the traces of a member, for the share `ratio` of its requests. Call it within
+    /// a tokio runtime.
     pub fn start(endpoint: TraceEndpoint, ratio: f64, node: &Node) -> Self {
         let resource = Resource::builder_empty().with_attributes([
             KeyValue::new("service.name", "raft-kv"),
@@ -73,8 +73,8 @@ impl Tracer {
         Self { ratio, finished }
     }
 
-    /// Begins the trace of a request, if it is sampled. Only calls of the API are, and not the pages
-    /// for monitoring.
+    /// Begins the trace of a request, if it is sampled. Only calls of the API are, and not the
+    /// pages for monitoring.
     pub fn sample<B>(&self, request: &Request<B>, is_grpc: bool) -> Option<Box<RequestTrace>> {
         let parent = TraceParent::of(request.headers());
         if !parent.map_or_else(|| rand::random_bool(self.ratio), |parent| parent.sampled) {
@@ -88,7 +88,10 @@ impl Tracer {
         let (name, attributes) = if is_grpc {
             let call = path.trim_start_matches('/');
             let (service, method) = call.split_once('/')?;
-            (call.to_owned(), vec![("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)])
+            (
+                call.to_owned(),
+                vec![("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)],
+            )
         } else {
             (format!("POST {path}"), vec![("http.request.method", "POST"), ("url.path", path)])
         };
@@ -118,7 +121,13 @@ fn new_span(name: String, trace_id: TraceId, parent_span_id: SpanId) -> SpanData
     let span_id = rand::random::<u64>().into();
     let now = SystemTime::now();
     SpanData {
-        span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, false, TraceState::NONE),
+        span_context: SpanContext::new(
+            trace_id,
+            span_id,
+            TraceFlags::SAMPLED,
+            false,
+            TraceState::NONE,
+        ),
         parent_span_id,
         parent_span_is_remote: false,
         span_kind: SpanKind::Internal,
@@ -143,13 +152,14 @@ struct TraceParent {
 }
 
 impl TraceParent {
-    /// Reads the header. Without a valid one, the request has no such span. OpenTelemetry's parser would accept
-    /// short fields and signs.
+    /// Reads the header. Without a valid one, the request has no such span. OpenTelemetry's parser
+    /// would accept short fields and signs.
     fn of(headers: &HeaderMap) -> Option<Self> {
         let mut fields = headers.get("traceparent")?.to_str().ok()?.split('-');
         let mut number = |digits: usize| {
             let field = fields.next()?;
-            let is_hex = field.len() == digits && field.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let is_hex =
+                field.len() == digits && field.bytes().all(|byte| byte.is_ascii_hexdigit());
             is_hex.then(|| u128::from_str_radix(field, 16).ok()).flatten()
         };
         let version = number(2)?;
@@ -182,11 +192,15 @@ impl RequestTrace {
         let stages = self.stages.clone();
         let response = stages.record(response).await?;
         let (status, has_failed) = if self.is_grpc {
-            let code = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
+            let code = Status::from_header_map(response.headers())
+                .map_or(Code::Ok, |status| status.code());
             (KeyValue::new("rpc.grpc.status_code", code as i64), is_failure(code))
         } else {
             let code = response.status();
-            (KeyValue::new("http.response.status_code", i64::from(code.as_u16())), code.is_server_error())
+            (
+                KeyValue::new("http.response.status_code", i64::from(code.as_u16())),
+                code.is_server_error(),
+            )
         };
         self.span.attributes.push(status);
         if has_failed {
@@ -221,7 +235,8 @@ impl Drop for RequestTrace {
     }
 }
 
-/// The exporter's HTTP client. It keeps the cause of a failure, which the exporter only calls a network error.
+/// The exporter's HTTP client. It keeps the cause of a failure, which the exporter only calls a
+/// network error.
 #[derive(Clone, Debug)]
 struct CollectorClient {
     http: reqwest::Client,
@@ -232,7 +247,8 @@ struct CollectorClient {
 impl CollectorClient {
     fn new() -> Self {
         // Without TLS, the machine needs no CA certificates.
-        let http = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
+        let http =
+            reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
         let http = http.expect("a client without TLS needs nothing from the machine");
         Self { http, last_failure: Arc::default() }
     }
@@ -250,9 +266,13 @@ impl HttpClient for CollectorClient {
     }
 }
 
-/// Sends finished traces until the last [`Tracer`] is gone. Those that finish while a message is under
-/// way share the next one.
-async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mpsc::Receiver<Vec<SpanData>>) {
+/// Sends finished traces until the last [`Tracer`] is gone. Those that finish while a message is
+/// under way share the next one.
+async fn send_traces(
+    endpoint: TraceEndpoint,
+    resource: Resource,
+    mut traces: mpsc::Receiver<Vec<SpanData>>,
+) {
     static FAILED: LogLimit = LogLimit::new();
     let endpoint = endpoint.0.to_string();
     let client = CollectorClient::new();
@@ -263,7 +283,9 @@ async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mp
         .with_endpoint(&endpoint);
     let mut exporter = match exporter.build() {
         Ok(exporter) => exporter,
-        Err(why) => return tracing::warn!(%why, "traces are off; check the variables OTEL_EXPORTER_OTLP_*"),
+        Err(why) => {
+            return tracing::warn!(%why, "traces are off; check the variables OTEL_EXPORTER_OTLP_*");
+        }
     };
     exporter.set_resource(&resource);
     let mut batch = Vec::new();
@@ -342,7 +364,10 @@ mod tests {
     #[tokio::test]
     async fn the_cause_of_a_failure_is_kept() {
         let client = CollectorClient::new();
-        client.send_bytes(Request::post("http://127.0.0.1:1").body(Bytes::new()).unwrap()).await.unwrap_err();
+        client
+            .send_bytes(Request::post("http://127.0.0.1:1").body(Bytes::new()).unwrap())
+            .await
+            .unwrap_err();
         let cause = client.last_failure.lock().take().unwrap();
         assert!(cause.contains("refused"), "{cause}");
     }
@@ -360,7 +385,11 @@ mod tests {
             ("", None),
         ] {
             let endpoint = given.parse::<TraceEndpoint>().ok();
-            assert_eq!(endpoint.map(|endpoint| endpoint.0.to_string()).as_deref(), expect, "{given}");
+            assert_eq!(
+                endpoint.map(|endpoint| endpoint.0.to_string()).as_deref(),
+                expect,
+                "{given}"
+            );
         }
     }
 }

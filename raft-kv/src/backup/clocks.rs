@@ -1,5 +1,5 @@
-//! A restore to a time relies on the times in the backups. So two clocks must agree on each of them: that of the
-//! client, and that of a member. All times are in milliseconds since 1970.
+//! A restore to a time relies on the times in the backups. So two clocks must agree on each of
+//! them: that of the client, and that of a member. All times are in milliseconds since 1970.
 
 use std::ops::RangeInclusive;
 
@@ -12,8 +12,8 @@ use crate::limits::MAX_BACKUP_CLOCK_SKEW;
 
 const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
 
-/// The time of a state that a member has sent at its time `member`, while this machine's clock went through `own`.
-/// It is the earlier one, so that a backup never claims changes that it lacks.
+/// The time of a state that a member has sent at its time `member`, while this machine's clock went
+/// through `own`. It is the earlier one, so that a backup never claims changes that it lacks.
 ///
 /// # Errors
 /// The clocks differ too much.
@@ -23,7 +23,11 @@ pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, 
         return Ok(after.min(member));
     }
     Err(wrong_clock(
-        format!("it shows {}, but that of the member shows {}", time_text(after), time_text(member)),
+        format!(
+            "it shows {}, but that of the member shows {}",
+            time_text(after),
+            time_text(member)
+        ),
         "correct the one that is wrong",
     ))
 }
@@ -36,16 +40,20 @@ pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), Storage
     if dated <= now.saturating_add(SKEW) {
         return Ok(());
     }
-    Err(wrong_clock(format!("it shows {}, but the backups reach {}", time_text(now), time_text(dated)), next))
+    Err(wrong_clock(
+        format!("it shows {}, but the backups reach {}", time_text(now), time_text(dated)),
+        next,
+    ))
 }
 
-/// The warning for a revision that its leader has given the time `stamped`, if it can only have existed at about
-/// `dated`.
+/// The warning for a revision that its leader has given the time `stamped`, if it can only have
+/// existed at about `dated`.
 pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<String> {
     (stamped.abs_diff(dated) > SKEW.unsigned_abs()).then(|| {
         format!(
-            "the leader has dated revision {revision} at {}, which is impossible, so the archive has it at {}; \
-             correct the leader's clock, and restore the changes from there on only with --to",
+            "the leader has dated revision {revision} at {}, which is impossible, so the archive \
+             has it at {}; correct the leader's clock, and restore the changes from there on only \
+             with --to",
             time_text(stamped),
             time_text(dated)
         )
@@ -67,7 +75,11 @@ mod tests {
     fn a_wrong_clock_dates_nothing() {
         assert_eq!(agreed_time(NOW..=NOW + 5, NOW + 2), Ok(NOW + 2));
         assert_eq!(agreed_time(NOW..=NOW + 5, NOW + SKEW), Ok(NOW + 5));
-        assert_eq!(agreed_time(NOW..=NOW + DAY, NOW + 2), Ok(NOW + 2), "it jumps during the request");
+        assert_eq!(
+            agreed_time(NOW..=NOW + DAY, NOW + 2),
+            Ok(NOW + 2),
+            "it jumps during the request"
+        );
         assert_eq!(check_past(NOW + SKEW, NOW, ""), Ok(()));
         assert!(misdated(7, NOW + SKEW, NOW).is_none() && misdated(7, NOW + DAY, NOW).is_some());
         for own in [NOW + DAY, NOW - DAY] {

@@ -46,7 +46,8 @@ pub(crate) fn read_all(
     let encrypted = opener.encrypted();
     if info.since > 0 {
         let why = format!(
-            "it is incremental and contains only changes since revision {}; start with a full backup",
+            "it is incremental and contains only changes since revision {}; start with a full \
+             backup",
             info.since
         );
         return Err(Rejection::invalid(format!("backup {file}"), why).into());
@@ -117,12 +118,15 @@ fn read_entries<R: Read>(
             let mut bytes = zeroize::Zeroizing::new(Vec::new());
             entry.read_to_end(&mut bytes)?;
             let keys = SealingKeys::from_bytes(Bytes::copy_from_slice(&bytes));
-            found.keys =
-                Some(keys.map_err(|_| BackupReadError::Content("its data keys can't be read".into()))?);
+            found.keys = Some(
+                keys.map_err(|_| BackupReadError::Content("its data keys can't be read".into()))?,
+            );
             continue;
         }
         let Some(name) = path.strip_prefix(STATE).filter(|name| is_plain_name(name)) else {
-            return Err(BackupReadError::Content(format!("it contains an unexpected file {path:?}")));
+            return Err(BackupReadError::Content(format!(
+                "it contains an unexpected file {path:?}"
+            )));
         };
         found.files += 1;
         found.current |= name == "CURRENT";

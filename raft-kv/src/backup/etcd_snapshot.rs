@@ -1,4 +1,5 @@
-//! Opens and verifies a snapshot of etcd, or the database in its data directory. The file is never changed.
+//! Opens and verifies a snapshot of etcd, or the database in its data directory. The file is never
+//! changed.
 
 use std::convert::Infallible;
 use std::fs::{self, File, TryLockError};
@@ -54,20 +55,23 @@ pub fn is_etcd_snapshot(path: &Path) -> bool {
 }
 
 impl EtcdSnapshot {
-    /// Reads and checks the whole file, in bounded memory. It blocks, so async code must call it with
-    /// `spawn_blocking`. `key` is the one that the caller expects its backups to be made with.
+    /// Reads and checks the whole file, in bounded memory. It blocks, so async code must call it
+    /// with `spawn_blocking`. `key` is the one that the caller expects its backups to be made with.
     ///
     /// # Errors
-    /// [`StartError::Rejected`] if there is a key, or if etcd uses the file. [`StartError::Storage`] for damage.
+    /// [`StartError::Rejected`] if there is a key, or if etcd uses the file.
+    /// [`StartError::Storage`] for damage.
     pub fn open(path: &Path, key: Option<&BackupKey>) -> Result<Self, StartError> {
         let location = Location::from(path);
         let rejected = |why: &str| invalid_backup(&location, why);
         if key.is_some() {
             return Err(rejected(
-                "it is a snapshot of etcd, and was not made with the key; if you trust the file, use it without a key",
+                "it is a snapshot of etcd, and was not made with the key; if you trust the file, \
+                 use it without a key",
             ));
         }
-        let file = File::open(path).map_err(|error| rejected(&format!("it can't be opened: {error}")))?;
+        let file =
+            File::open(path).map_err(|error| rejected(&format!("it can't be opened: {error}")))?;
         // etcd does not run on a file system without locks, so other errors do not matter.
         if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
             return Err(rejected("etcd is using it; stop etcd first"));
@@ -82,7 +86,8 @@ impl EtcdSnapshot {
         &self.summary
     }
 
-    /// Describes this database, whose log has this `end`. With `is_shared`, other members have the same log.
+    /// Describes this database, whose log has this `end`. With `is_shared`, other members have the
+    /// same log.
     pub(crate) fn describe(
         &mut self,
         end: WalEnd,
@@ -155,8 +160,11 @@ pub(crate) fn members_of(database: &Path) -> Result<Vec<EtcdMember>, StartError>
     let file = File::open(database).map_err(failed(database, "opening it"))?;
     let records = EtcdReader::open(file).and_then(|mut reader| reader.members());
     let records = records.map_err(|error| backup_error(error, &location))?;
-    let members = records.iter().map(|record| serde_json::from_slice(record)).collect::<Result<_, _>>();
-    members.map_err(|error| invalid_backup(&location, format!("a record of a member is invalid: {error}")))
+    let members =
+        records.iter().map(|record| serde_json::from_slice(record)).collect::<Result<_, _>>();
+    members.map_err(|error| {
+        invalid_backup(&location, format!("a record of a member is invalid: {error}"))
+    })
 }
 
 /// Reads the newest file of a write-ahead log. Its name is `SEQUENCE-FIRST_INDEX.wal`.
@@ -165,7 +173,8 @@ pub(crate) fn log_end(wal: &Path) -> Result<WalEnd, String> {
         |name: &str| u64::from_str_radix(name.strip_suffix(".wal")?.split_once('-')?.1, 16).ok();
     let mut newest = None;
     for entry in fs::read_dir(wal).map_err(|error| error.to_string())? {
-        let name = entry.map_err(|error| error.to_string())?.file_name().to_string_lossy().into_owned();
+        let name =
+            entry.map_err(|error| error.to_string())?.file_name().to_string_lossy().into_owned();
         newest = newest.max(first_index(&name).map(|first| (name, first)));
     }
     let (name, first) = newest.ok_or("it has no files")?;

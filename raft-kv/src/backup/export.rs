@@ -1,7 +1,7 @@
 //! Writes a state as a snapshot of etcd, with the current keys, leases, users and roles.
 //!
-//! etcd orders keys by revision, so they are sorted in a second database, without their large values. A backup is first
-//! extracted as for a restore, to a folder next to the snapshot.
+//! etcd orders keys by revision, so they are sorted in a second database, without their large
+//! values. A backup is first extracted as for a restore, to a folder next to the snapshot.
 
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, report, wire_struct,
+    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, report,
+    wire_struct,
 };
 use serde::Serialize;
 
@@ -51,8 +52,9 @@ pub struct ExportSummary {
 
 type AddRecord<'a> = &'a mut dyn FnMut(EtcdRecord) -> Result<(), StorageFailure>;
 
-/// Writes the state of a backup, or the newest one of an archive, to the file `snapshot`, for `etcdutl snapshot
-/// restore`. The file is not encrypted. With `force`, an existing one is replaced.
+/// Writes the state of a backup, or the newest one of an archive, to the file `snapshot`, for
+/// `etcdutl snapshot restore`. The file is not encrypted. With `force`, an existing one is
+/// replaced.
 ///
 /// # Errors
 /// [`StartError`]: the backup is damaged, not a backup, or made with another key; or the file exists or can't be
@@ -94,11 +96,13 @@ fn write_snapshot(
     folder: &Path,
     partial: &PartialFile,
 ) -> Result<ExportSummary, StartError> {
-    let Rebuilt { state, keys, .. } = rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
+    let Rebuilt { state, keys, .. } =
+        rebuild(&folder.join("state"), &Tuning::default(), files, plan)?;
     let keyring = keys.map(|keys| Keyring::from_keys(keys.keys, keys.active)).transpose()?;
     let file = partial.file().expect("it was created from a path");
     state.view(|view| {
-        let export = Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, || true)?;
+        let export =
+            Export::prepare(view, keyring.as_ref(), &folder.join("sorted"), is_user_key, || true)?;
         export.write(Some((&mut BufWriter::new(file), export.write(None)?)))?;
         file.sync_all().map_err(write_failed)?;
         Ok(export.summary)
@@ -113,7 +117,8 @@ fn write_failed(error: io::Error) -> StorageFailure {
     })
 }
 
-/// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session continues.
+/// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session
+/// continues.
 pub(crate) fn outlives_cluster(key: &[u8]) -> bool {
     !matches!(KeyFamily::of(key), Some(KeyFamily::Session | KeyFamily::SessionKey))
 }
@@ -136,7 +141,8 @@ pub(crate) struct Export<'a> {
 }
 
 impl<'a> Export<'a> {
-    /// Sorts the keys that it `includes` in the new folder `scratch`, as long as the result `is_wanted`.
+    /// Sorts the keys that it `includes` in the new folder `scratch`, as long as the result
+    /// `is_wanted`.
     pub(crate) fn prepare(
         view: &'a dyn StateView,
         keyring: Option<&Keyring>,
@@ -155,7 +161,8 @@ impl<'a> Export<'a> {
         let mut last = Bytes::new();
         while is_wanted() {
             let (_, mut page, more) = read::page(view, &request, PAGE_KEYS, PAGE_BYTES)??;
-            // A page begins with the last key of the previous one, because the key after it may be too long.
+            // A page begins with the last key of the previous one, because the key after it may be
+            // too long.
             page.retain(|kv| kv.key != last);
             let mut batch = StateBatch::default();
             for mut kv in page {
@@ -166,8 +173,11 @@ impl<'a> Export<'a> {
                 }
                 summary.keys += 1;
                 let position = [&kv.mod_revision.to_be_bytes(), &kv.key[..]].concat();
-                let omitted =
-                    if kv.value.len() > MAX_SORTED_VALUE { kv.value.split_off(0).len() as u64 } else { 0 };
+                let omitted = if kv.value.len() > MAX_SORTED_VALUE {
+                    kv.value.split_off(0).len() as u64
+                } else {
+                    0
+                };
                 batch.writes.push((
                     Table::Values,
                     position.into(),
@@ -184,7 +194,10 @@ impl<'a> Export<'a> {
     }
 
     /// Writes the snapshot. A first call without an output finds its layout.
-    pub(crate) fn write(&self, out: Option<(&mut dyn Write, Layout)>) -> Result<Layout, StartError> {
+    pub(crate) fn write(
+        &self,
+        out: Option<(&mut dyn Write, Layout)>,
+    ) -> Result<Layout, StartError> {
         let needs_values = out.is_some();
         let mut writer = EtcdWriter::new(out).map_err(write_failed)?;
         let add = &mut |record| writer.add(record).map_err(write_failed);
@@ -197,7 +210,9 @@ impl<'a> Export<'a> {
         add_deletes(self.view, self.summary.revision, self.includes, add)?;
         add_leases(self.view, add)?;
         self.users_and_roles.iter().cloned().try_for_each(add)?;
-        Ok(writer.finish(self.summary.revision, auth::status(self.view)?.enabled).map_err(write_failed)?)
+        Ok(writer
+            .finish(self.summary.revision, auth::status(self.view)?.enabled)
+            .map_err(write_failed)?)
     }
 
     /// Gives a sorted key its value, or as many zeros.
@@ -207,7 +222,8 @@ impl<'a> Export<'a> {
         Ok(match omitted {
             0 => kv,
             _ if needs_value => {
-                let (_, mut found) = read::range(self.view, &RangeRequest::new(KeyRange::key(kv.key)))??;
+                let (_, mut found) =
+                    read::range(self.view, &RangeRequest::new(KeyRange::key(kv.key)))??;
                 found.kvs.pop().ok_or_else(damaged)?
             }
             _ => KeyValue { value: vec![0; omitted as usize].into(), ..kv },

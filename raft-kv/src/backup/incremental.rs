@@ -1,8 +1,8 @@
-//! Incremental backups: all changes since another backup, in the same file format. A restore applies
-//! them on top of the full backup, completely or up to a revision or time.
+//! Incremental backups: all changes since another backup, in the same file format. A restore
+//! applies them on top of the full backup, completely or up to a revision or time.
 //!
-//! Each file contains whole revisions and all revisions of its range. Between them are the changes of
-//! leases, nodes, users and settings.
+//! Each file contains whole revisions and all revisions of its range. Between them are the changes
+//! of leases, nodes, users and settings.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -42,7 +42,12 @@ pub(crate) enum StoredChange {
     /// Why the archiver has ended. Only in the file that records the end of an archive.
     Ended(ArchiveEnd),
 }
-wire_enum!(StoredChange { 1 => Revision { at, events }, 2 => Records(changes), 3 => Keys(keys), 4 => Ended(why) });
+wire_enum!(StoredChange {
+    1 => Revision { at, events },
+    2 => Records(changes),
+    3 => Keys(keys),
+    4 => Ended(why),
+});
 
 /// Why the cluster has shut out an archiver. The archive lacks the revocations that came with that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
@@ -72,10 +77,13 @@ impl ArchiveEnd {
 impl std::fmt::Display for ArchiveEnd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Theft => "the archive ends before `ca rotate --stolen`, so it still trusts all that was stolen",
+            Self::Theft => {
+                "the archive ends before `ca rotate --stolen`, so it still trusts all \
+                            that was stolen"
+            }
             Self::AccessRevoked => {
-                "the archive ends before its archiver lost its access, perhaps by `ca rotate --stolen`, so it still \
-                 trusts all that was revoked then"
+                "the archive ends before its archiver lost its access, perhaps by `ca rotate \
+                 --stolen`, so it still trusts all that was revoked then"
             }
         })
     }
@@ -139,7 +147,8 @@ impl RevisionAssembler {
                 }
             }
             WatchBatch::Part(change) => {
-                self.bytes = if self.partial.is_some() { self.bytes } else { 0 } + change.to_bytes().len();
+                self.bytes =
+                    if self.partial.is_some() { self.bytes } else { 0 } + change.to_bytes().len();
                 if self.bytes > MAX_REVISION_BYTES {
                     return Assembled::TooLarge;
                 }
@@ -186,11 +195,13 @@ impl<'a> ChangesReader<'a> {
     }
 
     fn damaged(&mut self, why: &str) -> StartError {
-        let fault = self.reader.take_error().unwrap_or(BackupError::Damaged { offset: 0, why: why.into() });
+        let fault =
+            self.reader.take_error().unwrap_or(BackupError::Damaged { offset: 0, why: why.into() });
         backup_error(fault, self.file)
     }
 
-    /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length that claims.
+    /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length that
+    /// claims.
     fn read(&mut self, len: usize) -> Result<Vec<u8>, StartError> {
         let mut bytes = Vec::new();
         match (&mut self.reader).take(len as u64).read_to_end(&mut bytes) {
@@ -231,7 +242,9 @@ impl<'a> ChangesReader<'a> {
 
 /// A time in milliseconds since 1970, as a restore accepts it: 2026-11-22T10:00:00.250Z.
 pub(crate) fn time_text(millis: i64) -> String {
-    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else { return millis.to_string() };
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else {
+        return millis.to_string();
+    };
     let (hour, minute, second) = at.to_hms();
     format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", at.date(), millis % 1000)
 }
@@ -245,8 +258,9 @@ pub enum RestoreTo {
     End,
     /// The last moment at which the cluster had this revision.
     Revision(Revision),
-    /// The state at this time, in whole milliseconds. It has no changes that were made later, and all
-    /// changes that were known to the backup's creator by then. It must not be after the end of the files.
+    /// The state at this time, in whole milliseconds. It has no changes that were made later, and
+    /// all changes that were known to the backup's creator by then. It must not be after the end of
+    /// the files.
     Time(SystemTime),
 }
 
@@ -286,8 +300,8 @@ impl RestoreTo {
                 format!("the backups end at revision {revision}, before revision {to}")
             }
             Self::Time(to) if at < to_millis(to) => format!(
-                "it ends at {} with revision {revision}, and lacks any changes between then and {}; choose an \
-                 earlier time, or leave out --to to restore its end",
+                "it ends at {} with revision {revision}, and lacks any changes between then and \
+                 {}; choose an earlier time, or leave out --to to restore its end",
                 time_text(at),
                 time_text(to_millis(to))
             ),
@@ -299,7 +313,11 @@ impl RestoreTo {
 
 /// Rejects an incremental backup of an archive whose predecessor is not the file with the digest
 /// `before`. An empty digest is not checked.
-pub(crate) fn check_chain(file: &Location, info: &BackupInfo, before: &Bytes) -> Result<(), StartError> {
+pub(crate) fn check_chain(
+    file: &Location,
+    info: &BackupInfo,
+    before: &Bytes,
+) -> Result<(), StartError> {
     if info.follows.is_empty() || before.is_empty() || info.follows == *before {
         return Ok(());
     }
@@ -318,8 +336,8 @@ pub(crate) fn check_follows(
         "it belongs to another cluster".to_owned()
     } else if info.start() > reached {
         format!(
-            "it continues after revision {} and log entry {}, but the previous backups end at revision {} and \
-             entry {}; one is missing",
+            "it continues after revision {} and log entry {}, but the previous backups end at \
+             revision {} and entry {}; one is missing",
             info.since, info.since_index, reached.revision, reached.index
         )
     } else {

@@ -1,5 +1,5 @@
-//! Where a backup or an archive is: in the file system, or in object storage. All methods that read or
-//! change something block.
+//! Where a backup or an archive is: in the file system, or in object storage. All methods that read
+//! or change something block.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -16,8 +16,8 @@ use crate::member::start_error::StartError;
 /// Size of a read from the disk in bytes.
 const READ_BYTES: usize = 256 * 1024;
 
-/// The file in which an archiver records that it is alive. It is the first name in alphabetical order, so a
-/// copy of the archive has all the files that it names.
+/// The file in which an archiver records that it is alive. It is the first name in alphabetical
+/// order, so a copy of the archive has all the files that it names.
 pub(crate) const ALIVE: &str = "alive.rkb";
 
 /// The name of a backup or an archive. Functions that take one also take a `&Path`.
@@ -26,8 +26,8 @@ pub(crate) const ALIVE: &str = "alive.rkb";
 pub enum Location {
     /// A file, or the folder of an archive.
     Path(PathBuf),
-    /// An object, or the prefix of an archive. Only encrypted backups are written there. Needs the feature
-    /// `cloud-storage`.
+    /// An object, or the prefix of an archive. Only encrypted backups are written there. Needs the
+    /// feature `cloud-storage`.
     #[cfg(feature = "cloud-storage")]
     Object(ObjectLocation),
 }
@@ -80,7 +80,8 @@ impl Location {
         }
     }
 
-    /// Whether the file is named like those of an archive. It then was a backup, whatever it contains now.
+    /// Whether the file is named like those of an archive. It then was a backup, whatever it
+    /// contains now.
     pub(crate) fn has_archive_name(&self) -> bool {
         let text = self.to_string();
         let name = text.rsplit('/').next().unwrap_or_default();
@@ -105,7 +106,8 @@ impl Location {
     pub(crate) fn list(&self) -> Result<Vec<String>, StartError> {
         match self {
             Self::Path(path) => {
-                let name = |file: io::Result<fs::DirEntry>| Ok(file?.file_name().to_string_lossy().into());
+                let name =
+                    |file: io::Result<fs::DirEntry>| Ok(file?.file_name().to_string_lossy().into());
                 let names = fs::read_dir(path).and_then(|files| files.map(name).collect());
                 names.map_err(failed(path, "listing it"))
             }
@@ -142,7 +144,9 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 
 /// Makes the name of a file or folder durable.
 pub(crate) fn sync_parent(path: &Path) -> Result<(), StartError> {
-    sync_folder(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    sync_folder(
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")),
+    )
 }
 
 fn sync_folder(folder: &Path) -> Result<(), StartError> {

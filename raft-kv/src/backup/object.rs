@@ -1,8 +1,8 @@
-//! Backups in object storage, through the crate `object_store`. The code that reads and writes backups
-//! blocks, so each request runs as a task of the runtime, and a thread waits for it.
+//! Backups in object storage, through the crate `object_store`. The code that reads and writes
+//! backups blocks, so each request runs as a task of the runtime, and a thread waits for it.
 //!
-//! An object appears only when its upload is complete. Conditional writes are not needed, because not
-//! all S3 servers have them. A failed request must never be reported as damage of a backup.
+//! An object appears only when its upload is complete. Conditional writes are not needed, because
+//! not all S3 servers have them. A failed request must never be reported as damage of a backup.
 
 use std::error::Error as _;
 use std::fmt;
@@ -89,7 +89,11 @@ impl ObjectLocation {
     }
 
     pub(super) fn join(&self, name: &str) -> Self {
-        Self { path: self.path.clone().join(name), url: format!("{self}/{name}").into(), ..self.clone() }
+        Self {
+            path: self.path.clone().join(name),
+            url: format!("{self}/{name}").into(),
+            ..self.clone()
+        }
     }
 
     /// Starts a request.
@@ -104,11 +108,17 @@ impl ObjectLocation {
     }
 
     /// Blocks until a request has ended.
-    fn wait<T>(&self, action: &str, request: JoinHandle<Result<T, StoreError>>) -> Result<T, StartError> {
+    fn wait<T>(
+        &self,
+        action: &str,
+        request: JoinHandle<Result<T, StoreError>>,
+    ) -> Result<T, StartError> {
         match self.runtime.block_on(request) {
             Ok(ended) => ended.map_err(|error| self.failed(action, &error)),
             // `object_store` panics if a setting does not fit into a URL or a header.
-            Err(error) if error.is_panic() => Err(self.rejected("check the endpoint and the credentials")),
+            Err(error) if error.is_panic() => {
+                Err(self.rejected("check the endpoint and the credentials"))
+            }
             Err(_) => Err(Error::NotDone(NotDone::ShuttingDown).into()),
         }
     }
@@ -121,24 +131,31 @@ impl ObjectLocation {
         let mut cause = error.to_string();
         // Only the innermost error says why a connection has failed.
         let innermost = std::iter::successors(error.source(), |error| (*error).source()).last();
-        if let Some(innermost) = innermost.map(ToString::to_string).filter(|text| !cause.contains(text)) {
+        if let Some(innermost) =
+            innermost.map(ToString::to_string).filter(|text| !cause.contains(text))
+        {
             cause = format!("{cause}: {innermost}");
         }
         let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
         let rejected = |why: &str| self.rejected(format!("{why} ({cause})"));
         match error {
-            StoreError::NotFound { .. } => rejected("it was not found; check the bucket and the name"),
+            StoreError::NotFound { .. } => {
+                rejected("it was not found; check the bucket and the name")
+            }
             StoreError::PermissionDenied { .. } | StoreError::Unauthenticated { .. } => {
                 rejected("access is denied; check the credentials and their permissions")
             }
-            _ if cause.contains("NoSuchBucket") => self.rejected("it was not found; check the bucket"),
+            _ if cause.contains("NoSuchBucket") => {
+                self.rejected("it was not found; check the bucket")
+            }
             _ if cause.contains(METADATA_SERVICE) => rejected(
-                "no credentials are set, and the machine has no identity; see \"Use object storage\" in \
-                 docs/src/operate/backup.md",
+                "no credentials are set, and the machine has no identity; see \"Use object \
+                 storage\" in docs/src/operate/backup.md",
             ),
             _ => {
                 let why = format!(
-                    "{action} {self} failed; check the bucket, the endpoint and the credentials ({cause})"
+                    "{action} {self} failed; check the bucket, the endpoint and the credentials \
+                     ({cause})"
                 );
                 Error::NotDone(NotDone::Unreachable(why)).into()
             }
@@ -160,9 +177,13 @@ impl ObjectLocation {
 
     /// The names of the objects directly below this prefix.
     pub(super) fn list(&self) -> Result<Vec<String>, StartError> {
-        let request = self.spawn(|store, path| async move { store.list_with_delimiter(Some(&path)).await });
+        let request =
+            self.spawn(|store, path| async move { store.list_with_delimiter(Some(&path)).await });
         let objects = self.wait("listing", request)?.objects;
-        Ok(objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
+        Ok(objects
+            .iter()
+            .filter_map(|object| object.location.filename().map(str::to_owned))
+            .collect())
     }
 
     /// Removes objects below this prefix. Another archiver may have removed them already.
@@ -182,7 +203,8 @@ impl ObjectLocation {
     }
 
     pub(super) fn open(&self) -> Result<Download, StartError> {
-        let mut download = Download { object: self.clone(), part: Bytes::new(), at: 0, size: 0, e_tag: None };
+        let mut download =
+            Download { object: self.clone(), part: Bytes::new(), at: 0, size: 0, e_tag: None };
         download.fetch()?;
         Ok(download)
     }
@@ -192,8 +214,8 @@ impl ObjectLocation {
         let part_bytes = usize::try_from(PART_BYTES.max(bytes / MAX_PARTS)).unwrap_or(usize::MAX);
         let (blocks, mut received) = mpsc::channel::<Option<Bytes>>(1);
         let task = self.spawn(|store, path| async move {
-            let mut writer =
-                BufWriter::with_capacity(store, path, part_bytes).with_max_concurrency(CONCURRENT_PARTS);
+            let mut writer = BufWriter::with_capacity(store, path, part_bytes)
+                .with_max_concurrency(CONCURRENT_PARTS);
             let failure = loop {
                 match received.recv().await {
                     Some(Some(block)) => match writer.put(block).await {
@@ -213,7 +235,9 @@ impl ObjectLocation {
 }
 
 fn store_error(error: io::Error) -> StoreError {
-    error.downcast().unwrap_or_else(|error| StoreError::Generic { store: "upload", source: Box::new(error) })
+    error
+        .downcast()
+        .unwrap_or_else(|error| StoreError::Generic { store: "upload", source: Box::new(error) })
 }
 
 /// Reads an object in parts, so that a large one needs neither much memory nor a long timeout.

@@ -1,5 +1,5 @@
-//! Writes a backup to a file or an object. Until the backup is complete and durable, the file is named
-//! `NAME.part`, and the object does not exist.
+//! Writes a backup to a file or an object. Until the backup is complete and durable, the file is
+//! named `NAME.part`, and the object does not exist.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, BufWriter, Write};
@@ -27,7 +27,10 @@ fn refused(file: impl Into<Location>, why: impl Into<String>) -> StartError {
     Rejection::invalid(format!("file {}", file.into()), why).into()
 }
 
-fn failed(file: impl Into<Location>, action: &'static str) -> impl FnOnce(io::Error) -> StorageFailure {
+fn failed(
+    file: impl Into<Location>,
+    action: &'static str,
+) -> impl FnOnce(io::Error) -> StorageFailure {
     let file = file.into().to_string();
     move |error| {
         report!(StorageFailure {
@@ -57,10 +60,13 @@ impl<W: Write> Write for HashingWriter<W> {
 }
 
 /// Rejects a backup without a key if it would leave this machine.
-pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> Result<(), StartError> {
+pub(crate) fn check_encrypted(
+    location: &Location,
+    key: Option<&BackupKey>,
+) -> Result<(), StartError> {
     if location.is_in_object_storage() && key.is_none() {
-        let why = "backups in object storage must be encrypted; create a key with `raft-kv backup key`, and \
-                   pass it with --key-file";
+        let why = "backups in object storage must be encrypted; create a key with `raft-kv backup \
+                   key`, and pass it with --key-file";
         return Err(Rejection::invalid(format!("location {location}"), why).into());
     }
     Ok(())
@@ -74,8 +80,8 @@ pub(crate) fn exists(file: &Location) -> Result<bool, StartError> {
     }
 }
 
-/// A backup that does not have its final name yet. It is removed on drop unless it was finished. All
-/// methods block, except [`named`](Self::named).
+/// A backup that does not have its final name yet. It is removed on drop unless it was finished.
+/// All methods block, except [`named`](Self::named).
 pub(crate) struct PartialFile {
     target: Target,
     /// Whether an existing file is replaced.
@@ -116,7 +122,8 @@ impl PartialFile {
         Ok(Self { target, force })
     }
 
-    /// The open file, for content that is not a backup. The caller must sync it. `None` for an object.
+    /// The open file, for content that is not a backup. The caller must sync it. `None` for an
+    /// object.
     pub(crate) fn file(&self) -> Option<&File> {
         match &self.target {
             Target::File(_, temporary) => Some(&temporary.open),
@@ -133,8 +140,8 @@ impl PartialFile {
         }
     }
 
-    /// Changes the final name within its folder, for names that depend on the content. Must be called
-    /// before [`write`](Self::write).
+    /// Changes the final name within its folder, for names that depend on the content. Must be
+    /// called before [`write`](Self::write).
     pub(crate) fn named(mut self, file: Location) -> Self {
         match (&mut self.target, file) {
             (Target::File(path, _), Location::Path(new)) => *path = new,
@@ -201,18 +208,26 @@ impl TemporaryFile {
         let mut path = file.as_os_str().to_owned();
         path.push(".part");
         let path = PathBuf::from(path);
-        let open =
-            File::options().create(true).truncate(false).read(true).write(true).mode(0o600).open(&path);
+        let open = File::options()
+            .create(true)
+            .truncate(false)
+            .read(true)
+            .write(true)
+            .mode(0o600)
+            .open(&path);
         let open = open.map_err(|error| refused(&path, format!("it can't be created: {error}")))?;
         match open.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(refused(&path, "another process is writing to it")),
+            Err(TryLockError::WouldBlock) => {
+                return Err(refused(&path, "another process is writing to it"));
+            }
             Err(TryLockError::Error(error)) => {
                 return Err(refused(&path, format!("it can't be locked: {error}")));
             }
         }
         // A file left by a killed process may have another mode and content.
-        let blank = open.set_permissions(Permissions::from_mode(0o600)).and_then(|()| open.set_len(0));
+        let blank =
+            open.set_permissions(Permissions::from_mode(0o600)).and_then(|()| open.set_len(0));
         blank.map_err(failed(&path, "emptying it"))?;
         Ok(Self { path, open, is_renamed: false })
     }
@@ -240,8 +255,10 @@ fn seal(
     blocks: impl IntoIterator<Item = Bytes>,
 ) -> Result<BackupSummary, StartError> {
     let fail = |error| failed(file, "writing it")(error);
-    let out =
-        HashingWriter { out: BufWriter::with_capacity(WRITE_BYTES, out), digest: Context::new(&SHA256) };
+    let out = HashingWriter {
+        out: BufWriter::with_capacity(WRITE_BYTES, out),
+        digest: Context::new(&SHA256),
+    };
     let mut sealer = BackupWriter::new(out, &info, key).map_err(fail)?;
     let mut whole = false;
     for block in blocks {

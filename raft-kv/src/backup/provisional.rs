@@ -1,5 +1,6 @@
-//! A restore writes only data. The member in its directory is provisional: it has no name or address unless the
-//! restore was given one. `service/start/restored_member.rs` completes it at its first start.
+//! A restore writes only data. The member in its directory is provisional: it has no name or
+//! address unless the restore was given one. `service/start/restored_member.rs` completes it at its
+//! first start.
 
 use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
 use raft_kv_types::error::Rejection;
@@ -12,12 +13,21 @@ pub(crate) fn check(config: &Config) -> Result<(), Rejection> {
     if !config.name.is_empty() {
         check_name(&config.name)?;
     }
-    config.advertise_addr.iter().chain(&config.advertise_client_addr).try_for_each(|addr| check_addr(addr))
+    config
+        .advertise_addr
+        .iter()
+        .chain(&config.advertise_client_addr)
+        .try_for_each(|addr| check_addr(addr))
 }
 
 /// What stands for the member in the state.
 pub(crate) fn record(id: NodeId) -> MemberRecord {
-    MemberRecord { id, name: "restored".into(), addr: "localhost:0".into(), client_url: String::new() }
+    MemberRecord {
+        id,
+        name: "restored".into(),
+        addr: "localhost:0".into(),
+        client_url: String::new(),
+    }
 }
 
 pub(crate) fn node_config(

@@ -1,8 +1,8 @@
-//! Brings the state of a full backup to the point that a restore goes to, and deals with the revocations
-//! that the backups know of after that point.
+//! Brings the state of a full backup to the point that a restore goes to, and deals with the
+//! revocations that the backups know of after that point.
 //!
-//! It never stops before the requested point without an error, and never undoes a known revocation unless
-//! it was asked to.
+//! It never stops before the requested point without an error, and never undoes a known revocation
+//! unless it was asked to.
 
 use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
@@ -16,7 +16,9 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
-use super::incremental::{ArchiveEnd, ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
+use super::incremental::{
+    ArchiveEnd, ChangesReader, RestoreTo, StoredChange, check_chain, check_follows,
+};
 use super::location::Location;
 use super::summary::backup_error;
 use crate::member::start_error::StartError;
@@ -66,8 +68,11 @@ impl Replayed {
         for file in &files.changes {
             match this.apply(file, (files, base), to, key) {
                 Ok(()) => {}
-                // The keys are complete, but the file may hold other changes before the next revision.
-                Err(StartError::Storage(_)) if to == RestoreTo::Revision(this.replay.position().revision) => {
+                // The keys are complete, but the file may hold other changes before the next
+                // revision.
+                Err(StartError::Storage(_))
+                    if to == RestoreTo::Revision(this.replay.position().revision) =>
+                {
                     this.records_time.get_or_insert(this.time);
                     break;
                 }
@@ -79,7 +84,10 @@ impl Replayed {
         }
         let revision = this.replay.position().revision;
         to.check_reached(&files.named, revision, this.ends).map_err(|error| {
-            files.missing.as_ref().map_or(error, |why| shortened(&files.named, why, (revision, this.ends)))
+            files
+                .missing
+                .as_ref()
+                .map_or(error, |why| shortened(&files.named, why, (revision, this.ends)))
         })?;
         match to {
             RestoreTo::End => this.time = this.ends,
@@ -121,7 +129,8 @@ impl Replayed {
                 StoredChange::Keys(keys) => self.keys.extend(keys.keys),
                 StoredChange::Ended(_) => {}
                 StoredChange::Revision { at, events } if events.revision > has.revision => {
-                    applies &= events.revision <= files.certain.revision || to.includes(events.revision, at);
+                    applies &= events.revision <= files.certain.revision
+                        || to.includes(events.revision, at);
                     if applies {
                         self.replay.revision(&events).map_err(unfit)?;
                         self.time = self.time.max(at);
@@ -129,7 +138,8 @@ impl Replayed {
                 }
                 StoredChange::Records(changes) if changes.position.index > has.index => {
                     let position = changes.position;
-                    applies &= position <= files.certain || to.includes(position.revision, changes.time);
+                    applies &=
+                        position <= files.certain || to.includes(position.revision, changes.time);
                     if applies {
                         self.replay.records(&changes).map_err(unfit)?;
                         self.time = self.time.max(changes.time);
@@ -151,8 +161,8 @@ impl Replayed {
         Ok(())
     }
 
-    /// Keeps the revocations in `later`, or undoes all of them if `undo` is set, and completes the state.
-    /// Returns what they were.
+    /// Keeps the revocations in `later`, or undoes all of them if `undo` is set, and completes the
+    /// state. Returns what they were.
     ///
     /// # Errors
     /// [`StartError::Rejected`] without `undo` if one can't be kept, or if some may be unknown.
@@ -163,7 +173,9 @@ impl Replayed {
         undo: bool,
     ) -> Result<Vec<LaterRevocation>, StartError> {
         let found = match &later.records {
-            Some(records) => self.state.view(|view| later_revocations(view, records, with_secrets))?,
+            Some(records) => {
+                self.state.view(|view| later_revocations(view, records, with_secrets))?
+            }
             None => Vec::new(),
         };
         let mut kept = Vec::new();
@@ -178,7 +190,9 @@ impl Replayed {
         lost.extend(ended.map(|why| LaterRevocation::unknown(why.to_string())));
         let remedy = match later.unreadable {
             _ if ended.is_some() => "Restore with --new-secrets, or use a backup from after that",
-            Some(_) => "Get the files from another copy, or move a damaged full backup out of the archive",
+            Some(_) => {
+                "Get the files from another copy, or move a damaged full backup out of the archive"
+            }
             None => "Restore a later point",
         };
         lost.extend(later.unreadable.as_deref().map(LaterRevocation::unreadable));
@@ -187,10 +201,14 @@ impl Replayed {
         }
         let kept: Vec<_> = kept.iter().map(LaterRevocation::when_kept).collect();
         let lost: Vec<_> = lost.into_iter().map(|revocation| revocation.what).collect();
-        let others =
-            if kept.is_empty() { String::new() } else { format!(", and also these: {}", kept.join("; ")) };
+        let others = if kept.is_empty() {
+            String::new()
+        } else {
+            format!(", and also these: {}", kept.join("; "))
+        };
         let why = format!(
-            "it would undo later revocations: {}. {remedy}; or add --undo-revocations to undo them{others}",
+            "it would undo later revocations: {}. {remedy}; or add --undo-revocations to undo \
+             them{others}",
             lost.join("; ")
         );
         Err(Rejection::invalid("restore", why).into())

@@ -16,7 +16,9 @@ use std::time::SystemTime;
 use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
-use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey};
+use raft_kv_net::pki::{
+    BackupKey, ClusterToken, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
+};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
@@ -25,8 +27,8 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys, SealingState,
-    Term, TrustState, report, setters,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys,
+    SealingState, Term, TrustState, report, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -60,24 +62,25 @@ pub struct RestorePlan {
     /// The key that the backup is encrypted with, if any.
     pub key: Option<BackupKey>,
     /// By how much the revision is raised above that of the backup; at least 1. It must exceed the
-    /// number of writes that the old cluster may have made since. By default, the new revision is a number that is
-    /// taken from the clock, and above all revisions in the backups.
+    /// number of writes that the old cluster may have made since. By default, the new revision is a
+    /// number that is taken from the clock, and above all revisions in the backups.
     pub raise: Option<Revision>,
     /// Incremental backups in their order, as written by
     /// [`Client::backup_since`](crate::Client::backup_since) with the same key.
     pub changes: Vec<Location>,
     /// The point up to which they are applied.
     pub to: RestoreTo,
-    /// Whether what was revoked after that point is valid again. Otherwise the revocations that the backups
-    /// know of are kept, and the restore is rejected if one can't be.
+    /// Whether what was revoked after that point is valid again. Otherwise the revocations that the
+    /// backups know of are kept, and the restore is rejected if one can't be.
     pub undo_revocations: bool,
-    /// Whether the secrets in the backup are left out, because a thief may know them. The new cluster gets a new
-    /// root and new data keys. It has no nodes, tokens or passwords, and autolock is off. It excludes
-    /// `cluster_token`.
+    /// Whether the secrets in the backup are left out, because a thief may know them. The new
+    /// cluster gets a new root and new data keys. It has no nodes, tokens or passwords, and
+    /// autolock is off. It excludes `cluster_token`.
     pub new_secrets: bool,
     /// Whether the restore succeeds although secret objects can't be decrypted.
     pub allow_loss: bool,
-    /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the beginning of that.
+    /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the
+    /// beginning of that.
     pub without: Vec<String>,
     /// The cluster token with which other members can join.
     pub cluster_token: Option<ClusterToken>,
@@ -99,7 +102,8 @@ impl RestorePlan {
     /// Rejects options that exclude each other.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         if self.new_secrets && self.cluster_token.is_some() {
-            let why = "it may be a stolen one; restore without it, start the member, and run `raft-kv token rotate cluster`";
+            let why = "it may be a stolen one; restore without it, start the member, and run \
+                       `raft-kv token rotate cluster`";
             return Err(Rejection::invalid("cluster token", why));
         }
         Ok(())
@@ -139,8 +143,8 @@ pub struct RestoredCluster {
     /// The time of the old cluster that was restored.
     #[serde(serialize_with = "serialize_seconds")]
     pub time: SystemTime,
-    /// The earlier time that its leases, nodes, users and settings are from, if the backups do not say when
-    /// these changed after it.
+    /// The earlier time that its leases, nodes, users and settings are from, if the backups do not
+    /// say when these changed after it.
     #[serde(serialize_with = "serialize_seconds")]
     pub records_time: Option<SystemTime>,
     /// What was revoked after that time, as far as the backups know, and stays revoked.
@@ -155,28 +159,31 @@ pub struct RestoredCluster {
     pub revision: Revision,
     /// Whether the root CA was kept. If so, clients and workers keep their certificates.
     pub kept_root: bool,
-    /// The names of the secret objects that have lost their content; see [`RestorePlan::allow_loss`].
+    /// The names of the secret objects that have lost their content; see
+    /// [`RestorePlan::allow_loss`].
     pub lost_secrets: Vec<String>,
-    /// The users that have lost their passwords, because the secrets of the old cluster were not restored.
+    /// The users that have lost their passwords, because the secrets of the old cluster were not
+    /// restored.
     pub lost_passwords: Vec<String>,
     /// Whether the member's disk is locked with the cluster's unlock key.
     pub locked: bool,
 }
 
 /// Creates the first member of a new cluster in `config.data_dir`, which must be empty or missing.
-/// Its first [start](crate::Node::start) supplies its name, its addresses and the cluster token. Those in `config` and
-/// `plan` are only defaults, and the name can be empty. No member is contacted. `file` is a backup, or an
-/// archive from which the needed files are selected.
+/// Its first [start](crate::Node::start) supplies its name, its addresses and the cluster token.
+/// Those in `config` and `plan` are only defaults, and the name can be empty. No member is
+/// contacted. `file` is a backup, or an archive from which the needed files are selected.
 ///
 /// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise, and with
 /// [`RestorePlan::new_secrets`], the cluster
 /// gets a new root CA (or that in [`Config::custom_root`]), all nodes need new certificates, and
-/// users have no passwords until new ones are set. Join tokens for members are removed in both cases,
-/// and the cluster token is replaced by that of `plan`.
+/// users have no passwords until new ones are set. Join tokens for members are removed in both
+/// cases, and the cluster token is replaced by that of `plan`.
 ///
 /// # Errors
 /// [`StartError`]: the backup is damaged, not a backup, or made with another key; it does not reach
-/// the requested point, or a later revocation would be undone; a secret object would be lost; the directory is not empty; or the object storage fails. No member is left behind.
+/// the requested point, or a later revocation would be undone; a secret object would be lost; the
+/// directory is not empty; or the object storage fails. No member is left behind.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,
@@ -240,7 +247,9 @@ async fn make(
     let old_cluster = read_old_cluster(&state)?;
     let OldCluster { revision, term, .. } = &old_cluster;
     let now = SystemTime::now();
-    let raise = plan.raise.unwrap_or_else(|| unused_revision(last_revision.max(*revision), now) - *revision);
+    let raise = plan
+        .raise
+        .unwrap_or_else(|| unused_revision(last_revision.max(*revision), now) - *revision);
     let raise_term = unused_term(last_term.max(*term), now) - *term;
     check_raise(*revision, raise)?;
     let cluster = ClusterId(random());
@@ -248,13 +257,14 @@ async fn make(
     let lost_secrets = state.view(|view| object_keys.try_on(view))?;
     if !lost_secrets.is_empty() && !plan.allow_loss {
         let why = format!(
-            "the backup has no key for these secret objects: {}. Use a backup that was made with --key-file, or add \
-             --allow-loss and write them again",
+            "the backup has no key for these secret objects: {}. Use a backup that was made with \
+             --key-file, or add --allow-loss and write them again",
             lost_secrets.join(", ")
         );
         return Err(Rejection::invalid("restore", why).into());
     }
-    let lost_passwords = if keys.is_none() { state.view(users_with_passwords)? } else { Vec::new() };
+    let lost_passwords =
+        if keys.is_none() { state.view(users_with_passwords)? } else { Vec::new() };
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
     let member = provisional::record(node);
     // The real root may need an external signer, which only the start has.
@@ -262,9 +272,11 @@ async fn make(
     let stand_in = authority_of(&RootKey::generate(cluster, now), keyring)?;
     let signer = LeafSigner { keyring, external: None, validity: config.tuning.leaf_validity };
     let roots = [stand_in.root.clone()];
-    let (credentials, record) =
-        signer.first_member(&stand_in, &roots, (cluster, &[]), &member, NodeKey::generate()).await?;
-    let token = plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
+    let (credentials, record) = signer
+        .first_member(&stand_in, &roots, (cluster, &[]), &member, NodeKey::generate())
+        .await?;
+    let token =
+        plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
     let restore = RestoreOptions {
         cluster,
         member,
@@ -277,7 +289,8 @@ async fn make(
         raise,
         raise_term,
     };
-    let RestoreResult { applied, revision, before: from, .. } = StateMachine::restore(&state, &restore)??;
+    let RestoreResult { applied, revision, before: from, .. } =
+        StateMachine::restore(&state, &restore)??;
     // Its start decides how many.
     raft_kv_store::await_members(&state, u64::MAX)?;
     drop(state);
@@ -324,8 +337,8 @@ fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartErro
     let why = match &NodeId::select(given, &nodes, |node| (node.id, &node.name))[..] {
         [node] => return Ok(describe(node.id, node.role, &node.name)),
         [] => format!(
-            "{given:?} matches no node of the restored state; correct it, or leave it out if the node was \
-             enrolled later or is removed already, because it is then rejected anyway"
+            "{given:?} matches no node of the restored state; correct it, or leave it out if the \
+             node was enrolled later or is removed already, because it is then rejected anyway"
         ),
         several => {
             let ids: Vec<String> = several.iter().map(|node| node.id.to_string()).collect();
@@ -362,24 +375,29 @@ pub(super) fn rebuild(
     // This comes first, so that the disk needs room for only one state.
     if let Some((full, changes)) = files.newest.as_ref().filter(|(full, _)| *full != files.full) {
         make_folder(root)?;
-        let records =
-            extract_state(&root.join("newest"), tuning, full, key).and_then(|(backup, keys, state)| {
+        let records = extract_state(&root.join("newest"), tuning, full, key).and_then(
+            |(backup, keys, state)| {
                 data_keys.extend(keys.into_iter().flat_map(|keys| keys.keys));
                 Ok((backup.info, state.view(Records::of)?))
-            });
+            },
+        );
         remove_folder(root)?;
         later = LaterState::read(records, changes, key)?;
     }
-    let (backup, keys, state) = extract_state(root, tuning, &files.full, key).map_err(|error| match error {
-        StartError::Storage(failed) if files.named != files.full && failed.file == files.full.to_string() => {
-            let next = "use another copy of the file; or, if the archive has an earlier full backup, move this \
-                        one out of the archive and restore again";
-            StartError::Storage(report!(StorageFailure { next: next.into(), ..failed }))
-        }
-        other => other,
-    })?;
+    let (backup, keys, state) =
+        extract_state(root, tuning, &files.full, key).map_err(|error| match error {
+            StartError::Storage(failed)
+                if files.named != files.full && failed.file == files.full.to_string() =>
+            {
+                let next = "use another copy of the file; or, if the archive has an earlier full \
+                        backup, move this one out of the archive and restore again";
+                StartError::Storage(report!(StorageFailure { next: next.into(), ..failed }))
+            }
+            other => other,
+        })?;
     if let Some((_, changes)) = files.newest.as_ref().filter(|(full, _)| *full == files.full) {
-        later = LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
+        later =
+            LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
     }
     later.unreadable = later.unreadable.or(files.shortened.clone());
     later.ended = files.ended;
@@ -390,17 +408,25 @@ pub(super) fn rebuild(
     let mut replayed = Replayed::new(state.clone(), (files, &backup.info), plan.to, key)?;
     data_keys.append(&mut replayed.keys);
     state.view(|view| object_keys.collect(view, &data_keys))?;
-    let keys = keys.filter(|_| !plan.new_secrets).map(|keys| SealingKeys { keys: data_keys, ..keys });
+    let keys =
+        keys.filter(|_| !plan.new_secrets).map(|keys| SealingKeys { keys: data_keys, ..keys });
     let time = from_millis(replayed.time);
     let records_time = replayed.records_time.map(from_millis);
-    // With a clock that is behind, revisions would be used again. One that was ahead has dated changes too late.
+    // With a clock that is behind, revisions would be used again. One that was ahead has dated
+    // changes too late.
     if plan.raise.is_none() || matches!(plan.to, RestoreTo::Time(_)) {
-        let dated =
-            files.alive.iter().chain([&backup.info]).map(|info| info.made).fold(time, SystemTime::max);
-        let next =
-            "correct it; if the backups have wrong times, restore with --raise-revision and without --to";
+        let dated = files
+            .alive
+            .iter()
+            .chain([&backup.info])
+            .map(|info| info.made)
+            .fold(time, SystemTime::max);
+        let next = "correct it; if the backups have wrong times, restore with --raise-revision and \
+                    without --to";
         let checked = check_past(to_millis(dated), now_millis(), next);
-        checked.map_err(|wrong| Rejection::invalid(wrong.file, format!("{}; {}", wrong.why, wrong.next)))?;
+        checked.map_err(|wrong| {
+            Rejection::invalid(wrong.file, format!("{}; {}", wrong.why, wrong.next))
+        })?;
     }
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
@@ -441,8 +467,10 @@ fn extract_state(
 }
 
 fn write(path: &Path, content: &mut dyn Read) -> Result<(), StorageFailure> {
-    let fail = |error: io::Error| StorageFailure::io(path.display().to_string(), "writing it", &error);
-    let mut out = File::options().write(true).create_new(true).mode(0o600).open(path).map_err(fail)?;
+    let fail =
+        |error: io::Error| StorageFailure::io(path.display().to_string(), "writing it", &error);
+    let mut out =
+        File::options().write(true).create_new(true).mode(0o600).open(path).map_err(fail)?;
     io::copy(content, &mut out).map_err(fail)?;
     out.sync_all().map_err(fail)
 }
@@ -477,8 +505,8 @@ fn new_cluster(
         return Ok(NewCluster { keys, keyring, fresh });
     };
     if config.custom_root.is_some() {
-        let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the root with \
-                   `raft-kv ca rotate` after the start";
+        let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the \
+                   root with `raft-kv ca rotate` after the start";
         return Err(Rejection::invalid("root", why).into());
     }
     // Keys that were retired by then, or made later, stay off the new member's disk.
@@ -488,7 +516,8 @@ fn new_cluster(
     keys.keys.sort_by_key(|key| key.id);
     keys.keys.dedup_by_key(|key| key.id);
     if needed().any(|id| keys.keys.iter().all(|key| key.id != id)) {
-        let why = "the data key of that point was replaced before it was archived; choose an earlier or a later one, or add --new-secrets";
+        let why = "the data key of that point was replaced before it was archived; choose an \
+                   earlier or a later one, or add --new-secrets";
         return Err(Rejection::invalid("restore", why).into());
     }
     let keyring = Keyring::from_keys(keys.keys.clone(), sealing.active)?;

@@ -51,8 +51,8 @@ impl<'a> Encryption<'a> {
     pub(crate) fn check(self, content: KeyedContent) -> Result<(), Rejection> {
         if matches!(self, Self::None) && !content.is_empty() {
             let why = format!(
-                "without a key, it can't restore {content}; create a key with `raft-kv backup key` and give it with \
-                 --key-file, or add --allow-loss"
+                "without a key, it can't restore {content}; create a key with `raft-kv backup key` \
+                 and give it with --key-file, or add --allow-loss"
             );
             return Err(Rejection::invalid("backup", why));
         }
@@ -63,7 +63,10 @@ impl<'a> Encryption<'a> {
 pub(crate) fn keyed_content(view: &dyn StateView) -> Result<KeyedContent, StorageFailure> {
     let request = RangeRequest { count_only: true, ..RangeRequest::new(secret_keys()) };
     let (_, found) = read::range(view, &request)?.expect("the current revision can be counted");
-    Ok(KeyedContent { secrets: found.count as u64, passwords: users_with_passwords(view)?.len() as u64 })
+    Ok(KeyedContent {
+        secrets: found.count as u64,
+        passwords: users_with_passwords(view)?.len() as u64,
+    })
 }
 
 pub(super) fn users_with_passwords(view: &dyn StateView) -> Result<Vec<String>, StorageFailure> {
@@ -73,8 +76,8 @@ pub(super) fn users_with_passwords(view: &dyn StateView) -> Result<Vec<String>, 
         .collect())
 }
 
-/// The keys of secret objects, by their numbers. The data key that sealed them at the restored moment may be in no
-/// file, so they are taken from any state that can be decrypted.
+/// The keys of secret objects, by their numbers. The data key that sealed them at the restored
+/// moment may be in no file, so they are taken from any state that can be decrypted.
 #[derive(Default)]
 pub(super) struct ObjectKeys(BTreeMap<u64, Zeroizing<Vec<u8>>>);
 
@@ -93,8 +96,8 @@ impl ObjectKeys {
         Ok(())
     }
 
-    /// Decrypts every secret object. Returns the names of those that are lost, and keeps only the keys that this
-    /// state needs.
+    /// Decrypts every secret object. Returns the names of those that are lost, and keeps only the
+    /// keys that this state needs.
     pub(super) fn try_on(&mut self, view: &dyn StateView) -> Result<Vec<String>, StartError> {
         let mut needed = read::sealing(view)?.object_keys.len() as u64;
         let mut lost = Vec::new();

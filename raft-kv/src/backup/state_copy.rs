@@ -48,9 +48,14 @@ pub(crate) struct StateCopies {
 impl StateCopies {
     /// Creates the folder, after removing files that a previous process has left there.
     pub(crate) fn new(folder: PathBuf) -> Result<Self, StorageFailure> {
-        unless_missing(fs::remove_dir_all(&folder)).map_err(failed(&folder, "removing left-over files"))?;
+        unless_missing(fs::remove_dir_all(&folder))
+            .map_err(failed(&folder, "removing left-over files"))?;
         make_folder(&folder)?;
-        Ok(Self { folder, shares: FairBudget::new(MAX_STATE_COPIES, 0), counter: AtomicU64::new(0) })
+        Ok(Self {
+            folder,
+            shares: FairBudget::new(MAX_STATE_COPIES, 0),
+            counter: AtomicU64::new(0),
+        })
     }
 
     /// Makes the files of a copy for a node, with the data keys if `keys` is set.
@@ -77,7 +82,8 @@ impl StateCopies {
             let before = of.keyring.handed();
             // The task owns the folder and the share, so that a cancelled caller frees neither
             // while files are being written.
-            let made = tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
+            let made =
+                tokio::task::spawn_blocking(move || make(folder, &state, cluster, member)).await;
             let made: Option<StateCopy> = made
                 .expect("making a checkpoint does not panic")
                 .map_err(|failed| Error::Stopped(failed.to_string()))?;

@@ -38,7 +38,8 @@ pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
         BackupError::Damaged { offset, why } => StartError::Storage(report!(StorageFailure {
             file: file.to_string(),
             why: format!("the backup is damaged at byte {offset}: {why}"),
-            next: "nothing was restored from it; use another copy of the file, or another backup".into(),
+            next: "nothing was restored from it; use another copy of the file, or another backup"
+                .into(),
         })),
         BackupError::Io(why) if file.is_in_object_storage() => {
             Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()

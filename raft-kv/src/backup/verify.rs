@@ -11,13 +11,13 @@ use super::location::Location;
 use super::summary::BackupSummary;
 use crate::member::start_error::StartError;
 
-/// Reads and checks the whole backup in `file`, in bounded memory. Changes nothing. It blocks, so async
-/// code must call it with `spawn_blocking`.
+/// Reads and checks the whole backup in `file`, in bounded memory. Changes nothing. It blocks, so
+/// async code must call it with `spawn_blocking`.
 ///
 /// # Errors
 /// [`StartError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
-/// [`StartError::Storage`] for damage, with its offset. [`StartError::Cluster`] if the object storage
-/// fails.
+/// [`StartError::Storage`] for damage, with its offset. [`StartError::Cluster`] if the object
+/// storage fails.
 pub fn verify_backup(
     file: impl Into<Location>,
     key: Option<&BackupKey>,

@@ -1,5 +1,6 @@
-//! The nodes that a rotation after a theft waits for: those that are connected, or were since it began. They are
-//! about to renew, and would be excluded otherwise. Waiting for any others would only help the thief.
+//! The nodes that a rotation after a theft waits for: those that are connected, or were since it
+//! began. They are about to renew, and would be excluded otherwise. Waiting for any others would
+//! only help the thief.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -36,7 +37,8 @@ impl AwaitedNodes {
         member: &MemberContext,
         pending: &[NodeId],
     ) -> Result<bool, Error> {
-        let has_any = |connected: &BTreeSet<NodeId>| pending.iter().any(|id| connected.contains(id));
+        let has_any =
+            |connected: &BTreeSet<NodeId>| pending.iter().any(|id| connected.contains(id));
         if self.since.elapsed() < RECONNECT_TIME || has_any(&self.connected) {
             return Ok(true);
         }
@@ -51,7 +53,10 @@ async fn connected_nodes(member: &MemberContext) -> Result<BTreeSet<NodeId>, Err
         let clients = match record.id == member.me {
             true => member.renewing.lock().clone(),
             false => {
-                match member.ask_member(record.id, call::Trust(CaRequest::Status), RESPONSE_TIMEOUT).await {
+                match member
+                    .ask_member(record.id, call::Trust(CaRequest::Status), RESPONSE_TIMEOUT)
+                    .await
+                {
                     Ok(CaResponse::Status(status)) => status.renewing,
                     _ => return Vec::new(),
                 }

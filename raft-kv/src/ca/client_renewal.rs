@@ -28,8 +28,10 @@ impl Ca {
         // The response to an earlier request with the same key may have been lost.
         let repeated = record.key == KeyDigest::of(key);
         if record.key != shown && !repeated {
-            return bad("this node has a newer certificate; use that one, or get a new one with `raft-kv \
-                        cert issue` or a token");
+            return bad(
+                "this node has a newer certificate; use that one, or get a new one with `raft-kv \
+                        cert issue` or a token",
+            );
         }
         self.issue_request(&CertificateSpec::next_of(record, shown), request).await
     }

@@ -38,8 +38,14 @@ pub fn read_custom_root(
         let why = |why: String| Rejection::invalid(format!("file {}", path.display()), why);
         let file = std::fs::File::open(path).map_err(|error| why(error.to_string()))?;
         let mut text = String::new();
-        file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(|error| why(error.to_string()))?;
-        if text.len() as u64 > MAX_FILE_BYTES { Err(why("it is too large".into())) } else { Ok(text) }
+        file.take(MAX_FILE_BYTES + 1)
+            .read_to_string(&mut text)
+            .map_err(|error| why(error.to_string()))?;
+        if text.len() as u64 > MAX_FILE_BYTES {
+            Err(why("it is too large".into()))
+        } else {
+            Ok(text)
+        }
     };
     let key = key.map(read).transpose()?;
     let cross = cross.map(read).transpose()?;

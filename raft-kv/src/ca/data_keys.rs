@@ -12,8 +12,9 @@ use raft_kv_net::pki::{DataKeyCipher, UnlockKey};
 use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
-    AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId, PendingDataKey,
-    ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString, TrustChange, report, witness_in,
+    AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId,
+    PendingDataKey, ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString,
+    TrustChange, report, witness_in,
 };
 use zeroize::Zeroizing;
 
@@ -81,8 +82,8 @@ impl Ca {
             self.on_disk(|keystore| keystore.activate(sealing.active))?;
             tracing::info!(key = sealing.active, "activated a new data key");
         }
-        // Lock the disk before storing the next key, so that the key is never on it in plaintext. A damaged
-        // unlock key must not keep a stolen data key in use, though.
+        // Lock the disk before storing the next key, so that the key is never on it in plaintext. A
+        // damaged unlock key must not keep a stolen data key in use, though.
         let locked = self.lock_disk(&sealing);
         // If the next key is lost, the leader must still get to replace it.
         let stored = match &sealing.next {
@@ -97,7 +98,10 @@ impl Ca {
             self.advance_key_replacement(sealing.version).await?;
         }
         locked.and(stored)?;
-        Ok(NextRound::on_change(changes, if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL }))
+        Ok(NextRound::on_change(
+            changes,
+            if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL },
+        ))
     }
 
     /// Locks or unlocks this member's disk if the unlock key has changed.
@@ -105,7 +109,9 @@ impl Ca {
         if self.member.keystore.version() < sealing.version {
             let unlock = self.unlock_key(sealing)?;
             let credentials = self.member.trust.credentials();
-            self.on_disk(|keystore| keystore.relock(sealing.version, unlock.as_ref(), &credentials))?;
+            self.on_disk(|keystore| {
+                keystore.relock(sealing.version, unlock.as_ref(), &credentials)
+            })?;
             tracing::info!(autolock = unlock.is_some(), "encrypted this member's keys again");
         }
         Ok(())
@@ -133,13 +139,18 @@ impl Ca {
             self.fetch_key(next.id, |member| next.stored.contains(&member)).await?;
         }
         if !next.stored.contains(&self.member.me) {
-            self.propose_trust(TrustChange::KeyStored { id: next.id, node: self.member.me }).await?;
+            self.propose_trust(TrustChange::KeyStored { id: next.id, node: self.member.me })
+                .await?;
         }
         Ok(())
     }
 
     /// Fetches a data key, and the earlier ones in use, from the first of the members that has it.
-    async fn fetch_key(&self, id: DataKeyId, may_have_it: impl Fn(NodeId) -> bool) -> Result<(), Error> {
+    async fn fetch_key(
+        &self,
+        id: DataKeyId,
+        may_have_it: impl Fn(NodeId) -> bool,
+    ) -> Result<(), Error> {
         let mut members = self.member.read(raft_kv_store::read::members)?;
         let witness = witness_in(&self.member.read(raft_kv_store::read::kinds)?);
         members.retain(|member| {
@@ -170,14 +181,13 @@ impl Ca {
         }
     }
 
-    /// As the leader: advances the replacement of a data key. `locked` is the version of the unlock key that this
-    /// round has dealt with.
+    /// As the leader: advances the replacement of a data key. `locked` is the version of the unlock
+    /// key that this round has dealt with.
     async fn advance_key_replacement(&self, locked: u64) -> Result<(), Error> {
         let now = now_seconds();
-        match self
-            .member
-            .read(|view| raft_kv_store::read::seal_step(view, now, MAX_RESEALED_SECRETS_PER_CHANGE))?
-        {
+        match self.member.read(|view| {
+            raft_kv_store::read::seal_step(view, now, MAX_RESEALED_SECRETS_PER_CHANGE)
+        })? {
             DataKeyAction::Settled | DataKeyAction::Wait { .. } => Ok(()),
             DataKeyAction::Activate(id) => {
                 // Otherwise this member is still fetching it.
@@ -186,7 +196,8 @@ impl Ca {
                 self.propose_trust(TrustChange::KeyActivate { id, token_key }).await
             }
             DataKeyAction::Reseal(secrets) => {
-                let SealingState { active, old, .. } = self.member.read(raft_kv_store::read::sealing)?;
+                let SealingState { active, old, .. } =
+                    self.member.read(raft_kv_store::read::sealing)?;
                 if self.member.keyring.active() != active
                     || old.is_some_and(|old| !self.member.keyring.holds(old))
                 {
@@ -215,17 +226,19 @@ impl Ca {
         }
     }
 
-    /// Creates the next data key, with at least the number `id`. It is stored only once the log has given it
-    /// that number, so that no two keys have the same.
+    /// Creates the next data key, with at least the number `id`. It is stored only once the log has
+    /// given it that number, so that no two keys have the same.
     async fn create_data_key(&self, id: DataKeyId, locked: u64) -> Result<(), Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
-        // The disk must be locked first. A key that this member has is not lost, and only waits for others.
+        // The disk must be locked first. A key that this member has is not lost, and only waits for
+        // others.
         let is_waiting = sealing.next.is_some_and(|next| self.member.keyring.holds(next.id));
         if locked < sealing.version || is_waiting {
             return Ok(());
         }
         // After a recovery without the log, the keyring may be ahead of the state.
-        let id = self.member.keyring.handed().keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
+        let id =
+            self.member.keyring.handed().keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
         self.propose_trust(TrustChange::KeyNext { id, now: now_seconds() }).await?;
         self.on_disk(|keystore| keystore.add(&[DataKey::generate(id)]))
     }
@@ -240,7 +253,8 @@ impl Ca {
 
     /// Once autolock is on, tells the owner of the data directory `dir` the unlock key.
     pub(crate) async fn serve_unlock_key(self: Arc<Self>, dir: PathBuf) {
-        let current = || self.unlock_key(&self.member.read(raft_kv_store::read::sealing).ok()?).ok()?;
+        let current =
+            || self.unlock_key(&self.member.read(raft_kv_store::read::sealing).ok()?).ok()?;
         let mut changes = self.member.runtime.trust_changes();
         while current().is_none() {
             // The data key for it may arrive without another change.
@@ -249,7 +263,8 @@ impl Ca {
             }
         }
         if let Err(error) = serve_key(&dir, current).await {
-            tracing::warn!(%error, "`raft-kv autolock show-key` needs a certificate, because the local socket has failed");
+            tracing::warn!(%error, "`raft-kv autolock show-key` needs a certificate, because the \
+                                    local socket has failed");
         }
     }
 
@@ -322,7 +337,10 @@ impl Ca {
     /// The status of autolock, with the unlock key if requested.
     pub(crate) fn lock_status(&self, with_key: bool) -> Result<CaResponse, Error> {
         let (sealing, step) = self.member.read(|view| {
-            Ok((raft_kv_store::read::sealing(view)?, raft_kv_store::read::seal_step(view, now_seconds(), 1)?))
+            Ok((
+                raft_kv_store::read::sealing(view)?,
+                raft_kv_store::read::seal_step(view, now_seconds(), 1)?,
+            ))
         })?;
         let key = if with_key { self.unlock_key(&sealing)? } else { None };
         let pending = if let DataKeyAction::Wait { pending } = step { pending } else { Vec::new() };

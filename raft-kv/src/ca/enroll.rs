@@ -11,8 +11,8 @@ use raft_kv_net::pki;
 use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId, ReadmitRequest,
-    Role, TrustChange,
+    CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId,
+    ReadmitRequest, Role, TrustChange,
 };
 
 use super::issue::{Ca, CertificateSpec};
@@ -54,14 +54,19 @@ impl Ca {
         };
         let id = token.id.clone();
         let node = NodeId(random());
-        let wanted = CertificateSpec { issued_for, token: id, ..CertificateSpec::new(node, role, name) };
+        let wanted =
+            CertificateSpec { issued_for, token: id, ..CertificateSpec::new(node, role, name) };
         let issued = self.issue_request(&wanted, &request).await?;
         self.confirm_token(node, &token).await?;
         Ok(issued.into())
     }
 
     /// Removes a new node again if its token was rotated or revoked in the meantime.
-    pub(crate) async fn confirm_token(&self, node: NodeId, token: &AcceptedToken) -> Result<(), Error> {
+    pub(crate) async fn confirm_token(
+        &self,
+        node: NodeId,
+        token: &AcceptedToken,
+    ) -> Result<(), Error> {
         let valid = self.still_valid(token);
         if valid.is_err() {
             // The certificate has not been handed out.
@@ -76,13 +81,18 @@ impl Ca {
     /// says which key it must be. A certificate alone proves nothing, because anyone with a stolen
     /// root key can make one. Whether the node must be readmitted first is decided when the change
     /// is applied.
-    pub(crate) async fn readmit(&self, from: IpAddr, request: ReadmitRequest) -> Result<CaResponse, Error> {
+    pub(crate) async fn readmit(
+        &self,
+        from: IpAddr,
+        request: ReadmitRequest,
+    ) -> Result<CaResponse, Error> {
         if request.secret.0.is_empty() {
             return self.readmit_worker(&request).await;
         }
         let token = self.check_token(from, &request.secret, |_, _| None).await?;
         let record = self.verify_proof(&request).inspect_err(|_| self.record_failed_proof(from))?;
-        if record.role != token.role && (token.role, record.role) != (Role::Manager, Role::Witness) {
+        if record.role != token.role && (token.role, record.role) != (Role::Manager, Role::Witness)
+        {
             let why = format!(
                 "it is for the role {}; this node needs a token for the role {}",
                 token.role, record.role
@@ -90,8 +100,10 @@ impl Ca {
             return Err(Rejection::InvalidJoinToken { why }.into());
         }
         pki::request_public_key(&request.request)?;
-        let hosts =
-            self.member.recorded(record.id)?.map_or_else(Vec::new, |it| hosts_of(&it.addr, &it.client_url));
+        let hosts = self
+            .member
+            .recorded(record.id)?
+            .map_or_else(Vec::new, |it| hosts_of(&it.addr, &it.client_url));
         let next = CertificateSpec::next_of(&record, pki::key_digest_of(&request.old)?);
         let wanted = CertificateSpec { hosts, token: token.id.clone(), ..next };
         // If the token is rotated in the meantime, the node is not removed: it was known before, by
@@ -101,8 +113,9 @@ impl Ca {
         Ok(issued.into())
     }
 
-    /// Lets a worker return without a token, because a fleet has too many machines to bring one to each. It needs
-    /// the key in its record, and an operator's permission. Only the state of this member is read before that.
+    /// Lets a worker return without a token, because a fleet has too many machines to bring one to
+    /// each. It needs the key in its record, and an operator's permission. Only the state of this
+    /// member is read before that.
     async fn readmit_worker(&self, request: &ReadmitRequest) -> Result<CaResponse, Error> {
         let record = self.verify_proof(request)?;
         let shown = pki::key_digest_of(&request.old)?;
@@ -116,27 +129,36 @@ impl Ca {
         if !is_repeated && record.readmit <= Some(SystemTime::now()) {
             return Err(Rejection::WorkerExcluded.into());
         }
-        Ok(self.issue_request(&CertificateSpec::next_of(&record, shown), &request.request).await?.into())
+        Ok(self
+            .issue_request(&CertificateSpec::next_of(&record, shown), &request.request)
+            .await?
+            .into())
     }
 
     /// The record of the node that proves to own the key of an old certificate.
     fn verify_proof(&self, request: &ReadmitRequest) -> Result<CertifiedNode, Error> {
         let Identity { cluster, node, .. } = Identity::from_cert(&request.old)?;
-        let succeeds =
-            || self.member.read(|view| Ok(raft_kv_store::read::predecessors(view)?.contains(&cluster)));
+        let succeeds = || {
+            self.member.read(|view| Ok(raft_kv_store::read::predecessors(view)?.contains(&cluster)))
+        };
         if cluster != self.member.cluster && !succeeds()? {
             return bad("the old certificate belongs to another cluster");
         }
         let proven = pki::verify_possession_proof(&request.old, &request.request, &request.proof)?;
         let next = KeyDigest::of(&pki::request_public_key(&request.request)?);
         let (record, revoked) = self.member.read(|view| {
-            Ok((raft_kv_store::read::node(view, node)?, raft_kv_store::read::revocation(view, node)?))
+            Ok((
+                raft_kv_store::read::node(view, node)?,
+                raft_kv_store::read::revocation(view, node)?,
+            ))
         })?;
         if revoked.is_some() {
             return Err(Rejection::NodeRemoved.into());
         }
         let Some(record) = record else {
-            return bad("the cluster does not know this node; enroll it again with `raft-kv enroll`");
+            return bad(
+                "the cluster does not know this node; enroll it again with `raft-kv enroll`",
+            );
         };
         // The response to an earlier request may have been lost.
         if !record.uses_key(&proven) && record.key != next {

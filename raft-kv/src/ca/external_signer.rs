@@ -63,7 +63,8 @@ fn pem(tag: &str, der: &[u8]) -> String {
 
 /// Encodes a JSON object from fields whose values are JSON already.
 fn object(fields: &[(&str, String)]) -> String {
-    let fields: Vec<String> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
+    let fields: Vec<String> =
+        fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))
 }
 
@@ -112,7 +113,8 @@ impl Signer {
         let names = pki::leaf_host_names(subject.role, &subject.hosts);
         let alternative: Vec<String> = names.iter().map(|name| openssl_name(name)).collect();
         let usages = if subject.role.is_member() { "clientAuth,serverAuth" } else { "clientAuth" };
-        let written: String = fields.iter().map(|(field, value)| format!("/{field}={value}")).collect();
+        let written: String =
+            fields.iter().map(|(field, value)| format!("/{field}={value}")).collect();
         fields.push(("text", written));
         let fields: Vec<_> = fields.iter().map(|(field, value)| (*field, quoted(value))).collect();
         let names: Vec<String> = names.iter().map(|name| quoted(name)).collect();
@@ -136,8 +138,9 @@ impl Signer {
         let [leaf] = <[Bytes; 1]>::try_from(answer_certificates(&answer)?)
             .map_err(|_| refused("it returned several certificates instead of one"))?;
         let now = SystemTime::now();
-        pki::check_external_leaf(&leaf, subject, public_key, (from, until), now)
-            .map_err(|rejection| refused(format!("its certificate is not accepted: {rejection}")))?;
+        pki::check_external_leaf(&leaf, subject, public_key, (from, until), now).map_err(
+            |rejection| refused(format!("its certificate is not accepted: {rejection}")),
+        )?;
         Ok(leaf)
     }
 
@@ -180,7 +183,8 @@ impl Signer {
         };
         let started = thread::Builder::new().name("signer".into()).spawn(run);
         started.map_err(|error| refused(format!("it can't be started: {error}")))?;
-        let done = (&mut answered).await.map_err(|_| refused("its thread has ended unexpectedly"))?;
+        let done =
+            (&mut answered).await.map_err(|_| refused("its thread has ended unexpectedly"))?;
         drop(guard);
         done
     }
@@ -249,7 +253,8 @@ impl Drop for SignerProcess {
 }
 
 fn start(command: &[String]) -> Result<SignerProcess, Rejection> {
-    let (program, arguments) = command.split_first().expect("the command was checked by `Signer::new`");
+    let (program, arguments) =
+        command.split_first().expect("the command was checked by `Signer::new`");
     let mut started = Command::new(program);
     started.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // A separate process group, so that it can be killed as a whole and gets no signals meant for
@@ -261,7 +266,9 @@ fn start(command: &[String]) -> Result<SignerProcess, Rejection> {
             started.env_remove(name);
         }
     }
-    let child = started.spawn().map_err(|error| refused(format!("{program:?} can't be started: {error}")))?;
+    let child = started
+        .spawn()
+        .map_err(|error| refused(format!("{program:?} can't be started: {error}")))?;
     Ok(SignerProcess(child))
 }
 
@@ -297,14 +304,18 @@ fn run(
             break Some(format!("its output exceeds {MAX_SIGNER_OUTPUT_BYTES} bytes"));
         }
         if Instant::now() >= until {
-            break Some(format!("it did not finish within {} s and was killed", deadline.as_secs_f32()));
+            break Some(format!(
+                "it did not finish within {} s and was killed",
+                deadline.as_secs_f32()
+            ));
         }
         if cancelled.load(Ordering::Relaxed) {
             break Some("the request was cancelled".into());
         }
         thread::sleep(PAUSE);
     };
-    let status = running.end().map_err(|error| refused(format!("it can't be waited for: {error}")))?;
+    let status =
+        running.end().map_err(|error| refused(format!("it can't be waited for: {error}")))?;
     // All pipes are closed now.
     let answer = reader.join().expect("the thread does not panic");
     let _ = writer.join();
@@ -317,7 +328,9 @@ fn run(
         return Err(refused(format!("its output exceeds {MAX_SIGNER_OUTPUT_BYTES} bytes")));
     }
     if !status.success() {
-        return Err(refused(format!("it failed ({status}); see its messages in this member's log")));
+        return Err(refused(format!(
+            "it failed ({status}); see its messages in this member's log"
+        )));
     }
     answer.map_err(|error| refused(format!("its output can't be read: {error}")))
 }
@@ -331,7 +344,8 @@ fn log(mut stderr: impl Read) {
     if !output.is_empty()
         && let Some(omitted) = RUNS.admit()
     {
-        for line in String::from_utf8_lossy(&output).lines().filter(|line| !line.trim().is_empty()) {
+        for line in String::from_utf8_lossy(&output).lines().filter(|line| !line.trim().is_empty())
+        {
             tracing::warn!(omitted, "external signer: {}", line.escape_debug());
         }
     }

@@ -27,9 +27,12 @@ pub(crate) fn initial_authority(
     };
     let why = match (&own.key, external) {
         (Some(_), true) => {
-            "give either the signing key (--ca-key) or an external signer (--external-signer), not both"
+            "give either the signing key (--ca-key) or an external signer (--external-signer), not \
+             both"
         }
-        (None, false) => "give the signing key with --ca-key, or an external signer with --external-signer",
+        (None, false) => {
+            "give the signing key with --ca-key, or an external signer with --external-signer"
+        }
         _ => return Ok(authority_of_custom_root(own, keyring)?),
     };
     Err(Rejection::invalid("root", why).into())

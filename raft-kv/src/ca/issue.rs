@@ -13,8 +13,8 @@ use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord, NodeId,
-    Role, RootDigest, TrustChange, TrustState,
+    CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord,
+    NodeId, Role, RootDigest, TrustChange, TrustState,
 };
 
 use super::external_signer::{LeafRequest, Signer};
@@ -73,7 +73,16 @@ impl CertificateSpec {
         let hosts = Vec::new();
         let token = String::new();
         let after = SystemTime::UNIX_EPOCH;
-        Self { node, role, name, issued_for: IssuedFor::Anyone, hosts, token, replaces: None, after }
+        Self {
+            node,
+            role,
+            name,
+            issued_for: IssuedFor::Anyone,
+            hosts,
+            token,
+            replaces: None,
+            after,
+        }
     }
 
     /// The next certificate of a recorded node, which has shown the key `shown`.
@@ -180,8 +189,9 @@ impl LeafSigner<'_> {
         self.sign_after(authority, subject, (public_key, request), SystemTime::UNIX_EPOCH).await
     }
 
-    /// Like [`sign`](Self::sign), with a validity that begins later than `after`. By this a restored cluster
-    /// tells a newer certificate from a replaced one, even if both are of the same second.
+    /// Like [`sign`](Self::sign), with a validity that begins later than `after`. By this a
+    /// restored cluster tells a newer certificate from a replaced one, even if both are of the same
+    /// second.
     async fn sign_after(
         &self,
         authority: &CertificateAuthority,
@@ -194,18 +204,20 @@ impl LeafSigner<'_> {
         let end = pki::latest_leaf_expiry(authority)?;
         let left = end.duration_since(now).unwrap_or_default().min(self.validity);
         if left < MIN_LEFT.min(self.validity) {
-            let why = "the signing certificate or its root has expired, or is about to; replace the root \
-                       with `raft-kv ca rotate`";
+            let why = "the signing certificate or its root has expired, or is about to; replace \
+                       the root with `raft-kv ca rotate`";
             return Err(Rejection::CertificateRejected { why: why.into() }.into());
         }
-        // Certificates are back-dated, so a short delay leaves them valid. A long one is due to a wrong clock.
+        // Certificates are back-dated, so a short delay leaves them valid. A long one is due to a
+        // wrong clock.
         let delay = (after + pki::BACK_DATE + Duration::from_secs(1)).duration_since(now).ok();
         let delay = delay.filter(|delay| *delay < left.min(pki::BACK_DATE) / 2).unwrap_or_default();
         let mut leaves = Vec::new();
         for (part, hosts) in pki::split_hosts(&subject.hosts).into_iter().enumerate() {
             if part == 0 || !hosts.is_empty() {
                 let subject = Subject { hosts, ..subject.clone() };
-                leaves.push(self.leaf(authority, &subject, key, (now + delay, left - delay)).await?);
+                leaves
+                    .push(self.leaf(authority, &subject, key, (now + delay, left - delay)).await?);
             }
         }
         let hosts = leaves.split_off(1);
@@ -224,7 +236,8 @@ impl LeafSigner<'_> {
     ) -> Result<(Credentials, CertifiedNode), Error> {
         let mut hosts = hosts_of(&member.addr, &member.client_url);
         hosts.extend(predecessors.iter().copied().map(pki::predecessor_dns_name));
-        let subject = Subject { cluster, node: member.id, role: Role::Manager, name: String::new(), hosts };
+        let subject =
+            Subject { cluster, node: member.id, role: Role::Manager, name: String::new(), hosts };
         let chain = self.sign(authority, &subject, &key.public(), &key.request()).await?;
         let wanted = CertificateSpec::new(member.id, Role::Manager, member.name.clone());
         let record = record_of(&chain[0], &key.public(), &wanted, authority.digest)?;
@@ -239,7 +252,9 @@ impl LeafSigner<'_> {
         (now, left): (SystemTime, Duration),
     ) -> Result<Bytes, Error> {
         let leaf = match root_key(authority, self.keyring)? {
-            Some(root) => pki::issue(&root, subject, public_key, now, left, &mut rand::rng())?.into(),
+            Some(root) => {
+                pki::issue(&root, subject, public_key, now, left, &mut rand::rng())?.into()
+            }
             None => {
                 let from = now.checked_sub(pki::BACK_DATE).unwrap_or(now);
                 let until = now + left;
@@ -247,7 +262,8 @@ impl LeafSigner<'_> {
                 self.external_signer()?.leaf(authority, &wanted).await?
             }
         };
-        let trusted_root = Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
+        let trusted_root =
+            Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         let chain: Vec<Vec<u8>> =
             [&leaf].into_iter().chain(&authority.via).map(|cert| cert.to_vec()).collect();
         check_chain(&trusted_root, &chain, subject.role.is_member()).map_err(|rejection| {
@@ -259,8 +275,8 @@ impl LeafSigner<'_> {
 
     pub(crate) fn external_signer(&self) -> Result<&Signer, Rejection> {
         self.external.ok_or_else(|| Rejection::CertificateRejected {
-            why: "the cluster's signing key is external, and this member has no external signer; start it \
-                  with --external-signer, or use a member that has one"
+            why: "the cluster's signing key is external, and this member has no external signer; \
+                  start it with --external-signer, or use a member that has one"
                 .into(),
         })
     }
@@ -278,9 +294,14 @@ impl Ca {
     }
 
     /// Checks the requested rights. Only clients can have any, and a user must exist.
-    pub(crate) fn check_issued_for(&self, role: Role, issued_for: IssuedFor) -> Result<IssuedFor, Error> {
+    pub(crate) fn check_issued_for(
+        &self,
+        role: Role,
+        issued_for: IssuedFor,
+    ) -> Result<IssuedFor, Error> {
         if role != Role::Client && issued_for != IssuedFor::Anyone {
-            let why = format!("a {role} can't act for an administrator or a user; use the role client");
+            let why =
+                format!("a {role} can't act for an administrator or a user; use the role client");
             return Err(Rejection::invalid("role", why).into());
         }
         Ok(self.member.read(|view| raft_kv_store::auth::issued_for(view, issued_for))??)
@@ -347,7 +368,8 @@ impl Ca {
 
     /// Proposes a change of the certificate authority and waits until it is applied here.
     pub(crate) async fn propose_trust(&self, change: TrustChange) -> Result<(), Error> {
-        let request = NodeRequest::Command { command: Command::Trust(change), origin: self.origin.clone() };
+        let request =
+            NodeRequest::Command { command: Command::Trust(change), origin: self.origin.clone() };
         self.member.apply(request, self.member.runtime.request_timeout()).await.map(drop)
     }
 }

@@ -9,7 +9,8 @@ use raft_kv_net::{FailureLimit, FailureLimiter, source_of};
 use raft_kv_types::error::{Error, NotDone};
 
 use crate::limits::{
-    JOIN_FAILURE_DECAY, JOIN_FAILURE_DECAY_PER_SOURCE, MAX_JOIN_FAILURES, MAX_JOIN_FAILURES_PER_SOURCE,
+    JOIN_FAILURE_DECAY, JOIN_FAILURE_DECAY_PER_SOURCE, MAX_JOIN_FAILURES,
+    MAX_JOIN_FAILURES_PER_SOURCE,
 };
 
 /// Why a request with a token was rejected.
@@ -33,7 +34,8 @@ pub(crate) enum JoinFailure {
 }
 
 /// The names of the reasons, in the order of [`JoinFailure`].
-const REASONS: [&str; 7] = ["malformed", "unknown", "expired", "used_up", "role", "proof", "limited"];
+const REASONS: [&str; 7] =
+    ["malformed", "unknown", "expired", "used_up", "role", "proof", "limited"];
 
 /// The failed joins at this member since it started.
 pub(crate) struct JoinRateLimiter {
@@ -43,8 +45,10 @@ pub(crate) struct JoinRateLimiter {
 
 impl Default for JoinRateLimiter {
     fn default() -> Self {
-        let per_source =
-            FailureLimit { max: MAX_JOIN_FAILURES_PER_SOURCE, decay: JOIN_FAILURE_DECAY_PER_SOURCE };
+        let per_source = FailureLimit {
+            max: MAX_JOIN_FAILURES_PER_SOURCE,
+            decay: JOIN_FAILURE_DECAY_PER_SOURCE,
+        };
         let in_all = FailureLimit { max: MAX_JOIN_FAILURES, decay: JOIN_FAILURE_DECAY };
         Self { recent: FailureLimiter::new(per_source, in_all), counts: Default::default() }
     }
@@ -73,7 +77,11 @@ impl JoinRateLimiter {
 
     /// The number of failures for every reason.
     pub(crate) fn counts(&self) -> Vec<(&'static str, u64)> {
-        REASONS.iter().zip(&self.counts).map(|(why, count)| (*why, count.load(Ordering::Relaxed))).collect()
+        REASONS
+            .iter()
+            .zip(&self.counts)
+            .map(|(why, count)| (*why, count.load(Ordering::Relaxed)))
+            .collect()
     }
 }
 

@@ -21,8 +21,8 @@ impl Ca {
             (Some(_), _) => Ok(()),
             (None, Some(revoked)) => {
                 let why = format!(
-                    "{id} was removed ({} {}); to return, it must join again with a token and gets a new \
-                     id",
+                    "{id} was removed ({} {}); to return, it must join again with a token and gets \
+                     a new id",
                     revoked.role, revoked.name
                 );
                 Err(Rejection::invalid("node ID", why).into())
@@ -44,7 +44,8 @@ impl Ca {
     /// Lets a node return with a token. It keeps its ID and data.
     pub(crate) async fn node_readmit(&self, id: NodeId) -> Result<CaResponse, Error> {
         self.check_known(id)?;
-        self.propose_trust(TrustChange::Readmit { id, until: now_seconds() + READMISSION_PERIOD }).await?;
+        self.propose_trust(TrustChange::Readmit { id, until: now_seconds() + READMISSION_PERIOD })
+            .await?;
         Ok(CaResponse::Done)
     }
 }

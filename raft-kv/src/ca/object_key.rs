@@ -1,4 +1,5 @@
-//! A key that encrypts the specs of secret objects. It never changes; only the data key that seals it does.
+//! A key that encrypts the specs of secret objects. It never changes; only the data key that seals
+//! it does.
 
 use raft_kv_net::pki::DataKeyCipher;
 use raft_kv_types::{DataKey, FIRST_OBJECT_KEY, SealedSecret};
@@ -9,7 +10,10 @@ pub(crate) struct ObjectCipher(DataKey);
 impl ObjectCipher {
     /// The key with this number; `None` if `bytes` has the wrong length.
     pub(crate) fn new(number: u64, bytes: &[u8]) -> Option<Self> {
-        Some(Self(DataKey { id: FIRST_OBJECT_KEY + number, key: Zeroizing::new(bytes.try_into().ok()?) }))
+        Some(Self(DataKey {
+            id: FIRST_OBJECT_KEY + number,
+            key: Zeroizing::new(bytes.try_into().ok()?),
+        }))
     }
 
     /// The number of the key that has encrypted this spec.

@@ -1,5 +1,6 @@
-//! Takes the cluster back from a thief. The member that receives the request proposes the purge, and the leader
-//! does the rest, so that nothing depends on the sender any more. The rules are in the store's `trust/purge`.
+//! Takes the cluster back from a thief. The member that receives the request proposes the purge,
+//! and the leader does the rest, so that nothing depends on the sender any more. The rules are in
+//! the store's `trust/purge`.
 
 use std::time::Duration;
 
@@ -7,12 +8,15 @@ use futures_util::future::join_all;
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, read};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{ConfChange, CustomRoot, Member, MemberRole, NodeId, Purge, PurgeReport, TrustChange};
+use raft_kv_types::{
+    ConfChange, CustomRoot, Member, MemberRole, NodeId, Purge, PurgeReport, TrustChange,
+};
 
 use super::issue::Ca;
 
 impl Ca {
-    /// What a purge would do. It is rejected if the root could not be replaced afterwards, by `root` if that is given.
+    /// What a purge would do. It is rejected if the root could not be replaced afterwards, by
+    /// `root` if that is given.
     pub(crate) async fn purge_plan(
         &self,
         purge: &Purge,
@@ -40,25 +44,34 @@ impl Ca {
         let mut staying = self.member.read(read::members)?;
         staying.retain(|it| it.role.votes() && !plan.removes(it.record.id));
         let responses = join_all(staying.iter().map(|it| self.member.responds(&it.record))).await;
-        let ready = staying.iter().zip(responses).filter_map(|(it, responds)| responds.then_some(it.clone()));
+        let ready = staying
+            .iter()
+            .zip(responses)
+            .filter_map(|(it, responds)| responds.then_some(it.clone()));
         let ready = Vec::from_iter(ready);
-        let with_data = |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
+        let with_data =
+            |voters: &[Member]| voters.iter().filter(|it| it.role == MemberRole::Voter).count();
         let majority = staying.len() / 2 + 1;
         if ready.len() < majority || with_data(&ready) < majority.min(with_data(&staying)).max(1) {
-            let why = "too few of the voters that stay respond; start the others, name them with --remove, or run \
-                       `raft-kv recover --stolen` on one that you trust";
+            let why = "too few of the voters that stay respond; start the others, name them with \
+                       --remove, or run `raft-kv recover --stolen` on one that you trust";
             return Err(Rejection::invalid("members", why).into());
         }
         Ok(ready)
     }
 
     /// Proposes a purge, once the members that stay can go on alone.
-    pub(crate) async fn purge(&self, purge: Purge, timeout: Duration) -> Result<PurgeReport, Error> {
+    pub(crate) async fn purge(
+        &self,
+        purge: Purge,
+        timeout: Duration,
+    ) -> Result<PurgeReport, Error> {
         let plan = self.purge_plan(&purge, None).await?;
         self.secure_quorum(&plan, timeout).await?;
         let command = Command::Trust(TrustChange::Purge(purge.into()));
         let request = NodeRequest::Command { command, origin: self.origin.clone() };
-        let (_, CommandResponse::Purged(mut report)) = self.member.apply(request, timeout).await? else {
+        let (_, CommandResponse::Purged(mut report)) = self.member.apply(request, timeout).await?
+        else {
             unreachable!("a purge returns its report");
         };
         let removed_earlier: Vec<_> =
@@ -67,8 +80,8 @@ impl Ca {
         Ok(*report)
     }
 
-    /// Makes the voters that stay and respond a quorum, and one of them the leader. If they are too few, other
-    /// voters are removed in the ordinary way, which needs their help.
+    /// Makes the voters that stay and respond a quorum, and one of them the leader. If they are too
+    /// few, other voters are removed in the ordinary way, which needs their help.
     async fn secure_quorum(&self, plan: &PurgeReport, timeout: Duration) -> Result<(), Error> {
         let member = &self.member;
         let mut going = member.read(read::members)?;
@@ -95,9 +108,12 @@ impl Ca {
     pub(crate) async fn complete_purge(&self) -> Result<(), Error> {
         let member = &self.member;
         for id in member.read(read::revoked_members)? {
-            member.change_membership(ConfChange::Remove(id), member.runtime.request_timeout()).await?;
+            member
+                .change_membership(ConfChange::Remove(id), member.runtime.request_timeout())
+                .await?;
         }
-        let (trusted, sealing) = member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
+        let (trusted, sealing) =
+            member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
         let is_due = trusted.rotation_requested && !trusted.awaits_custom_root;
         if is_due && sealing.is_settled() && member.keyring.active() == sealing.active {
             self.rotate(None, trusted.requested_deadline, true).await?;

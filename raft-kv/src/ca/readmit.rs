@@ -12,8 +12,8 @@ use raft_kv_types::error::Error;
 /// How long to wait for a member that accepts or rejects a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The token that a member was started with. If the other members do not accept its certificate, it gets
-/// another one, and keeps its ID and data.
+/// The token that a member was started with. If the other members do not accept its certificate, it
+/// gets another one, and keeps its ID and data.
 pub(crate) struct ReadmissionToken {
     pub(crate) text: SecretString,
     /// The addresses of other members.
@@ -21,14 +21,15 @@ pub(crate) struct ReadmissionToken {
 }
 
 impl ReadmissionToken {
-    /// Whether the certificate is not valid now, or the other members reject it. If they have removed this
-    /// member, another certificate does not help. New members that wait for their cluster don't count: they
-    /// have no certificate that others trust.
+    /// Whether the certificate is not valid now, or the other members reject it. If they have
+    /// removed this member, another certificate does not help. New members that wait for their
+    /// cluster don't count: they have no certificate that others trust.
     pub(crate) async fn is_needed(&self, credentials: &Credentials) -> bool {
         if credentials.check_date(SystemTime::now(), "").is_err() {
             return true;
         }
-        let connecting = MemberConnection::connect(&self.endpoints, credentials, ConnectionPurpose::Client);
+        let connecting =
+            MemberConnection::connect(&self.endpoints, credentials, ConnectionPurpose::Client);
         match tokio::time::timeout(CHECK_TIMEOUT, connecting).await {
             Ok(Err(Error::Rejected(why))) if why.needs_new_credentials() => {}
             _ => return false,
@@ -38,10 +39,12 @@ impl ReadmissionToken {
         !matches!(connect_with_token(&token, &self.endpoints).await, Err(Error::NotDone(_)))
     }
 
-    /// Whether the other members have lost their data: some of them wait for a new cluster, and none has
-    /// one. With a join token, no cluster can be formed, so this is always false.
+    /// Whether the other members have lost their data: some of them wait for a new cluster, and
+    /// none has one. With a join token, no cluster can be formed, so this is always false.
     pub(crate) async fn finds_no_cluster(&self) -> bool {
-        let Ok(MemberToken::Cluster(token)) = self.text.0.parse::<MemberToken>() else { return false };
+        let Ok(MemberToken::Cluster(token)) = self.text.0.parse::<MemberToken>() else {
+            return false;
+        };
         let secret = token.secret();
         let mut is_waiting = false;
         for endpoint in &self.endpoints {
@@ -55,7 +58,11 @@ impl ReadmissionToken {
     }
 
     /// Requests a certificate for `key`.
-    pub(crate) async fn request(&self, old: &Credentials, key: &NodeKey) -> Result<Credentials, Error> {
+    pub(crate) async fn request(
+        &self,
+        old: &Credentials,
+        key: &NodeKey,
+    ) -> Result<Credentials, Error> {
         let new = request_readmission(old, key, &self.text.0, &self.endpoints).await?;
         new.check_date(SystemTime::now(), "set the right time on all members")?;
         Ok(new)
@@ -73,7 +80,9 @@ mod tests {
     #[tokio::test]
     async fn only_a_member_with_the_token_can_say_that_the_cluster_is_lost() {
         let token = ClusterToken::generate();
-        for (secret, is_lost) in [(token.secret(), true), (ClusterToken::generate().secret(), false)] {
+        for (secret, is_lost) in
+            [(token.secret(), true), (ClusterToken::generate().secret(), false)]
+        {
             let endpoints = vec![serve(Server::Waiting(secret))];
             let token = ReadmissionToken { text: token.to_string().into(), endpoints };
             assert_eq!(token.finds_no_cluster().await, is_lost);

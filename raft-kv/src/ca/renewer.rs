@@ -16,8 +16,8 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaRequest, CertificateAuthority, CertifiedNode, MemberRole, Role, RootDigest, RotationPhase, TrustChange,
-    TrustState, witness_in,
+    CaRequest, CertificateAuthority, CertifiedNode, MemberRole, Role, RootDigest, RotationPhase,
+    TrustChange, TrustState, witness_in,
 };
 use rand::seq::SliceRandom;
 
@@ -66,7 +66,8 @@ pub(crate) struct MemberRenewer {
     hosts: Vec<String>,
     /// When the last warning about the expiring certificate was logged.
     warned: Option<tokio::time::Instant>,
-    /// Why the last attempt to get a certificate failed, unless one has succeeded since or none is needed.
+    /// Why the last attempt to get a certificate failed, unless one has succeeded since or none is
+    /// needed.
     failure: Option<Error>,
     /// Whether the state has been up to date. An old one contains outdated roots.
     is_caught_up: bool,
@@ -100,7 +101,8 @@ impl MemberRenewer {
         }
     }
 
-    /// Does everything that is due. While a failed attempt is not repeated yet, its error is returned again.
+    /// Does everything that is due. While a failed attempt is not repeated yet, its error is
+    /// returned again.
     pub(crate) async fn round(&mut self) -> RoundResult {
         let mut changes = self.ca.member.runtime.trust_changes();
         changes.mark_unchanged();
@@ -127,8 +129,8 @@ impl MemberRenewer {
         // A member without data has never voted or stored an entry, so it can leave without harm.
         if matches!(member.now(), Err(Error::NotDone(_))) && token.finds_no_cluster().await {
             member.has_lost_cluster.store(true, Ordering::Release);
-            let why = "the cluster that this member had joined no longer exists; restart it, and it joins the others \
-                       again";
+            let why = "the cluster that this member had joined no longer exists; restart it, and \
+                       it joins the others again";
             return member.runtime.fail(Error::Stopped(why.into()));
         }
         match self.return_with_token().await {
@@ -139,8 +141,8 @@ impl MemberRenewer {
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "the other members do not accept this member's certificate, and it could not get another \
-                     one with its token; retrying"
+                    "the other members do not accept this member's certificate, and it could not \
+                     get another one with its token; retrying"
                 );
                 self.readmit_pause = (self.readmit_pause * 2).min(MAX_PAUSE);
                 self.readmit_not_before = tokio::time::Instant::now() + self.readmit_pause;
@@ -149,8 +151,9 @@ impl MemberRenewer {
         }
     }
 
-    /// Requests a new certificate with the token, if the other members do not accept the present one: it
-    /// was issued while a clock was wrong, or the root was replaced while this member was off.
+    /// Requests a new certificate with the token, if the other members do not accept the present
+    /// one: it was issued while a clock was wrong, or the root was replaced while this member was
+    /// off.
     async fn return_with_token(&self) -> Result<(), Error> {
         let (Some(token), member) = (&self.token, &self.ca.member) else { return Ok(()) };
         let old = member.trust.credentials();
@@ -200,8 +203,9 @@ impl MemberRenewer {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
-        let is_possible =
-            member.now().is_ok() && !member.is_witness() && tokio::time::Instant::now() >= self.not_before;
+        let is_possible = member.now().is_ok()
+            && !member.is_witness()
+            && tokio::time::Instant::now() >= self.not_before;
         if is_valid_now(&credentials) || !is_possible {
             return;
         }
@@ -211,13 +215,16 @@ impl MemberRenewer {
             })?;
             let mut hosts = hosts_of(&member.addr, &member.client_url);
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
-            let new = reissued(credentials, hosts, trusted.issuing_root(), &self.ca.leaf_signer()).await?;
+            let new = reissued(credentials, hosts, trusted.issuing_root(), &self.ca.leaf_signer())
+                .await?;
             self.apply_credentials(new)
         };
         match replaced.await {
             Ok(()) => {
                 self.failure = None;
-                tracing::warn!("replaced this member's certificate, which was not valid at this time");
+                tracing::warn!(
+                    "replaced this member's certificate, which was not valid at this time"
+                );
             }
             Err(error) => self.back_off(error),
         }
@@ -234,7 +241,8 @@ impl MemberRenewer {
     fn update_roots(&self, trusted: &TrustState) -> Result<(), Error> {
         let now = now_seconds();
         let old = self.ca.member.trust.credentials();
-        let der = |roots: &[CertificateAuthority]| roots.iter().map(|root| root.root.to_vec()).collect();
+        let der =
+            |roots: &[CertificateAuthority]| roots.iter().map(|root| root.root.to_vec()).collect();
         let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
         let credentials = Credentials {
             roots: der(&trusted.roots),
@@ -271,19 +279,27 @@ impl MemberRenewer {
             self.leaf.clone_from(&leaf);
             self.due = due(from, until);
         }
-        let introducing = trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
-        let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
+        let introducing =
+            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let record =
+            self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
         let authority = trusted.issuing_root();
         let wanted = authority.digest;
         // The last issued certificate may never have arrived here, so compare with the certificate
         // in use.
-        let issuer = record.as_ref().map(|record| (record.issuer, record.serial.to_vec(), record.key));
-        let moved = issuer == Some((wanted, pki::certificate_serial(&leaf)?, pki::key_digest_of(&leaf)?));
+        let issuer =
+            record.as_ref().map(|record| (record.issuer, record.serial.to_vec(), record.key));
+        let moved =
+            issuer == Some((wanted, pki::certificate_serial(&leaf)?, pki::key_digest_of(&leaf)?));
         let own = self.ca.member.record()?;
-        let hosts =
-            if self.ca.member.is_witness() { Vec::new() } else { hosts_of(&own.addr, &own.client_url) };
+        let hosts = if self.ca.member.is_witness() {
+            Vec::new()
+        } else {
+            hosts_of(&own.addr, &own.client_url)
+        };
         // The chain also contains the certificates with host names.
-        let is_named = |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
+        let is_named =
+            |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
         let named = pki::leaf_host_names(self.ca.member.trust.identity().role, &hosts)
             .iter()
             .all(|name| is_named(name));
@@ -309,18 +325,22 @@ impl MemberRenewer {
                 self.hosts = hosts;
                 self.pause = FIRST_PAUSE;
                 self.failure = None;
-                // A voter has recorded the witness's certificate. In an older state, it would look unrenewed.
+                // A voter has recorded the witness's certificate. In an older state, it would look
+                // unrenewed.
                 self.is_caught_up = !self.ca.member.is_witness();
                 tracing::info!(root = %wanted, "renewed this member's certificate");
             }
             Err(error) => {
                 // A character has at most four bytes.
-                let text: String = error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
+                let text: String =
+                    error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
                 self.back_off(error);
                 // Record the error, so that the status of the rotation shows it. If that fails, the
                 // first error is still the one to report.
-                let _ =
-                    self.ca.propose_trust(TrustChange::Failed { id: self.ca.member.me, error: text }).await;
+                let _ = self
+                    .ca
+                    .propose_trust(TrustChange::Failed { id: self.ca.member.me, error: text })
+                    .await;
             }
         }
         Ok(())
@@ -329,12 +349,20 @@ impl MemberRenewer {
     /// Updates the certificates that are sent after the leaf, which `authority` has issued. Those
     /// that lead to earlier roots expire, and must not be sent after a rotation because of a stolen
     /// key.
-    fn update_chain(&self, old: &Credentials, authority: &CertificateAuthority) -> Result<(), Error> {
+    fn update_chain(
+        &self,
+        old: &Credentials,
+        authority: &CertificateAuthority,
+    ) -> Result<(), Error> {
         let above = pki::certificates_above_leaf(authority, SystemTime::now())?;
         let above: Vec<_> = above.iter().map(|cert| cert.to_vec()).collect();
         let (own, hosts) = old.split_chain();
         let chain = [&own[..1], &above, hosts].concat();
-        if chain == old.chain { Ok(()) } else { self.apply_credentials(Credentials { chain, ..old.clone() }) }
+        if chain == old.chain {
+            Ok(())
+        } else {
+            self.apply_credentials(Credentials { chain, ..old.clone() })
+        }
     }
 
     /// Logs a warning, once in [`WARN_PAUSE`], if the certificate expires soon and its renewal
@@ -356,14 +384,20 @@ impl MemberRenewer {
         Ok(())
     }
 
-    async fn renewed(&self, old: Credentials, hosts: Vec<String>, keep_key: bool) -> Result<(), Error> {
+    async fn renewed(
+        &self,
+        old: Credentials,
+        hosts: Vec<String>,
+        keep_key: bool,
+    ) -> Result<(), Error> {
         let ca = &self.ca;
         if ca.member.is_witness() {
             return self.renewed_by_voter(old).await;
         }
         let key = if keep_key { NodeKey::from_der(&old.key)? } else { NodeKey::generate() };
         let own = CertificateSpec::new(ca.member.me, Role::Manager, ca.member.name.clone());
-        let wanted = CertificateSpec { hosts, replaces: Some(pki::key_digest_of(&old.chain[0])?), ..own };
+        let wanted =
+            CertificateSpec { hosts, replaces: Some(pki::key_digest_of(&old.chain[0])?), ..own };
         let issued = ca.issue_request(&wanted, &key.request()).await?;
         let chain = issued.chain.iter().map(|cert| cert.to_vec()).collect();
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })
@@ -379,7 +413,8 @@ impl MemberRenewer {
         let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
         let request = call::Trust(CaRequest::Renew { request: key.request().into() });
         let response =
-            send_request(MemberConnection::to_manager(&endpoints, &old), request, JOIN_TIMEOUT).await?;
+            send_request(MemberConnection::to_manager(&endpoints, &old), request, JOIN_TIMEOUT)
+                .await?;
         let Credentials { chain, key, .. } = next_credentials_from(response, &key, &old)?;
         self.apply_credentials(Credentials { chain, key, ..old })
     }
@@ -418,11 +453,13 @@ impl MemberRenewer {
             Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::kinds(view)?))
         })?;
         if members == 1 + usize::from(witness_in(&kinds).is_some()) {
-            let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
-            let leaf = self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
-            if let Some(record) =
-                record.filter(|record| pki::certificate_serial(&leaf).is_ok_and(|own| own == record.serial))
-            {
+            let record =
+                self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
+            let leaf =
+                self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
+            if let Some(record) = record.filter(|record| {
+                pki::certificate_serial(&leaf).is_ok_and(|own| own == record.serial)
+            }) {
                 seen.insert(SeenCertificate {
                     node: self.ca.member.me,
                     root: record.issuer,
@@ -430,12 +467,14 @@ impl MemberRenewer {
                 });
             }
         }
-        let is_trusted = |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
+        let is_trusted =
+            |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
         let news = self.ca.member.read(|view| {
             let mut news = Vec::new();
             for seen in seen.iter().filter(|seen| is_trusted(&seen.root)) {
                 news.extend(
-                    raft_kv_store::read::node(view, seen.node)?.filter(|record| verifies(seen, record)),
+                    raft_kv_store::read::node(view, seen.node)?
+                        .filter(|record| verifies(seen, record)),
                 );
             }
             Ok(news)
@@ -449,8 +488,9 @@ impl MemberRenewer {
 
 /// Whether a certificate shows for the first time that a node uses the one in its record.
 ///
-/// Only the newest key counts: after a crash its owner may have lost it and still use an older one. Several
-/// certificates may exist for one key, after a lost response or concurrent requests, and each of them counts.
+/// Only the newest key counts: after a crash its owner may have lost it and still use an older one.
+/// Several certificates may exist for one key, after a lost response or concurrent requests, and
+/// each of them counts.
 fn verifies(seen: &SeenCertificate, record: &CertifiedNode) -> bool {
     record.issuer == seen.root && record.verified != Some(seen.root) && record.key == seen.key
 }
@@ -464,9 +504,9 @@ fn is_valid_now(credentials: &Credentials) -> bool {
 }
 
 /// The replaced roots whose certificates a member accepts until it knows the newest state: it may
-/// need nodes with such a certificate for a quorum. `known` is its state, which can be older than the
-/// trusted roots in the files. The member's own chain leads to every replaced root, unless the key was
-/// stolen.
+/// need nodes with such a certificate for a quorum. `known` is its state, which can be older than
+/// the trusted roots in the files. The member's own chain leads to every replaced root, unless the
+/// key was stolen.
 pub(crate) fn replaced_roots(known: &TrustState, own: &Credentials) -> Vec<Vec<u8>> {
     let roots = known.roots.iter().chain(&known.replaced).map(|root| root.root.to_vec());
     let is_accepted = |root: &Vec<u8>| {
@@ -532,8 +572,8 @@ pub(crate) async fn renew_invalid(
         }
         let advice = match has_external_key {
             true => {
-                "start it with --external-signer, or readmit it with a token: `raft-kv start --token-file \
-                 FILE`"
+                "start it with --external-signer, or readmit it with a token: `raft-kv start \
+                 --token-file FILE`"
             }
             false => "readmit it with a token: `raft-kv start --token-file FILE`",
         };
@@ -541,13 +581,18 @@ pub(crate) async fn renew_invalid(
         return Ok(credentials);
     };
     let mut hosts = hosts_of(&node.advertise_addr, &client_url(node.client.as_ref()));
-    hosts.extend(state.view(raft_kv_store::read::predecessors)?.into_iter().map(pki::predecessor_dns_name));
-    let leaf_signer = LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
+    hosts.extend(
+        state.view(raft_kv_store::read::predecessors)?.into_iter().map(pki::predecessor_dns_name),
+    );
+    let leaf_signer =
+        LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
     let renewed =
-        reissued(credentials, hosts, authority, &leaf_signer).await.map_err(|error| match error {
-            Error::Rejected(rejection) => rejection,
-            other => Rejection::CertificateRejected { why: other.to_string() },
-        })?;
+        reissued(credentials, hosts, authority, &leaf_signer).await.map_err(
+            |error| match error {
+                Error::Rejected(rejection) => rejection,
+                other => Rejection::CertificateRejected { why: other.to_string() },
+            },
+        )?;
     keystore.save(&renewed)?;
     tracing::warn!("renewed this member's certificate, which was not valid at this time");
     Ok(renewed)

@@ -48,11 +48,13 @@ impl Ca {
             }
             given => given,
         };
-        self.rotate_from(self.member.read(raft_kv_store::read::trusted)?, new, deadline, stolen).await
+        self.rotate_from(self.member.read(raft_kv_store::read::trusted)?, new, deadline, stolen)
+            .await
     }
 
-    /// Starts a rotation that was requested in the state `trusted`. Every change of that state voids the proposal.
-    /// If it was only a step of an earlier rotation, which has few, the proposal is made again.
+    /// Starts a rotation that was requested in the state `trusted`. Every change of that state
+    /// voids the proposal. If it was only a step of an earlier rotation, which has few, the
+    /// proposal is made again.
     pub(crate) async fn rotate_from(
         &self,
         mut trusted: TrustState,
@@ -61,13 +63,15 @@ impl Ca {
         stolen: bool,
     ) -> Result<(), Error> {
         loop {
-            let rejection = match self.propose_rotation(&trusted, new.clone(), deadline, stolen).await {
-                Err(Error::Rejected(rejection)) => rejection,
-                other => return other,
-            };
+            let rejection =
+                match self.propose_rotation(&trusted, new.clone(), deadline, stolen).await {
+                    Err(Error::Rejected(rejection)) => rejection,
+                    other => return other,
+                };
             let now = self.member.read(raft_kv_store::read::trusted)?;
-            let is_known =
-                |root: &CertificateAuthority| trusted.roots.iter().any(|old| old.digest == root.digest);
+            let is_known = |root: &CertificateAuthority| {
+                trusted.roots.iter().any(|old| old.digest == root.digest)
+            };
             let is_purged = now.rotation_requested && !trusted.rotation_requested;
             let is_overtaken = is_purged || !now.roots.iter().all(is_known);
             if is_overtaken || now.trust_revision == trusted.trust_revision {
@@ -85,7 +89,8 @@ impl Ca {
         stolen: bool,
     ) -> Result<(), Error> {
         let authority = self.next_authority(trusted, new).await?;
-        let id = trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
+        let id =
+            trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
         let id = id.max(trusted.trust_revision + 1);
         let now = now_seconds();
         let deadline = now + i64::try_from(deadline).expect("bounded above");
@@ -103,7 +108,10 @@ impl Ca {
         }
         let root = RootKey::generate(self.member.cluster, SystemTime::now());
         let cross = self.cross_sign(trusted, &root).await?;
-        Ok(CertificateAuthority { cross: Some(cross), ..authority_of(&root, &self.member.keyring)? })
+        Ok(CertificateAuthority {
+            cross: Some(cross),
+            ..authority_of(&root, &self.member.keyring)?
+        })
     }
 
     /// Cross-signs `other` with the active root. Returns the certificate with its chain to that
@@ -138,19 +146,23 @@ impl Ca {
             old.extend(pki::ca_key_digests(&trusted_root.root, &trusted_root.via)?);
         }
         if keys.iter().any(|key| old.contains(key)) {
-            let why = "it uses a key of a root that is trusted or was revoked recently, so certificates \
-                       signed by that key would stay valid; use a root and intermediates with new keys";
+            let why = "it uses a key of a root that is trusted or was revoked recently, so \
+                       certificates signed by that key would stay valid; use a root and \
+                       intermediates with new keys";
             return Err(Rejection::CertificateRejected { why: why.into() }.into());
         }
         let signing = authority.via.first().unwrap_or(&authority.root);
         let cross = match (&own.cross, root_key(&authority, &self.member.keyring)?) {
-            (Some(cross), _) => {
-                pki::check_cross_certificate(cross, signing, trusted.active_root(), SystemTime::now())?
-            }
+            (Some(cross), _) => pki::check_cross_certificate(
+                cross,
+                signing,
+                trusted.active_root(),
+                SystemTime::now(),
+            )?,
             (None, Some(key)) => self.cross_sign(trusted, &key).await?,
             (None, None) => {
-                let why = "the new root's key is external; also give a cross certificate, in which the \
-                           active root certifies that key";
+                let why = "the new root's key is external; also give a cross certificate, in which \
+                           the active root certifies that key";
                 return Err(Rejection::invalid("cross certificate", why).into());
             }
         };
@@ -168,16 +180,26 @@ impl Ca {
     ) -> Result<(), Error> {
         let hosts = Vec::new();
         let name = String::new();
-        let subject =
-            Subject { cluster: self.member.cluster, node: self.member.me, role: Role::Manager, name, hosts };
+        let subject = Subject {
+            cluster: self.member.cluster,
+            node: self.member.me,
+            role: Role::Manager,
+            name,
+            hosts,
+        };
         let key = NodeKey::generate();
-        let chain = self.leaf_signer().sign(authority, &subject, &key.public(), &key.request()).await?;
+        let chain =
+            self.leaf_signer().sign(authority, &subject, &key.public(), &key.request()).await?;
         let chain: Vec<Vec<u8>> = chain.iter().map(|cert| cert.to_vec()).collect();
         let roots = vec![trusted.active_root().root.to_vec()];
-        check_chain(&Credentials { roots, ..Credentials::default() }, &chain, true).map_err(|rejection| {
-            let why = format!("the cross certificate is not valid under the active root: {rejection}");
-            Rejection::CertificateRejected { why }
-        })?;
+        check_chain(&Credentials { roots, ..Credentials::default() }, &chain, true).map_err(
+            |rejection| {
+                let why = format!(
+                    "the cross certificate is not valid under the active root: {rejection}"
+                );
+                Rejection::CertificateRejected { why }
+            },
+        )?;
         Ok(())
     }
 
@@ -189,7 +211,10 @@ impl Ca {
     }
 
     /// As the leader: takes the next step of a CA rotation.
-    pub(crate) async fn advance_rotation(&self, awaited: &mut Option<AwaitedNodes>) -> Result<(), Error> {
+    pub(crate) async fn advance_rotation(
+        &self,
+        awaited: &mut Option<AwaitedNodes>,
+    ) -> Result<(), Error> {
         let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
         match rotation.filter(|it| it.stolen && SystemTime::now() < it.deadline) {
             Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}
@@ -206,7 +231,9 @@ impl Ca {
                 );
                 Ok(())
             }
-            RotationAction::Reissue { id, .. } => self.propose_trust(TrustChange::Reissue { id }).await,
+            RotationAction::Reissue { id, .. } => {
+                self.propose_trust(TrustChange::Reissue { id }).await
+            }
             RotationAction::Settle { id, pending } => {
                 if let Some(awaited) = awaited.as_mut().filter(|_| !pending.is_empty())
                     && awaited.include_any(&self.member, &pending).await?
@@ -214,7 +241,8 @@ impl Ca {
                     return Ok(());
                 }
                 let tokens = self.member.read(raft_kv_store::read::tokens)?;
-                let tokens = tokens.into_iter().map(|(token, _)| (token, self.fresh_secret())).collect();
+                let tokens =
+                    tokens.into_iter().map(|(token, _)| (token, self.fresh_secret())).collect();
                 self.propose_trust(TrustChange::Settle { id, tokens, now }).await?;
                 tracing::info!(?pending, "completed the CA rotation");
                 Ok(())

@@ -7,12 +7,15 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use raft_kv_formats::messages::Response;
-use raft_kv_net::pki::{ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim};
+use raft_kv_net::pki::{
+    ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim,
+};
 use raft_kv_store::StateView;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{
-    CLUSTER_TOKEN_ID, CaResponse, IssuedFor, Role, SealedSecret, SecretString, TokenRecord, TrustChange,
+    CLUSTER_TOKEN_ID, CaResponse, IssuedFor, Role, SealedSecret, SecretString, TokenRecord,
+    TrustChange,
 };
 
 use super::issue::{Ca, TOKEN_SECRET};
@@ -22,7 +25,10 @@ use crate::member::clock::now_seconds;
 use crate::member::context::random;
 
 /// The record of a cluster token, with its ID.
-pub(crate) fn cluster_token_record(token: &ClusterToken, keyring: &Keyring) -> (String, TokenRecord) {
+pub(crate) fn cluster_token_record(
+    token: &ClusterToken,
+    keyring: &Keyring,
+) -> (String, TokenRecord) {
     let record = TokenRecord {
         role: Role::Manager,
         issued_for: IssuedFor::Anyone,
@@ -54,7 +60,8 @@ pub(crate) fn belongs_to_cluster(
             let secret = token.secret();
             let known = raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?;
             // One that can't be decrypted could be the same.
-            known.is_some_and(|known| !secret_of(&known, keyring).is_ok_and(|known| known != secret))
+            known
+                .is_some_and(|known| !secret_of(&known, keyring).is_ok_and(|known| known != secret))
         }
     })
 }
@@ -76,8 +83,10 @@ fn bad(why: impl Into<String>) -> Error {
 
 /// The error for every unknown secret.
 fn unknown() -> Error {
-    bad("it is unknown or was replaced; on a member, `raft-kv token create` creates a new one, and `raft-kv \
-         token rotate cluster` a new cluster token")
+    bad(
+        "it is unknown or was replaced; on a member, `raft-kv token create` creates a new one, and \
+         `raft-kv token rotate cluster` a new cluster token",
+    )
 }
 
 /// Why a token with a correct secret can't be used.
@@ -93,7 +102,8 @@ fn unusable(record: &TokenRecord, now: SystemTime) -> Option<(JoinFailure, &'sta
 
 impl Ca {
     /// Checks the token that a node has sent. `unfit` returns an error text if a token with this ID
-    /// and role does not suit the request. Failures are counted and limit the rate of further attempts.
+    /// and role does not suit the request. Failures are counted and limit the rate of further
+    /// attempts.
     pub(crate) async fn check_token(
         &self,
         from: IpAddr,
@@ -125,8 +135,8 @@ impl Ca {
         Ok(AcceptedToken { id, role: record.role, issued_for: record.issued_for, secret })
     }
 
-    /// While autolock is on, rejects a node with a token for members that has not proven the unlock key. Such a
-    /// token gives all secrets, and is stored on the disks that autolock protects.
+    /// While autolock is on, rejects a node with a token for members that has not proven the unlock
+    /// key. Such a token gives all secrets, and is stored on the disks that autolock protects.
     pub(crate) fn check_unlock_proof(
         &self,
         from: IpAddr,
@@ -140,8 +150,8 @@ impl Ca {
             Some(proof) if key.verify(session, proof) => return Ok(()),
             Some(_) => "it is not the current one of the cluster",
             None => {
-                "autolock is on, so this token is only valid together with it; give it with --unlock-key-file or \
-                 RAFT_KV_UNLOCK_KEY"
+                "autolock is on, so this token is only valid together with it; give it with \
+                 --unlock-key-file or RAFT_KV_UNLOCK_KEY"
             }
         };
         self.record_failed_proof(from);
@@ -151,8 +161,8 @@ impl Ca {
     /// Proves to a node that this cluster knows its cluster token, if the node proves the same.
     ///
     /// An outdated state is sufficient for that, because the token is [checked](Self::check_token)
-    /// again when the node joins. So the members of a cluster without a quorum respond as well, and a
-    /// new member waits for them instead of creating another cluster.
+    /// again when the node joins. So the members of a cluster without a quorum respond as well, and
+    /// a new member waits for them instead of creating another cluster.
     pub(crate) async fn prove_token(
         &self,
         from: IpAddr,
@@ -163,7 +173,8 @@ impl Ca {
         let mut found = find()?;
         if found.is_none() {
             self.join_limiter.admit(from, Instant::now())?;
-            // The token may be newer than the state of this member. The node waits only a little longer than this.
+            // The token may be newer than the state of this member. The node waits only a little
+            // longer than this.
             self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
             found = find()?;
         }
@@ -202,9 +213,15 @@ impl Ca {
     /// Rejects a token that was rotated or revoked while the certificate was being issued. The
     /// certificate must then not be handed out.
     pub(crate) fn still_valid(&self, accepted: &AcceptedToken) -> Result<(), Error> {
-        let record =
-            self.member.read(|view| raft_kv_store::read::token(view, &accepted.id))?.ok_or_else(unknown)?;
-        if secret_of(&record, &self.member.keyring)? == accepted.secret { Ok(()) } else { Err(unknown()) }
+        let record = self
+            .member
+            .read(|view| raft_kv_store::read::token(view, &accepted.id))?
+            .ok_or_else(unknown)?;
+        if secret_of(&record, &self.member.keyring)? == accepted.secret {
+            Ok(())
+        } else {
+            Err(unknown())
+        }
     }
 
     /// The token whose secret matches. `matches` must take constant time.
@@ -228,12 +245,15 @@ impl Ca {
 
     /// The text of a token.
     fn token_text(&self, id: &str) -> Result<JoinToken, Error> {
-        let (root, record) = self
-            .member
-            .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::token(view, id)?)))?;
+        let (root, record) = self.member.read(|view| {
+            Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::token(view, id)?))
+        })?;
         let what = || format!("token {id:?}; `raft-kv token ls` lists all tokens");
         let record = record.ok_or_else(|| Rejection::ObjectNotFound { what: what() })?;
-        Ok(JoinToken { root: root.active_root().digest, secret: secret_of(&record, &self.member.keyring)? })
+        Ok(JoinToken {
+            root: root.active_root().digest,
+            secret: secret_of(&record, &self.member.keyring)?,
+        })
     }
 
     /// The ID and the text of a token.
@@ -262,7 +282,8 @@ impl Ca {
     ) -> Result<CaResponse, Error> {
         let issued_for = self.check_issued_for(role, issued_for)?;
         let created = SystemTime::now();
-        let too_long = || Rejection::invalid("ttl", format!("{ttl} s is too long; use 0 for no limit"));
+        let too_long =
+            || Rejection::invalid("ttl", format!("{ttl} s is too long; use 0 for no limit"));
         let expires = match ttl {
             0 => None,
             _ => Some(created.checked_add(Duration::from_secs(ttl)).ok_or_else(too_long)?),
@@ -293,15 +314,19 @@ impl Ca {
         self.propose_trust(change).await
     }
 
-    /// Replaces the secret of a token. The cluster token is created if a purge or a restore has deleted it.
+    /// Replaces the secret of a token. The cluster token is created if a purge or a restore has
+    /// deleted it.
     pub(crate) async fn token_rotate(&self, id: String) -> Result<CaResponse, Error> {
         if id == CLUSTER_TOKEN_ID {
             let token = ClusterToken::generate();
             self.store_cluster_token(&token).await?;
             return Ok(CaResponse::Token { id, text: token.to_string().into() });
         }
-        let change =
-            TrustChange::TokenRotate { id: id.clone(), secret: self.fresh_secret(), now: now_seconds() };
+        let change = TrustChange::TokenRotate {
+            id: id.clone(),
+            secret: self.fresh_secret(),
+            now: now_seconds(),
+        };
         self.propose_trust(change).await?;
         self.with_text(id)
     }
@@ -312,7 +337,9 @@ impl Ca {
     }
 
     pub(super) fn fresh_secret(&self) -> SealedSecret {
-        self.member.keyring.seal(TOKEN_SECRET, JoinSecret::generate(&mut rand::rng()).to_text().as_bytes())
+        self.member
+            .keyring
+            .seal(TOKEN_SECRET, JoinSecret::generate(&mut rand::rng()).to_text().as_bytes())
     }
 }
 
@@ -365,10 +392,12 @@ mod tests {
         let reply = CaResponse::Token { id: "t".into(), text: hidden.clone() };
         let login = Request::Authenticate { name: "n".into(), password: hidden.clone() };
         let status = report!(AutolockStatus { key: Some(hidden.clone()) });
-        let config = Config::new("d", "n", "127.0.0.1:1".parse().unwrap()).join(text.clone(), ["h:1"]);
+        let config =
+            Config::new("d", "n", "127.0.0.1:1".parse().unwrap()).join(text.clone(), ["h:1"]);
         let readmission = Readmission::new(text.clone());
-        let shown =
-            format!("{accepted:?} {hidden:?} {reply:?} {login:?} {status:?} {config:?} {readmission:?}");
+        let shown = format!(
+            "{accepted:?} {hidden:?} {reply:?} {login:?} {status:?} {config:?} {readmission:?}"
+        );
         assert!(!shown.contains(&text), "{shown}");
     }
 }

@@ -51,7 +51,8 @@ pub(crate) async fn vouch(
                 None => None,
             };
             if let Some(key) = shown {
-                tracing::info!(member = %id, "accepted the new certificate of a member at its address");
+                tracing::info!(member = %id, "accepted the new certificate of a member at its \
+                                              address");
                 member.trust.vouch(id, key);
             } else if let Some((record, key, by)) = member.confirmation_for(id, &transport).await {
                 tracing::info!(
@@ -68,7 +69,10 @@ pub(crate) async fn vouch(
 
 impl MemberContext {
     /// The record of a member in this member's state, and the key of its newest certificate.
-    pub(crate) fn find_member(&self, id: NodeId) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
+    pub(crate) fn find_member(
+        &self,
+        id: NodeId,
+    ) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
         let (found, node) = self.node_records(id)?;
         Ok(found.zip(node.map(|node| node.key)))
     }
@@ -94,7 +98,9 @@ impl MemberContext {
                 Ok((Ok(Some((record, key))), by)) if record.id == id && Some(key) != known => {
                     return Some((record, key, by));
                 }
-                Ok((Err(error), by)) => tracing::debug!(%by, %error, "failed to ask about an unknown member"),
+                Ok((Err(error), by)) => {
+                    tracing::debug!(%by, %error, "failed to ask about an unknown member")
+                }
                 _ => {}
             }
         }

@@ -4,8 +4,8 @@
 //!
 //! Files get their final name only after they are complete and durable. The files are the only
 //! state, so after any failure the archiver starts again from the folder. It must never continue
-//! after a revision that can't be restored from the files, and never write keys without first asking for
-//! the other changes up to them: a revocation would be missing that came before them.
+//! after a revision that can't be restored from the files, and never write keys without first
+//! asking for the other changes up to them: a revocation would be missing that came before them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -25,7 +25,9 @@ use super::backup_changes::Target;
 use super::client::Client;
 use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
-use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
+use crate::backup::archive::folder::{
+    ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file,
+};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::clocks::{agreed_time, misdated};
 use crate::backup::incremental::{
@@ -70,7 +72,8 @@ struct ArchiveProgress {
     /// The last revision in a file, and the last one that the cluster is known to have.
     archived: Revision,
     revision: Revision,
-    /// The files have all changes that were acknowledged before this time, or else the archiver started then.
+    /// The files have all changes that were acknowledged before this time, or else the archiver
+    /// started then.
     complete_at: Instant,
 }
 
@@ -96,11 +99,12 @@ impl Client {
     /// full backup, followed by files with the changes, or continues where the existing files end.
     /// The folder is created if it does not exist.
     ///
-    /// [`restore_backup`](crate::backups::restore_backup) and [`verify_archive`](crate::backups::verify_archive)
-    /// read archives. Only one archiver can use a folder, but several can use the same prefix in object
-    /// storage; each then writes all changes. Events are passed to `on_event`. Requires the same
-    /// permissions as [`backup`](Self::backup). Later failures of the disk, the object storage or the
-    /// cluster are reported as events and retried indefinitely.
+    /// [`restore_backup`](crate::backups::restore_backup) and
+    /// [`verify_archive`](crate::backups::verify_archive) read archives. Only one archiver can use
+    /// a folder, but several can use the same prefix in object storage; each then writes all
+    /// changes. Events are passed to `on_event`. Requires the same permissions as
+    /// [`backup`](Self::backup). Later failures of the disk, the object storage or the cluster are
+    /// reported as events and retried indefinitely.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::StartError> {
@@ -122,9 +126,9 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
-    /// key is wrong, older than a theft, or missing for object storage; or permission is missing. Any [`StartError`]
-    /// if the cluster can't be reached at the start. If it is cancelled, the next archiver continues after the last
-    /// complete file.
+    /// key is wrong, older than a theft, or missing for object storage; or permission is missing.
+    /// Any [`StartError`] if the cluster can't be reached at the start. If it is cancelled, the
+    /// next archiver continues after the last complete file.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,
@@ -146,12 +150,22 @@ impl Client {
         }
         let mut archive = ArchiveFolder::open(folder)?;
         let mut pause = PAUSE;
-        let mut progress =
-            ArchiveProgress { has_begun: false, archived: 0, revision: 0, complete_at: Instant::now() };
+        let mut progress = ArchiveProgress {
+            has_begun: false,
+            archived: 0,
+            revision: 0,
+            complete_at: Instant::now(),
+        };
         loop {
             let before = archive.catalog.last();
             let result = self
-                .archive_until_failure(&mut archive, plan, &mut progress, stop.as_mut(), &mut on_event)
+                .archive_until_failure(
+                    &mut archive,
+                    plan,
+                    &mut progress,
+                    stop.as_mut(),
+                    &mut on_event,
+                )
                 .await;
             if let Err(StartError::Rejected(rejection)) = &result
                 && let Some(end) = ArchiveEnd::of(rejection).filter(|_| progress.has_begun)
@@ -164,7 +178,9 @@ impl Client {
 
             match result {
                 Ok(()) => return Ok(()),
-                Err(error @ StartError::Rejected(Rejection::BackupKeyOutdated)) => return Err(error),
+                Err(error @ StartError::Rejected(Rejection::BackupKeyOutdated)) => {
+                    return Err(error);
+                }
                 Err(error @ StartError::Rejected(Rejection::HandshakeFailed { .. }))
                     if progress.has_begun =>
                 {
@@ -175,20 +191,26 @@ impl Client {
                     why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
                 )) if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) => {
                     let why = format!(
-                        "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup key FILE`, \
-                         and start a new archive with that"
+                        "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup \
+                         key FILE`, and start a new archive with that"
                     );
                     return Err(Rejection::invalid("archiver", why).into());
                 }
                 // Object storage also denies access for a while, for example if a clock is wrong.
-                Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
+                Err(error @ StartError::Rejected(_))
+                    if matches!(archive.folder, Location::Path(_)) =>
+                {
                     return Err(error);
                 }
                 Err(error) if !progress.has_begun => return Err(error),
                 Err(error) => on_event(&ArchiveEvent::Failed { why: error.to_string() }),
             }
             on_event(&progress.status());
-            pause = if archive.catalog.last() == before { (pause * 2).min(LONGEST_PAUSE) } else { PAUSE };
+            pause = if archive.catalog.last() == before {
+                (pause * 2).min(LONGEST_PAUSE)
+            } else {
+                PAUSE
+            };
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
                 () = sleep(pause) => {}
@@ -237,7 +259,9 @@ impl Client {
             if !progress.has_begun
                 && let Some(why) = archive.lost_end(plan.key.as_ref()).await?
             {
-                on_event(&ArchiveEvent::Failed { why: format!("the archive was shortened: {why}") });
+                on_event(&ArchiveEvent::Failed {
+                    why: format!("the archive was shortened: {why}"),
+                });
             }
             progress.has_begun = true;
             progress.archived = tail.entry.to.revision;
@@ -249,7 +273,14 @@ impl Client {
                 continue;
             }
             match self
-                .follow(archive, plan, (header.cluster, &mut tail), progress, stop.as_mut(), on_event)
+                .follow(
+                    archive,
+                    plan,
+                    (header.cluster, &mut tail),
+                    progress,
+                    stop.as_mut(),
+                    on_event,
+                )
                 .await?
             {
                 StopReason::Stopped => return Ok(()),
@@ -287,7 +318,8 @@ impl Client {
         let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
         content.info.made = from_seconds(made / 1000 + 1);
         let entry = ArchiveFile::new_in(folder, &content.info);
-        let (part, backup) = write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
+        let (part, backup) =
+            write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
         raft_kv_types::crash_point!(ArchiveFullWritten);
         Ok(WrittenFull { part, entry, backup })
     }
@@ -375,7 +407,9 @@ impl Client {
         }
         let why = match timeout(STOP_TIMEOUT, session.catch_up(&mut watch)).await {
             Ok(Ok(())) => return Ok(StopReason::Stopped),
-            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => return Err(why.into()),
+            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => {
+                return Err(why.into());
+            }
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("that took more than {} s", STOP_TIMEOUT.as_secs()),
         };
@@ -396,7 +430,8 @@ struct ArchiveSession<'a, F> {
     progress: &'a mut ArchiveProgress,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
-    /// The state at which the next file ends, unless it gets too large. No waiting revision is after it.
+    /// The state at which the next file ends, unless it gets too large. No waiting revision is
+    /// after it.
     target: Option<Target>,
     /// A full backup that gets its name when the changes that lead to it are in a file.
     full: Option<WrittenFull>,
@@ -425,7 +460,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         if let Some(target) = self.target.take() {
             return Ok(target);
         }
-        let mut target = self.client.target(self.cluster, self.tail.entry.to, self.plan.key.as_ref()).await?;
+        let mut target =
+            self.client.target(self.cluster, self.tail.entry.to, self.plan.key.as_ref()).await?;
         self.archive.set_clock(target.time)?;
         target.time = target.time.max(self.earliest_time());
         Ok(target)
@@ -451,8 +487,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         Ok(())
     }
 
-    /// Writes the waiting revisions to a file, with the other changes among them. Without any changes, it
-    /// only records that the archiver is alive.
+    /// Writes the waiting revisions to a file, with the other changes among them. Without any
+    /// changes, it only records that the archiver is alive.
     async fn close(&mut self) -> Result<(), StartError> {
         let mut target = self.take_target().await?;
         let revision = self.last_revision();
@@ -461,7 +497,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         let key = self.plan.key.as_ref();
         let revisions = std::mem::take(&mut self.waiting).revisions;
         let has_changes = !revisions.is_empty() || target.has_records();
-        if has_changes && let Err(loss) = Encryption::new(key, self.plan.allow_loss).check(target.needs_key) {
+        if has_changes
+            && let Err(loss) = Encryption::new(key, self.plan.allow_loss).check(target.needs_key)
+        {
             (self.on_event)(&ArchiveEvent::Failed { why: loss.to_string() });
         }
         let mut blocks = Vec::from_iter(target.keys());
@@ -497,12 +535,15 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     }
 
     /// Adds changes that the cluster has committed.
-    async fn take(&mut self, batch: Option<AuthoredBatch>) -> Result<Option<StopReason>, StartError> {
+    async fn take(
+        &mut self,
+        batch: Option<AuthoredBatch>,
+    ) -> Result<Option<StopReason>, StartError> {
         let changes = match self.assembler.take(batch, self.archive.now()) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
-                let why = "the next revisions were compacted before they were archived; if this repeats, \
-                           keep more history with `raft-kv quota history`";
+                let why = "the next revisions were compacted before they were archived; if this \
+                           repeats, keep more history with `raft-kv quota history`";
                 return Ok(Some(gap(why, false)));
             }
             Assembled::TooLarge => {

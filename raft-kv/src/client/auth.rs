@@ -12,7 +12,8 @@ impl Client {
     /// Changes users, roles or permissions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`], and those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::Auth`], and those of any [write](Self#errors). If cancelled, it may still take
+    /// effect.
     pub async fn auth_change(&self, change: AuthChange) -> Result<Header, Error> {
         Ok(self.send(call::Auth(change)).await?.0)
     }
@@ -28,9 +29,13 @@ impl Client {
     /// Creates a token for a user with a password. All members accept it at once.
     ///
     /// # Errors
-    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and those of any [read](Self#errors).
-    /// Cancel safe.
-    pub async fn authenticate(&self, name: &str, password: &str) -> Result<(Header, String), Error> {
+    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and those of any
+    /// [read](Self#errors). Cancel safe.
+    pub async fn authenticate(
+        &self,
+        name: &str,
+        password: &str,
+    ) -> Result<(Header, String), Error> {
         let call = call::Authenticate { name: name.into(), password: password.into() };
         self.send(call).await.map(|(header, token)| (header, token.0))
     }

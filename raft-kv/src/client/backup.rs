@@ -22,8 +22,8 @@ use crate::member::start_error::StartError;
 const QUEUED_BLOCKS: usize = 4;
 
 impl Client {
-    /// Writes a backup of the cluster to a file with mode 0600, or to an object. It includes every write
-    /// that was acknowledged before the call.
+    /// Writes a backup of the cluster to a file with mode 0600, or to an object. It includes every
+    /// write that was acknowledged before the call.
     ///
     /// With a key the backup is encrypted and includes the data keys, so that a restored cluster
     /// keeps its root CA. Every backup requires an administrator. An existing file is replaced only
@@ -48,10 +48,11 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`] without permission, if the file exists, or if the object storage or the
-    /// [content](Encryption::None) needs a key; [`StartError::Cluster`] if no member could send the complete backup
-    /// or the object storage fails; [`StartError::Storage`] if the file can't be written. No file is left behind. If
-    /// it is cancelled, the backup is either complete or missing.
+    /// [`StartError::Rejected`] without permission, if the file exists, or if the object storage or
+    /// the [content](Encryption::None) needs a key; [`StartError::Cluster`] if no member could send
+    /// the complete backup or the object storage fails; [`StartError::Storage`] if the file can't
+    /// be written. No file is left behind. If it is cancelled, the backup is either complete or
+    /// missing.
     pub async fn backup(
         &self,
         file: impl Into<Location>,
@@ -72,9 +73,9 @@ impl Client {
     /// backup. Otherwise like [`backup`](Self::backup).
     ///
     /// # Errors
-    /// Those of [`backup`](Self::backup). [`StartError::Rejected`] also if `base` belongs to another cluster, or if
-    /// the cluster has compacted the changes; a full backup is needed then. If it is cancelled, the backup is either
-    /// complete or missing.
+    /// Those of [`backup`](Self::backup). [`StartError::Rejected`] also if `base` belongs to
+    /// another cluster, or if the cluster has compacted the changes; a full backup is needed then.
+    /// If it is cancelled, the backup is either complete or missing.
     pub async fn backup_since(
         &self,
         base: impl Into<Location>,
@@ -89,7 +90,8 @@ impl Client {
         let opened = base.clone();
         let owned = key.cloned();
         let since =
-            blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
+            blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone()))
+                .await?;
         let target = self.target(since.cluster, since.position(), key).await?;
         encryption.check(target.needs_key)?;
         let info = target.info(since.position(), target.position, target.time);
@@ -147,7 +149,11 @@ impl Client {
     }
 }
 
-async fn create(file: Location, key: Option<&BackupKey>, force: bool) -> Result<PartialFile, StartError> {
+async fn create(
+    file: Location,
+    key: Option<&BackupKey>,
+    force: bool,
+) -> Result<PartialFile, StartError> {
     check_encrypted(&file, key)?;
     blocking(move || {
         // The object would hide the archive.
@@ -187,8 +193,9 @@ async fn write<F: Future<Output = Result<(), StartError>>>(
 ) -> Result<(PartialFile, BackupSummary), StartError> {
     let (blocks, mut waiting) = mpsc::channel(QUEUED_BLOCKS);
     let key = key.cloned();
-    let writer =
-        blocking(move || part.write(info, key.as_ref(), std::iter::from_fn(|| waiting.blocking_recv())));
+    let writer = blocking(move || {
+        part.write(info, key.as_ref(), std::iter::from_fn(|| waiting.blocking_recv()))
+    });
     let sender = async move {
         send(blocks.clone()).await?;
         // An empty block marks the end.

@@ -1,5 +1,6 @@
-//! Collects what goes into an incremental backup: the events of keys from a watch, and the changes of
-//! leases, nodes, users and settings from a member's journal, in the order in which they happened.
+//! Collects what goes into an incremental backup: the events of keys from a watch, and the changes
+//! of leases, nodes, users and settings from a member's journal, in the order in which they
+//! happened.
 
 use std::collections::VecDeque;
 
@@ -21,8 +22,8 @@ use crate::member::start_error::StartError;
 /// How often all records are read if they change faster than a member's journal can tell.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// A state of the cluster, with the changes of records that lead to it. A backup has reached it when it
-/// also has the events up to its revision.
+/// A state of the cluster, with the changes of records that lead to it. A backup has reached it
+/// when it also has the events up to its revision.
 pub(super) struct Target {
     header: Header,
     pub(super) position: Position,
@@ -40,8 +41,8 @@ pub(super) struct Target {
 }
 
 impl Client {
-    /// The current state of `cluster`, for a backup that continues after `since`. With a `key`, it has
-    /// the data keys if they may have changed.
+    /// The current state of `cluster`, for a backup that continues after `since`. With a `key`, it
+    /// has the data keys if they may have changed.
     pub(super) async fn target(
         &self,
         cluster: ClusterId,
@@ -54,8 +55,8 @@ impl Client {
             target = self.read_target(since.index, key).await?;
         }
         if target.header.cluster != cluster || target.position.revision < since.revision {
-            let why =
-                "it belongs to another cluster; after a restore, start with a full backup or a new archive";
+            let why = "it belongs to another cluster; after a restore, start with a full backup or \
+                       a new archive";
             return Err(Rejection::invalid("earlier backup", why).into());
         }
         Ok(target)
@@ -75,14 +76,19 @@ impl Client {
         Ok(agreed_time(before..=now_millis(), records.time)?)
     }
 
-    async fn read_target(&self, since: Index, key: Option<&BackupKey>) -> Result<Target, StartError> {
+    async fn read_target(
+        &self,
+        since: Index,
+        key: Option<&BackupKey>,
+    ) -> Result<Target, StartError> {
         let mut reader = PageReader::new(since);
         let requested = Instant::now();
         while reader.attempts <= MAX_ATTEMPTS {
             let key_created = key.filter(|_| reader.request.from.is_none()).map(BackupKey::created);
             let before = now_millis();
-            let (header, ArchivedRecords { page, keys, time, needs_key }) =
-                self.send(call::ArchivedRecords { page: reader.request.clone(), key_created }).await?;
+            let (header, ArchivedRecords { page, keys, time, needs_key }) = self
+                .send(call::ArchivedRecords { page: reader.request.clone(), key_created })
+                .await?;
             let position = page.position;
             if let Some(changes) = reader.add(page) {
                 let is_approximate = changes.iter().any(|changes| changes.is_complete);
@@ -111,7 +117,8 @@ impl Target {
         !self.records.is_empty()
     }
 
-    /// The description of a file with the changes from `since` to `to`, which was current at `time`.
+    /// The description of a file with the changes from `since` to `to`, which was current at
+    /// `time`.
     pub(super) fn info(&self, since: Position, to: Position, time: i64) -> BackupInfo {
         report!(BackupInfo {
             cluster: self.header.cluster,

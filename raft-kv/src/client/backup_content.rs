@@ -64,7 +64,10 @@ impl BackupContent {
 
 impl Client {
     /// Requests the content of a backup from a member. It must be encrypted with `key`.
-    pub(crate) async fn backup_stream(&self, key: Option<&BackupKey>) -> Result<BackupContent, Error> {
+    pub(crate) async fn backup_stream(
+        &self,
+        key: Option<&BackupKey>,
+    ) -> Result<BackupContent, Error> {
         let key_created = key.map(BackupKey::created);
         match self.backend() {
             ClientBackend::Local(here) => {
@@ -72,8 +75,9 @@ impl Client {
                 Ok(BackupContent { left: info.bytes, info, source: BackupSource::Local(sent) })
             }
             ClientBackend::Remote(remote) => {
-                let mut opened =
-                    remote.open(&Request::Backup { key_created }, Instant::now() + START_TIMEOUT).await?;
+                let mut opened = remote
+                    .open(&Request::Backup { key_created }, Instant::now() + START_TIMEOUT)
+                    .await?;
                 match std::mem::replace(&mut opened.first, Response::Done) {
                     Response::Backup(BackupPart::Begin(info)) => {
                         let source = BackupSource::Remote(Box::new(opened));

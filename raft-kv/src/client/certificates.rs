@@ -12,8 +12,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::seconds_rounded_up;
 use raft_kv_types::{
-    AutolockStatus, CaRequest, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Purge, PurgeReport, Role,
-    TokenRecord, setters,
+    AutolockStatus, CaRequest, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Purge, PurgeReport,
+    Role, TokenRecord, setters,
 };
 
 use super::client::Client;
@@ -26,11 +26,13 @@ use raft_kv_remote::outgoing::content_of;
 pub struct NewRotation {
     /// The new root; by default the cluster generates one.
     pub root: Option<CustomRoot>,
-    /// The time after which the rotation completes without the nodes that are still pending; `None` or
-    /// zero for 30 seconds, and one more for every 20 nodes. These nodes can use their certificates until they expire.
+    /// The time after which the rotation completes without the nodes that are still pending; `None`
+    /// or zero for 30 seconds, and one more for every 20 nodes. These nodes can use their
+    /// certificates until they expire.
     pub deadline: Option<Duration>,
-    /// Complete as soon as most members and all connected nodes have new certificates, and exclude all others, because
-    /// the key of the old root was stolen. This replaces no other secret; see [`Client::purge`].
+    /// Complete as soon as most members and all connected nodes have new certificates, and exclude
+    /// all others, because the key of the old root was stolen. This replaces no other secret; see
+    /// [`Client::purge`].
     pub stolen: bool,
 }
 
@@ -43,7 +45,10 @@ setters!(NewRotation {
 impl Client {
     /// Sends a request to the cluster's certificate authority.
     #[cfg(test)]
-    pub(crate) async fn trust(&self, call: CaRequest) -> Result<(Header, raft_kv_types::CaResponse), Error> {
+    pub(crate) async fn trust(
+        &self,
+        call: CaRequest,
+    ) -> Result<(Header, raft_kv_types::CaResponse), Error> {
         self.send(call::Trust(call)).await
     }
 
@@ -69,24 +74,25 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`] for an unsuitable root; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`Rejection::CertificateRejected`] for an unsuitable root; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn ca_rotate(&self, new: NewRotation) -> Result<Header, Error> {
         let NewRotation { root: new, deadline, stolen } = new;
         let deadline = deadline.map_or(0, seconds_rounded_up);
         self.change(CaRequest::Rotate { new, deadline, stolen }).await
     }
 
-    /// Takes the cluster back from a thief. When this returns, the thief's nodes, all tokens and all logins are
-    /// invalid. The cluster then replaces its data key and its root by itself; [`ca_status`](Self::ca_status) shows
-    /// the progress. If autolock is on, [replace the unlock key](Self::set_unlock_key) after that.
+    /// Takes the cluster back from a thief. When this returns, the thief's nodes, all tokens and
+    /// all logins are invalid. The cluster then replaces its data key and its root by itself;
+    /// [`ca_status`](Self::ca_status) shows the progress. If autolock is on, [replace the unlock
+    /// key](Self::set_unlock_key) after that.
     ///
     /// It can be repeated.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the member that receives
-    /// the request would be removed, or if too few voters stay; and those of any [write](Self#errors). If cancelled,
-    /// it may still take effect.
+    /// [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the
+    /// member that receives the request would be removed, or if too few voters stay; and those of
+    /// any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn purge(&self, purge: Purge) -> Result<PurgeReport, Error> {
         self.ca_request(CaRequest::Purge(purge)).await
     }
@@ -95,15 +101,19 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`purge`](Self::purge), and those of a rotation to the custom `root`. Cancel safe.
-    pub async fn purge_plan(&self, purge: Purge, root: Option<CustomRoot>) -> Result<PurgeReport, Error> {
+    pub async fn purge_plan(
+        &self,
+        purge: Purge,
+        root: Option<CustomRoot>,
+    ) -> Result<PurgeReport, Error> {
         self.ca_request(CaRequest::PurgePlan { purge, root }).await
     }
 
     /// Aborts a CA rotation and returns to the active root.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if no rotation is in progress; and those of any [write](Self#errors). If cancelled, it
-    /// may still take effect.
+    /// [`Rejection::Invalid`] if no rotation is in progress; and those of any [write](Self#errors).
+    /// If cancelled, it may still take effect.
     pub async fn ca_abort(&self) -> Result<Header, Error> {
         self.change(CaRequest::Abort).await
     }
@@ -112,8 +122,9 @@ impl Client {
     /// close its connections.
     ///
     /// # Errors
-    /// [`Rejection::InvalidMemberChange`] for a member, which [`member_remove`](Self::member_remove) removes; and
-    /// those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::InvalidMemberChange`] for a member, which
+    /// [`member_remove`](Self::member_remove) removes; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn node_remove(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeRemove(id)).await
     }
@@ -122,8 +133,8 @@ impl Client {
     /// Removed nodes can't return.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If cancelled, it may still
-    /// take effect.
+    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn node_readmit(&self, id: NodeId) -> Result<Header, Error> {
         self.change(CaRequest::NodeReadmit(id)).await
     }
@@ -150,8 +161,8 @@ impl Client {
     /// for display.
     ///
     /// # Errors
-    /// [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::CertificateRejected`]; [`Rejection::Invalid`] for an unknown user; and those of
+    /// any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn issue_certificate(
         &self,
         name: &str,
@@ -181,8 +192,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::Invalid`] for a label or time out of bounds, and if there are
-    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already; and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`MAX_JOIN_TOKENS`](crate::limits::MAX_JOIN_TOKENS) already; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn token_create(
         &self,
         role: Role,
@@ -198,7 +209,8 @@ impl Client {
     }
 
     /// Adds a cluster token, with which members can [join](crate::Config::join). Its ID is
-    /// [`CLUSTER_TOKEN_ID`]. It replaces the previous one, which every member rejects after the response.
+    /// [`CLUSTER_TOKEN_ID`]. It replaces the previous one, which every member rejects after the
+    /// response.
     ///
     /// # Errors
     /// Those of any [write](Self#errors). If cancelled, it may still take effect.
@@ -210,8 +222,8 @@ impl Client {
     /// remaining time and uses stay the same. Returns the token's ID and new text.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If cancelled, it may still
-    /// take effect.
+    /// [`Rejection::Invalid`] for an unknown ID; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn token_rotate(&self, id: &str) -> Result<(String, String), Error> {
         self.ca_request(CaRequest::TokenRotate(id.into())).await
     }
@@ -260,16 +272,18 @@ impl Client {
     /// Replaces the unlock key. The response contains the new one.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] while autolock is off, and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// [`Rejection::Invalid`] while autolock is off, and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn rotate_unlock_key(&self) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(None)).await
     }
 
-    /// Replaces the unlock key by `key`. The caller can store it first, so that a lost response does not lose it.
+    /// Replaces the unlock key by `key`. The caller can store it first, so that a lost response
+    /// does not lose it.
     ///
     /// # Errors
-    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key). If cancelled, it may still take effect.
+    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key). If cancelled, it may still take
+    /// effect.
     pub async fn set_unlock_key(&self, key: &UnlockKey) -> Result<AutolockStatus, Error> {
         self.ca_request(CaRequest::UnlockKeyRotate(Some(key.to_text().into()))).await
     }

@@ -16,8 +16,9 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
+    Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse,
+    WatchRequest,
 };
 
 use super::events::Events;
@@ -32,8 +33,8 @@ use raft_kv_remote::outgoing::content_of;
 use raft_kv_remote::renewal;
 use raft_kv_remote::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 
-/// How much longer a client waits than the member that serves its request. Otherwise, the client's own
-/// timeout would hide the member's error, which says more.
+/// How much longer a client waits than the member that serves its request. Otherwise, the client's
+/// own timeout would hide the member's error, which says more.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
 pub(crate) enum ClientBackend {
@@ -41,8 +42,9 @@ pub(crate) enum ClientBackend {
     Remote(Arc<RemoteConnection>),
 }
 
-/// A client of the cluster: of the member in this process, from [`Node::client`](crate::service::node::Node::client), or
-/// of members elsewhere, from [`connect`](Self::connect). Clones share one connection.
+/// A client of the cluster: of the member in this process, from
+/// [`Node::client`](crate::service::node::Node::client), or of members elsewhere, from
+/// [`connect`](Self::connect). Clones share one connection.
 ///
 /// The short methods take keys and values and return the plain result. The others take a request
 /// with all options, and also return a [`Header`] with the current revision.
@@ -92,7 +94,8 @@ pub(crate) enum ClientBackend {
 /// A write that may have been applied is never sent twice.
 ///
 /// # Cancellation
-/// Dropping the future of a call leaves the client usable. A cancelled write is like one that has failed with
+/// Dropping the future of a call leaves the client usable. A cancelled write is like one that has
+/// failed with
 /// [`Error::Unknown`]: it may still take effect, also after later writes.
 #[derive(Clone)]
 pub struct Client {
@@ -127,8 +130,8 @@ impl Client {
     /// then on.
     ///
     /// # Errors
-    /// [`Error::Rejected`] if a certificate or an endpoint is invalid, [`Error::NotDone`] if no endpoint responds.
-    /// Cancel safe.
+    /// [`Error::Rejected`] if a certificate or an endpoint is invalid, [`Error::NotDone`] if no
+    /// endpoint responds. Cancel safe.
     pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
         credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
         let remote = Arc::new(RemoteConnection::connect(endpoints, credentials).await?);
@@ -146,7 +149,8 @@ impl Client {
     /// certificate.
     ///
     /// # Errors
-    /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read. Cancel safe.
+    /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
+    /// Cancel safe.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
         let endpoints = raft_kv_remote::managers::with_learned(endpoints, dir);
         let credentials = read_credentials_in(dir)?;
@@ -155,7 +159,10 @@ impl Client {
             // Its renewal finds out whether it is readmitted.
             Err(Error::Rejected(_)) if is_worker => {
                 credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-                Self::new(ClientBackend::Remote(Arc::new(RemoteConnection::new(&endpoints, credentials)?)))
+                Self::new(ClientBackend::Remote(Arc::new(RemoteConnection::new(
+                    &endpoints,
+                    credentials,
+                )?)))
             }
             connected => connected?,
         };
@@ -165,8 +172,9 @@ impl Client {
         Ok(client)
     }
 
-    /// Like [`connect`](Self::connect), with credentials that another process renews, such as those of a
-    /// member. `load` reads them again every second. It returns `None` if they can't be read now.
+    /// Like [`connect`](Self::connect), with credentials that another process renews, such as those
+    /// of a member. `load` reads them again every second. It returns `None` if they can't be read
+    /// now.
     ///
     /// # Errors
     /// Those of [`connect`](Self::connect). Cancel safe.
@@ -183,7 +191,8 @@ impl Client {
     }
 
     /// The status of certificate renewal; `None` unless the client was made by
-    /// [`connect_renewing`](Self::connect_renewing) or [`connect_reloading`](Self::connect_reloading).
+    /// [`connect_renewing`](Self::connect_renewing) or
+    /// [`connect_reloading`](Self::connect_reloading).
     pub fn renewals(&self) -> Option<tokio::sync::watch::Receiver<RenewalStatus>> {
         match self.backend() {
             ClientBackend::Local(_) => None,
@@ -201,8 +210,8 @@ impl Client {
     }
 
     /// The same client with a limit on how long its reads wait for a leader. They then fail with
-    /// [`NotDone::NoLeader`](raft_kv_types::error::NotDone::NoLeader). An election usually takes one to two
-    /// seconds. Clients of the member in this process ignore the limit.
+    /// [`NotDone::NoLeader`](raft_kv_types::error::NotDone::NoLeader). An election usually takes
+    /// one to two seconds. Clients of the member in this process ignore the limit.
     #[must_use]
     pub fn with_leader_timeout(mut self, timeout: Duration) -> Self {
         self.leader_timeout = Some(timeout);
@@ -229,11 +238,12 @@ impl Client {
         &self.origin.caller
     }
 
-    /// The same client with the current revision of users and roles. A member elsewhere looks them up for each
-    /// request.
+    /// The same client with the current revision of users and roles. A member elsewhere looks them
+    /// up for each request.
     pub(super) fn with_current_caller(&self) -> Result<Self, Error> {
         let mut client = self.clone();
-        if let (ClientBackend::Local(here), caller @ Caller::User { .. }) = (self.backend(), self.acts_for())
+        if let (ClientBackend::Local(here), caller @ Caller::User { .. }) =
+            (self.backend(), self.acts_for())
         {
             client.origin.caller = here.service()?.member.read(|view| refreshed(view, caller))?;
         }
@@ -245,12 +255,16 @@ impl Client {
         content_of(self.call(request.into()).await)
     }
 
-    /// Sends a request and waits for its single response. The other methods are typed versions of this one.
+    /// Sends a request and waits for its single response. The other methods are typed versions of
+    /// this one.
     pub(crate) fn call(&self, call: Request) -> BoxFuture<'_, ServiceResult> {
-        // Boxed, so that the caller's future is small and the handlers are compiled only in this crate.
+        // Boxed, so that the caller's future is small and the handlers are compiled only in this
+        // crate.
         match self.backend() {
             ClientBackend::Local(here) => {
-                Box::pin(async move { here.service()?.call_as(&self.origin, call, self.timeout).await })
+                Box::pin(
+                    async move { here.service()?.call_as(&self.origin, call, self.timeout).await },
+                )
             }
             ClientBackend::Remote(remote) => match self.leader_timeout {
                 Some(limit) if call.policy().effect == Effect::Read => {
@@ -269,7 +283,9 @@ impl Client {
 
     /// Adds the client's reason to a command for a member elsewhere.
     fn add_reason(&self, mut call: Request) -> Request {
-        if let (Request::Command { reason, .. }, Some(annotation)) = (&mut call, &self.origin.annotation) {
+        if let (Request::Command { reason, .. }, Some(annotation)) =
+            (&mut call, &self.origin.annotation)
+        {
             reason.clone_from(&annotation.reason);
         }
         call
@@ -278,9 +294,13 @@ impl Client {
     /// Writes a key. Returns the revision of the write.
     ///
     /// # Errors
-    /// [`Rejection::KeyTooLarge`], [`Rejection::ValueTooLarge`], and those of any [write](Self#errors). If cancelled,
-    /// it may still take effect.
-    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision, Error> {
+    /// [`Rejection::KeyTooLarge`], [`Rejection::ValueTooLarge`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn put(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Revision, Error> {
         let request = PutRequest::new(bytes(key), bytes(value));
         Ok(self.put_with(request).await?.0.revision)
     }
@@ -294,8 +314,8 @@ impl Client {
         Ok(response.kvs.into_iter().next())
     }
 
-    /// All keys that start with `prefix`, sorted. Use [`range_stream`](Self::range_stream) if they may
-    /// not fit in memory.
+    /// All keys that start with `prefix`, sorted. Use [`range_stream`](Self::range_stream) if they
+    /// may not fit in memory.
     ///
     /// # Errors
     /// Those of any [read](Self#errors). Cancel safe.
@@ -340,7 +360,8 @@ impl Client {
     /// Reads keys. Reads are linearizable unless the request is serializable.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
+    /// [read](Self#errors). Cancel safe.
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
         self.send(call::Range(request)).await
     }
@@ -362,8 +383,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the request has a sort
-    /// order or a filter, and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the
+    /// request has a sort order or a filter, and those of any [read](Self#errors). Cancel safe.
     pub async fn range_stream(&self, request: RangeRequest) -> Result<RangeStream, Error> {
         match self.backend() {
             ClientBackend::Local(here) => here
@@ -371,38 +392,53 @@ impl Client {
                 .range_stream_as(&self.origin, request, self.timeout)
                 .await
                 .map(RangeStream::local),
-            ClientBackend::Remote(remote) => RangeStream::remote(remote.clone(), request, self.timeout).await,
+            ClientBackend::Remote(remote) => {
+                RangeStream::remote(remote.clone(), request, self.timeout).await
+            }
         }
     }
 
-    /// One page of the keys and folders below a prefix, with their sizes. Unlike a range, it takes the same
-    /// time for any number of keys. The read is linearizable; different pages may show different revisions.
+    /// One page of the keys and folders below a prefix, with their sizes. Unlike a range, it takes
+    /// the same time for any number of keys. The read is linearizable; different pages may show
+    /// different revisions.
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the prefix, and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::Auth`] without permission to read the prefix, and those of any
+    /// [read](Self#errors). Cancel safe.
     pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
         self.send(call::Tree(request)).await
     }
 
     /// Sends a command whose result has no content of interest.
     pub(crate) async fn command(&self, command: Command) -> Result<Header, Error> {
-        Ok(self.send(call::Command { command, idempotency_key: None, reason: String::new() }).await?.0)
+        Ok(self
+            .send(call::Command { command, idempotency_key: None, reason: String::new() })
+            .await?
+            .0)
     }
 
     /// Sends a command and returns the content of its result.
-    pub(crate) async fn command_for<T: FromResponse>(&self, command: Command) -> Result<(Header, T), Error> {
+    pub(crate) async fn command_for<T: FromResponse>(
+        &self,
+        command: Command,
+    ) -> Result<(Header, T), Error> {
         content_of(
-            self.call(Request::Command { command, idempotency_key: None, reason: String::new() }).await,
+            self.call(Request::Command { command, idempotency_key: None, reason: String::new() })
+                .await,
         )
     }
 
-    /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first response
-    /// again. Use it to resolve an unknown outcome by repeating the request. It can read only
-    /// single keys, not ranges.
+    /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first
+    /// response again. Use it to resolve an unknown outcome by repeating the request. It can read
+    /// only single keys, not ranges.
     ///
     /// # Errors
     /// Those of [`txn`](Self::txn). If cancelled, it may still take effect.
-    pub async fn txn_once(&self, id: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    pub async fn txn_once(
+        &self,
+        id: IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
         let command = Command::Txn(request);
         let reason = String::new();
         content_of(self.call(Request::Command { command, idempotency_key: Some(id), reason }).await)
@@ -411,8 +447,9 @@ impl Client {
     /// Writes a key, with options.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or `ignore_lease`, exceeded size
-    /// limits, and those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or
+    /// `ignore_lease`, exceeded size limits, and those of any [write](Self#errors). If cancelled,
+    /// it may still take effect.
     pub async fn put_with(&self, request: PutRequest) -> Result<(Header, PutResponse), Error> {
         self.command_for(Command::Put(request)).await
     }
@@ -421,7 +458,10 @@ impl Client {
     ///
     /// # Errors
     /// Those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn delete_with(&self, request: DeleteRequest) -> Result<(Header, DeleteResponse), Error> {
+    pub async fn delete_with(
+        &self,
+        request: DeleteRequest,
+    ) -> Result<(Header, DeleteResponse), Error> {
         self.command_for(Command::Delete(request)).await
     }
 
@@ -430,8 +470,8 @@ impl Client {
     /// [`MAX_TXN_READ_KEYS`](crate::limits::MAX_TXN_READ_KEYS) keys.
     ///
     /// # Errors
-    /// [`Rejection::DuplicateKey`], exceeded limits, and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// [`Rejection::DuplicateKey`], exceeded limits, and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         if request.is_read_only() {
             return self.send(call::ReadTxn(request)).await;
@@ -443,32 +483,38 @@ impl Client {
     /// until this member has removed them from its store.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [write](Self#errors). If cancelled,
-    /// it may still take effect.
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
         Ok(self.send(call::Compact { revision, physical }).await?.0)
     }
 
-    /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then acquire it, also that of
-    /// a former leader that still runs.
+    /// Removes a [fence](crate::orchestration::Fence) that a wrong term holds. Any term can then
+    /// acquire it, also that of a former leader that still runs.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound); [`Rejection::Auth`](crate::Rejection::Auth)
-    /// unless the caller is an administrator; and those of any [write](Self#errors). If cancelled, it may still take
-    /// effect.
+    /// [`Rejection::ObjectNotFound`](crate::Rejection::ObjectNotFound);
+    /// [`Rejection::Auth`](crate::Rejection::Auth) unless the caller is an administrator; and those
+    /// of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn reset_fence(&self, name: &str) -> Result<Header, Error> {
         Ok(self.send(call::ResetFence(raft_kv_orchestration::fence_key(name))).await?.0)
     }
 
-    /// Watches keys, with all options. The changes arrive grouped by revision; see also [`Watch::into_events`].
+    /// Watches keys, with all options. The changes arrive grouped by revision; see also
+    /// [`Watch::into_events`].
     ///
     /// # Errors
-    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and those of any
+    /// [read](Self#errors). Cancel safe.
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
         self.open_watch(request, false).await
     }
 
-    pub(super) async fn open_watch(&self, request: WatchRequest, with_authors: bool) -> Result<Watch, Error> {
+    pub(super) async fn open_watch(
+        &self,
+        request: WatchRequest,
+        with_authors: bool,
+    ) -> Result<Watch, Error> {
         match self.backend() {
             ClientBackend::Local(here) => here
                 .service()?

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_types::error::{AuthRejection, Error, Rejection, Unknown};
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, EventKind, Header, KeyRange, KeyValue, LeaseId,
-    PutRequest, RangeRequest, Revision, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchBatch,
-    WatchRequest,
+    Compare, CompareOp, CompareTarget, DeleteRequest, EventKind, Header, KeyRange, KeyValue,
+    LeaseId, PutRequest, RangeRequest, Revision, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
+    WatchBatch, WatchRequest,
 };
 
 use super::client::Client;
@@ -114,7 +114,13 @@ impl Election {
         };
         key.created = earlier.as_ref().map_or(header.revision, |kv| kv.create_revision);
         let election = self.clone();
-        Ok(Candidate { election, key, header, earlier_value: earlier.map(|kv| kv.value), kept: false })
+        Ok(Candidate {
+            election,
+            key,
+            header,
+            earlier_value: earlier.map(|kv| kv.value),
+            kept: false,
+        })
     }
 
     /// The key of the leader, if there is one.
@@ -124,7 +130,10 @@ impl Election {
 
     /// Reports each leader and the values that it proclaims. Intermediate values can be missed, the
     /// newest one cannot.
-    pub async fn observe<F>(&self, report: impl Fn(Header, KeyValue) -> F) -> Result<Infallible, Error>
+    pub async fn observe<F>(
+        &self,
+        report: impl Fn(Header, KeyValue) -> F,
+    ) -> Result<Infallible, Error>
     where
         F: Future<Output = ()>,
     {
@@ -132,7 +141,9 @@ impl Election {
         loop {
             let has_leader = leader.is_some();
             // Without a leader, any new key ends the watch, and the leader is looked up again.
-            let range = leader.as_ref().map_or_else(|| self.keys.clone(), |kv| KeyRange::key(kv.key.clone()));
+            let range = leader
+                .as_ref()
+                .map_or_else(|| self.keys.clone(), |kv| KeyRange::key(kv.key.clone()));
             if let Some(kv) = leader {
                 report(header, kv).await;
             }
@@ -171,7 +182,8 @@ impl Election {
 
     async fn watch_after(&self, read: Header, request: WatchRequest) -> Result<Watch, Error> {
         let send = |client: Client, request| async move { client.watch(request).await };
-        self.with_current_auth(WatchRequest { start_revision: read.revision + 1, ..request }, send).await
+        self.with_current_auth(WatchRequest { start_revision: read.revision + 1, ..request }, send)
+            .await
     }
 
     /// Sends a request with the current users and roles. If they change between the lookup and the
@@ -198,7 +210,8 @@ impl Election {
 impl CandidateKey {
     /// Changes the proclaimed value. Returns `None` if the key no longer belongs to this candidate.
     pub async fn proclaim(&self, client: &Client, value: Bytes) -> Result<Option<Header>, Error> {
-        let put = PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
+        let put =
+            PutRequest { key: self.key.clone(), value, lease: self.lease, ..PutRequest::default() };
         let (header, response) = client.txn(self.if_unchanged(TxnOp::Put(put))).await?;
         Ok(response.succeeded.then_some(header))
     }
@@ -232,7 +245,8 @@ impl Candidate {
     pub async fn wait_until_first(&self) -> Result<Option<Header>, Error> {
         let Self { election, key, .. } = self;
         let newest = election.by_age(SortOrder::Descend);
-        let next_older = RangeRequest { max_create_revision: key.created - 1, keys_only: true, ..newest };
+        let next_older =
+            RangeRequest { max_create_revision: key.created - 1, keys_only: true, ..newest };
         while let (header, Some(older)) = election.first_key(next_older.clone()).await? {
             let deletes = WatchRequest { no_put: true, ..WatchRequest::key(older.key) };
             let mut watch = election.watch_after(header, deletes).await?;

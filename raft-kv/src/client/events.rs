@@ -12,8 +12,8 @@ use super::watch::Watch;
 
 /// The events of a watch, in order and without gaps. It is a [`Stream`].
 ///
-/// It ends only after an error. That is [`Rejection::Compacted`] if events were lost because the reader was too
-/// slow: read the keys again, and watch from the revision after that read.
+/// It ends only after an error. That is [`Rejection::Compacted`] if events were lost because the
+/// reader was too slow: read the keys again, and watch from the revision after that read.
 pub struct Events(BoxStream<'static, Result<Event, Error>>);
 
 impl Watch {

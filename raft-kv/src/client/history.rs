@@ -7,13 +7,15 @@ use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest};
+use raft_kv_types::{
+    DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest,
+};
 
 use super::client::Client;
 
 impl Client {
-    /// The same client with a reason, which is recorded with the author of each of its changes. Every
-    /// caller that may read one of the changed keys can read it.
+    /// The same client with a reason, which is recorded with the author of each of its changes.
+    /// Every caller that may read one of the changed keys can read it.
     ///
     /// Writes are rejected if the reason has control characters or more than
     /// [`MAX_REASON_BYTES`](crate::limits::MAX_REASON_BYTES).
@@ -33,8 +35,8 @@ impl Client {
     /// One page of the changes of a key or range, the newest first, with their authors. The read is
     /// linearizable. To get the next page, pass [`HistoryPage::next`] until there is none.
     ///
-    /// Compacted changes are missing. For a single key, the list ends with those that rollback points
-    /// keep.
+    /// Compacted changes are missing. For a single key, the list ends with those that rollback
+    /// points keep.
     ///
     /// ```no_run
     /// # use raft_kv::history::HistoryRequest;
@@ -51,24 +53,26 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; and those of any
-    /// [read](Self#errors). Cancel safe.
+    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; and
+    /// those of any [read](Self#errors). Cancel safe.
     pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
         self.send(call::History(request)).await
     }
 
-    /// One page of the differences between two revisions, rollback points or times, each with the author
-    /// of its last change. To get the next page, pass [`DiffPage::next`] until there is none.
+    /// One page of the differences between two revisions, rollback points or times, each with the
+    /// author of its last change. To get the next page, pass [`DiffPage::next`] until there is
+    /// none.
     ///
     /// # Errors
     /// [`Rejection::Auth`] without permission to read the range. [`Rejection::Compacted`],
-    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a state that can't
-    /// be read; and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a
+    /// state that can't be read; and those of any [read](Self#errors). Cancel safe.
     pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
         self.send(call::Diff(request)).await
     }
 
-    /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
+    /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes
+    /// nothing.
     ///
     /// # Errors
     /// Those of [`undo`](Self::undo), except for conflicts. Cancel safe.
@@ -76,10 +80,12 @@ impl Client {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
 
-    /// Writes the keys that a revision changed as they were before it. This is one new revision, which can
-    /// be undone in turn. Returns the number of keys that changed; if there are none, no revision is made.
+    /// Writes the keys that a revision changed as they were before it. This is one new revision,
+    /// which can be undone in turn. Returns the number of keys that changed; if there are none, no
+    /// revision is made.
     ///
-    /// A key returns to its lease if that still exists and the caller may use it. Otherwise it has none.
+    /// A key returns to its lease if that still exists and the caller may use it. Otherwise it has
+    /// none.
     ///
     /// ```no_run
     /// # use raft_kv::history::UndoRequest;
@@ -92,10 +98,11 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without permission to read and
-    /// write the range. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
-    /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may be; and
-    /// those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without
+    /// permission to read and write the range. [`Rejection::ObjectNotFound`] if the revision
+    /// changed no key in the range. [`Rejection::Invalid`] if it was compacted, changed tasks or
+    /// state, or is larger than a delete may be; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
         self.command_for(Command::Undo(request)).await
     }

@@ -16,17 +16,18 @@ impl Client {
     /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with). If cancelled, it may still take effect.
+    /// Those of [`lease_grant_with`](Self::lease_grant_with). If cancelled, it may still take
+    /// effect.
     pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
         Ok(self.lease_grant_with(0, ttl).await?.1)
     }
 
-    /// Grants a lease with an id; with 0 the member chooses one. Returns the id and the granted time:
-    /// whole seconds, at least [`MIN_LEASE_TTL`](crate::limits::MIN_LEASE_TTL).
+    /// Grants a lease with an id; with 0 the member chooses one. Returns the id and the granted
+    /// time: whole seconds, at least [`MIN_LEASE_TTL`](crate::limits::MIN_LEASE_TTL).
     ///
     /// # Errors
-    /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`Rejection::LeaseExists`], [`Rejection::LeaseOutOfBounds`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn lease_grant_with(
         &self,
         id: LeaseId,
@@ -40,7 +41,8 @@ impl Client {
     /// Revokes a lease and deletes its keys in one revision.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn lease_revoke(&self, id: LeaseId) -> Result<Header, Error> {
         self.command(Command::LeaseRevoke { id }).await
     }
@@ -48,7 +50,8 @@ impl Client {
     /// Renews a lease for its full time to live.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::LeaseNotFound`], and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseKeepAlive(id)).await
     }
@@ -57,7 +60,11 @@ impl Client {
     ///
     /// # Errors
     /// Those of any [read](Self#errors). Cancel safe.
-    pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<(Header, LeaseStatus), Error> {
+    pub async fn lease_time_to_live(
+        &self,
+        id: LeaseId,
+        keys: bool,
+    ) -> Result<(Header, LeaseStatus), Error> {
         self.send(call::LeaseTimeToLive { id, keys }).await
     }
 

@@ -14,8 +14,9 @@ use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::NotDone;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue,
-    Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse, TransferCounts,
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRotation, Caller, Header, KeyCollector, KeyRange,
+    KeyValue, Leadership, MemberKind, MemberRecord, NodeId, RangeRequest, RangeResponse,
+    TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -44,8 +45,8 @@ pub enum AdminAction {
     Auth(AuthChange),
 }
 
-/// The member in this process, from [`Node::local`](crate::service::node::Node::local). It dereferences to a
-/// [`Client`] for ordinary requests.
+/// The member in this process, from [`Node::local`](crate::service::node::Node::local). It
+/// dereferences to a [`Client`] for ordinary requests.
 ///
 /// A server that accepts requests from others makes them with [`acting_as`](Self::acting_as), so
 /// that the member checks their permissions.
@@ -107,14 +108,18 @@ impl LocalMember {
     /// do at the same time.
     #[must_use]
     pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
-        let RequestOrigin { caller, annotation, is_patient, .. } = std::mem::take(&mut self.client.origin);
-        self.client.origin =
-            RequestOrigin { annotation, is_patient, ..RequestOrigin::new(caller, Some(certificate)) };
+        let RequestOrigin { caller, annotation, is_patient, .. } =
+            std::mem::take(&mut self.client.origin);
+        self.client.origin = RequestOrigin {
+            annotation,
+            is_patient,
+            ..RequestOrigin::new(caller, Some(certificate))
+        };
         self
     }
 
-    /// The same member, whose requests wait for their turn without a time limit instead of failing with
-    /// [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
+    /// The same member, whose requests wait for their turn without a time limit instead of failing
+    /// with [`NotDone::Busy`]. For a server that drops each request when its own client gives up.
     #[must_use]
     pub fn patient(mut self) -> Self {
         self.client.origin.is_patient = true;
@@ -128,16 +133,18 @@ impl LocalMember {
         self
     }
 
-    /// Like [`unrestricted`](Self::unrestricted), and the history records that the caller acts for `user`.
-    /// That is any name of up to 256 bytes. It is kept apart from a login, because nothing has verified it.
+    /// Like [`unrestricted`](Self::unrestricted), and the history records that the caller acts for
+    /// `user`. That is any name of up to 256 bytes. It is kept apart from a login, because nothing
+    /// has verified it.
     pub fn on_behalf_of(&self, user: impl Into<String>) -> Client {
         let mut own = self.clone();
-        Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).on_behalf_of = user.into();
+        Arc::make_mut(own.client.origin.annotation.get_or_insert_default()).on_behalf_of =
+            user.into();
         own.unrestricted()
     }
 
-    /// A client with all permissions of this member, whose changes still have the caller as their author.
-    /// Use it after you have checked the caller's permissions yourself.
+    /// A client with all permissions of this member, whose changes still have the caller as their
+    /// author. Use it after you have checked the caller's permissions yourself.
     pub fn unrestricted(&self) -> Client {
         let origin = self.origin();
         let mut annotation = origin.annotation().unwrap_or_default();
@@ -146,7 +153,8 @@ impl LocalMember {
         }
         annotation.node = origin.node.or(annotation.node);
         let mut client = self.client.clone();
-        client.origin = RequestOrigin { annotation: Some(Arc::new(annotation)), ..RequestOrigin::default() };
+        client.origin =
+            RequestOrigin { annotation: Some(Arc::new(annotation)), ..RequestOrigin::default() };
         client
     }
 
@@ -168,9 +176,9 @@ impl LocalMember {
         self.here.service()?.access.caller(token, certificate)
     }
 
-    /// Keeps a token from expiring at this member until the result is dropped. Use it while a stream with the token
-    /// is open. A new password or the removal of the user still ends the token. Returns `None` for one that has
-    /// expired, or that this member can't verify.
+    /// Keeps a token from expiring at this member until the result is dropped. Use it while a
+    /// stream with the token is open. A new password or the removal of the user still ends the
+    /// token. Returns `None` for one that has expired, or that this member can't verify.
     pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
         self.here.service().ok()?.access.keep_token(token)
     }
@@ -193,7 +201,8 @@ impl LocalMember {
     /// [`Error`].
     pub fn resolve_caller(&self) -> impl Future<Output = Result<Self, Error>> + Send {
         async move {
-            let origin = self.here.service()?.access.resolve_origin(self.origin(), self.timeout()).await?;
+            let origin =
+                self.here.service()?.access.resolve_origin(self.origin(), self.timeout()).await?;
             Ok(self.clone().acting_as(origin.caller))
         }
     }
@@ -237,7 +246,10 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`may_manage`](Self::may_manage).
-    pub fn may_perform(&self, action: AdminAction) -> impl Future<Output = Result<(), Error>> + Send {
+    pub fn may_perform(
+        &self,
+        action: AdminAction,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
         let request = match action {
             AdminAction::AddMember { addr, is_learner } => Request::MemberAdd { addr, is_learner },
             AdminAction::UpdateMember(record) => Request::MemberUpdate(record),
@@ -247,7 +259,9 @@ impl LocalMember {
             AdminAction::Alarm(request) => Request::Alarm(request),
             AdminAction::Auth(change) => Request::Auth(change),
         };
-        async move { self.here.service()?.access.may_send(self.origin(), &request, self.timeout()).await }
+        async move {
+            self.here.service()?.access.may_send(self.origin(), &request, self.timeout()).await
+        }
     }
 
     /// The revision of users and roles. It changes when users, roles or permissions change, and
@@ -257,20 +271,22 @@ impl LocalMember {
         self.here.auth_changes()
     }
 
-    /// The memory of this member, from which a server sizes its budgets. The default once it has stopped.
+    /// The memory of this member, from which a server sizes its budgets. The default once it has
+    /// stopped.
     pub fn memory(&self) -> Memory {
         self.here.service().map_or_else(|_| Memory::default(), |service| service.memory)
     }
 
-    /// Role, term and leader, as they change: see [`Node::leadership`](crate::service::node::Node::leadership).
+    /// Role, term and leader, as they change: see
+    /// [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
     }
 
-    /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than its
-    /// [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A server then ends
-    /// its stream, so that the client continues at another member. It takes at least
-    /// [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
+    /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than
+    /// its [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A
+    /// server then ends its stream, so that the client continues at another member. It takes at
+    /// least [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
     pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
         let freshness = self.here.freshness.clone();
         async move { freshness.lagging().await }
@@ -294,8 +310,8 @@ impl LocalMember {
         self.here.service()?.watch_set(self.origin())
     }
 
-    /// Like [`range`](Client::range), with the keys in the form `K`. Most keys are passed to it directly
-    /// from the store.
+    /// Like [`range`](Client::range), with the keys in the form `K`. Most keys are passed to it
+    /// directly from the store.
     ///
     /// # Errors
     /// Those of [`range`](Client::range).
@@ -316,7 +332,12 @@ impl LocalMember {
         request: RangeRequest,
         weigh: fn(&KeyValue, u64) -> u64,
     ) -> impl Future<Output = Result<(Header, RangeMeasure), Error>> + Send {
-        async move { self.here.service()?.range_measure_as(self.origin(), request, weigh, self.timeout()).await }
+        async move {
+            self.here
+                .service()?
+                .range_measure_as(self.origin(), request, weigh, self.timeout())
+                .await
+        }
     }
 
     /// The member's keys, leases and users in etcd's format: see [`Snapshot`]. Requires an
@@ -363,9 +384,13 @@ impl LocalMember {
         Ok(self.here.service()?.member.controller_statuses())
     }
 
-    /// On the leader: the members whose keys differ from those of others, with the text of the alert.
+    /// On the leader: the members whose keys differ from those of others, with the text of the
+    /// alert.
     pub(crate) fn differing_members(&self) -> std::collections::BTreeMap<NodeId, String> {
-        self.here.service().map(|service| service.member.differing_members.lock().clone()).unwrap_or_default()
+        self.here
+            .service()
+            .map(|service| service.member.differing_members.lock().clone())
+            .unwrap_or_default()
     }
 
     /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
@@ -378,8 +403,8 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_replica())
     }
 
-    /// Whether this member was added as a learner that waits for [`Client::member_promote`]. Other new members
-    /// get their vote by themselves.
+    /// Whether this member was added as a learner that waits for [`Client::member_promote`]. Other
+    /// new members get their vote by themselves.
     pub fn awaits_promotion(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.awaits_promotion())
     }
@@ -393,9 +418,11 @@ impl LocalMember {
         self.here.service()?.local_rotation()
     }
 
-    /// The learners that wait to be promoted, as this member knows them. None once the member has ended.
+    /// The learners that wait to be promoted, as this member knows them. None once the member has
+    /// ended.
     pub fn waiting_learners(&self) -> Vec<NodeId> {
-        let kinds = self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
+        let kinds =
+            self.here.service().and_then(|service| service.member.read(raft_kv_store::read::kinds));
         let mut kinds = kinds.unwrap_or_default();
         kinds.retain(|_, kind| *kind == MemberKind::Learner);
         kinds.into_keys().collect()
@@ -425,13 +452,14 @@ impl LocalMember {
         self.here.service()?.member.failures_of(id).await
     }
 
-    /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it has ended.
+    /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it
+    /// has ended.
     pub fn alerts_in_memory(&self) -> Vec<Alert> {
         self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
-    /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the member has
-    /// ended.
+    /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the
+    /// member has ended.
     pub(crate) fn change_unstored_alerts(&self, change: impl FnOnce(&mut Vec<Alert>)) {
         if let Ok(service) = self.here.service() {
             change(&mut service.member.unstored_alerts.lock());

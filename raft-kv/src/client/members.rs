@@ -32,19 +32,22 @@ impl Client {
     /// Changes a member's name or address.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
-    pub async fn member_update(&self, record: MemberRecord) -> Result<(Header, Vec<Member>), Error> {
+    /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn member_update(
+        &self,
+        record: MemberRecord,
+    ) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberUpdate(record)).await
     }
 
-    /// Announces a member, as etcd's `MemberAdd` does. It is listed without a name until it joins with the address
-    /// `addr` (`host:port`). It votes once it has caught up or, with `is_learner`, once it is promoted. A member with a
-    /// token needs no announcement.
+    /// Announces a member, as etcd's `MemberAdd` does. It is listed without a name until it joins
+    /// with the address `addr` (`host:port`). It votes once it has caught up or, with `is_learner`,
+    /// once it is promoted. A member with a token needs no announcement.
     ///
     /// # Errors
-    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`Rejection::MemberConflict`], [`Rejection::TooManyMembers`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn member_add(
         &self,
         addr: impl Into<String>,
@@ -56,8 +59,8 @@ impl Client {
     /// Makes a learner a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If
-    /// cancelled, it may still take effect.
+    /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn member_promote(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
         self.send(call::MemberPromote(id)).await
     }
@@ -65,9 +68,14 @@ impl Client {
     /// Removes a member permanently. A voter that responds is removed only with `force`.
     ///
     /// # Errors
-    /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`]; [`Rejection::InvalidMemberChange`] without the
-    /// necessary `force`; and those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn member_remove(&self, id: NodeId, force: bool) -> Result<(Header, Vec<Member>), Error> {
+    /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
+    /// [`Rejection::InvalidMemberChange`] without the necessary `force`; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn member_remove(
+        &self,
+        id: NodeId,
+        force: bool,
+    ) -> Result<(Header, Vec<Member>), Error> {
         let call = call::MemberRemove { id, force };
         self.send(call).await
     }
@@ -75,8 +83,8 @@ impl Client {
     /// Moves leadership to a voter, or to the most up-to-date one.
     ///
     /// # Errors
-    /// [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If cancelled, it may still take
-    /// effect.
+    /// [`Rejection::InvalidMemberChange`], and those of any [write](Self#errors). If cancelled, it
+    /// may still take effect.
     pub async fn move_leader(&self, to: Option<NodeId>) -> Result<Header, Error> {
         Ok(self.send(call::MoveLeader(to)).await?.0)
     }
@@ -89,8 +97,8 @@ impl Client {
         self.send(call::Info).await.map(|(header, info)| (header, *info))
     }
 
-    /// The alerts that the leader keeps in memory: those of a cluster without workers, and those that it could
-    /// not store. Requires the permission to read the stored alerts.
+    /// The alerts that the leader keeps in memory: those of a cluster without workers, and those
+    /// that it could not store. Requires the permission to read the stored alerts.
     ///
     /// # Errors
     /// Those of any [read](Self#errors). Cancel safe.
@@ -102,14 +110,18 @@ impl Client {
     ///
     /// # Errors
     /// Those of any [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn alarm(&self, request: AlarmRequest) -> Result<(Header, Vec<(NodeId, AlarmKind)>), Error> {
+    pub async fn alarm(
+        &self,
+        request: AlarmRequest,
+    ) -> Result<(Header, Vec<(NodeId, AlarmKind)>), Error> {
         self.send(call::Alarm(request)).await
     }
 
     /// The responding member's checksum of its key space at a revision; 0 means the current one.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any [read](Self#errors). Cancel safe.
+    /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and those of any
+    /// [read](Self#errors). Cancel safe.
     pub async fn hash_kv(&self, revision: Revision) -> Result<(Header, StateHash), Error> {
         self.send(call::HashKv(revision)).await
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 /// Like `Arc<T>`, but `Send` and `Sync` by declaration.
 ///
-/// For each future that holds a client, the compiler otherwise proves both again for all parts of a member.
-/// That takes most of a second for each method of a gRPC service, also in the programs of users.
+/// For each future that holds a client, the compiler otherwise proves both again for all parts of a
+/// member. That takes most of a second for each method of a gRPC service, also in the programs of
+/// users.
 pub(crate) struct Opaque<T>(Arc<dyn Borrow<T> + Send + Sync>);
 
 impl<T: Send + Sync + 'static> Opaque<T> {

@@ -30,7 +30,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for 0, and those of any [write](Self#errors). If cancelled, it may still take effect.
+    /// [`Rejection::Invalid`] for 0, and those of any [write](Self#errors). If cancelled, it may
+    /// still take effect.
     pub async fn quota_set(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
@@ -54,9 +55,12 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for a limit that is too small, and those of any [write](Self#errors). If cancelled, it
-    /// may still take effect.
-    pub async fn retention_set(&self, retention: Retention) -> Result<(Header, HistoryUsage), Error> {
+    /// [`Rejection::Invalid`] for a limit that is too small, and those of any [write](Self#errors).
+    /// If cancelled, it may still take effect.
+    pub async fn retention_set(
+        &self,
+        retention: Retention,
+    ) -> Result<(Header, HistoryUsage), Error> {
         self.send(call::HistoryLimits(Some(retention))).await
     }
 }

@@ -100,7 +100,9 @@ impl RangeStream {
         let request = RangeRequest { count_only: true, ..request };
         match &self.source {
             RangeSource::Local(local) => local.count(request).await,
-            RangeSource::Remote(remote, timeout) => Ok(range(remote, request, *timeout).await?.1.count),
+            RangeSource::Remote(remote, timeout) => {
+                Ok(range(remote, request, *timeout).await?.1.count)
+            }
         }
     }
 }

@@ -10,8 +10,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Header, PointChange, PointList, PointSchedule, Revision, RollbackPoint, RollbackResult, SecretRollback,
-    setters,
+    Header, PointChange, PointList, PointSchedule, Revision, RollbackPoint, RollbackResult,
+    SecretRollback, setters,
 };
 
 use super::client::Client;
@@ -53,9 +53,13 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the name is in use or too long, or if there are too many points;
-    /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; and those of any
-    /// [write](Self#errors). If cancelled, it may still take effect.
-    pub async fn point_create(&self, name: &str, new: NewPoint) -> Result<(Header, RollbackPoint), Error> {
+    /// [`Rejection::Compacted`] and [`Rejection::FutureRevision`] for an unavailable revision; and
+    /// those of any [write](Self#errors). If cancelled, it may still take effect.
+    pub async fn point_create(
+        &self,
+        name: &str,
+        new: NewPoint,
+    ) -> Result<(Header, RollbackPoint), Error> {
         let NewPoint { at, expires, comment } = new;
         let expires = expires.map(to_millis);
         // The member that handles the request fills in author and time.
@@ -69,8 +73,8 @@ impl Client {
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If cancelled, it may still
-    /// take effect.
+    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn point_remove(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
         self.command_for(Command::Point(change)).await
@@ -87,8 +91,8 @@ impl Client {
     /// Creates rollback points by a schedule. Replaces a schedule with the same name.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for values out of bounds; and those of any [write](Self#errors). If cancelled, it may
-    /// still take effect.
+    /// [`Rejection::Invalid`] for values out of bounds; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::SetSchedule(schedule))).await
     }
@@ -96,24 +100,25 @@ impl Client {
     /// Removes a schedule. The points that it created are kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If cancelled, it may still
-    /// take effect.
+    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If
+    /// cancelled, it may still take effect.
     pub async fn point_unschedule(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
-    /// Restores data and objects, or those that begin with `prefix`, to their values at a point. Keys with
-    /// a lease, tasks, workers, alerts, cursors and fences stay as they are, and are counted in the result.
+    /// Restores data and objects, or those that begin with `prefix`, to their values at a point.
+    /// Keys with a lease, tasks, workers, alerts, cursors and fences stay as they are, and are
+    /// counted in the result.
     ///
     /// This creates one new revision whose events are exactly the
-    /// [differences](crate::history::DiffRequest::since_point). The duration depends on the amount of changes
-    /// since the point.
+    /// [differences](crate::history::DiffRequest::since_point). The duration depends on the amount
+    /// of changes since the point.
     ///
     /// # Errors
-    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that covers only some
-    /// objects or if it would [bring back a stolen secret](SecretRollback::Check), [`Rejection::Auth`] without
-    /// permission to read and write the range; and those of any [write](Self#errors). If cancelled, it may still take
-    /// effect.
+    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that
+    /// covers only some objects or if it would [bring back a stolen secret](SecretRollback::Check),
+    /// [`Rejection::Auth`] without permission to read and write the range; and those of any
+    /// [write](Self#errors). If cancelled, it may still take effect.
     pub async fn rollback(
         &self,
         point: &str,

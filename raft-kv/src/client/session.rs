@@ -1,7 +1,8 @@
 //! Sessions, and the locks that they hold. The keys are those of etcd's recipes; see `election.rs`.
 //!
-//! A session outlives failed requests, so a key that it leaves behind would block a lock for good. Therefore the
-//! key is created and deleted by tasks of their own, which repeat the request until it succeeds or the lease ends.
+//! A session outlives failed requests, so a key that it leaves behind would block a lock for good.
+//! Therefore the key is created and deleted by tasks of their own, which repeat the request until
+//! it succeeds or the lease ends.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -23,10 +24,12 @@ use super::election::{Candidate, CandidateKey, Election};
 /// Pause before a failed request is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets one user of a session at a time take part in an election. All of them would have the same key.
+/// Lets one user of a session at a time take part in an election. All of them would have the same
+/// key.
 type Turn = tokio::sync::Mutex<()>;
 
-/// A lease that renews itself, and holds locks. It is revoked when the last clone and the last [`Lock`] are dropped.
+/// A lease that renews itself, and holds locks. It is revoked when the last clone and the last
+/// [`Lock`] are dropped.
 ///
 /// Locks and elections use the keys of etcd's clients, so both exclude each other.
 ///
@@ -70,12 +73,13 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Starts a session. If this process dies or is cut off, its locks are released after `ttl`, which is rounded
-    /// as by [`lease_grant_with`](Self::lease_grant_with). Call it within a Tokio runtime.
+    /// Starts a session. If this process dies or is cut off, its locks are released after `ttl`,
+    /// which is rounded as by [`lease_grant_with`](Self::lease_grant_with). Call it within a Tokio
+    /// runtime.
     ///
     /// # Errors
-    /// Those of [`lease_grant_with`](Self::lease_grant_with). If it is cancelled, a lease may remain until it
-    /// expires.
+    /// Those of [`lease_grant_with`](Self::lease_grant_with). If it is cancelled, a lease may
+    /// remain until it expires.
     pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
         let asked = Instant::now();
         let (_, lease, ttl) = self.lease_grant_with(0, ttl).await?;
@@ -101,8 +105,8 @@ impl Client {
     }
 }
 
-/// Returns when the lease may have ended. `renewed` is when the last successful request was sent, so this is not
-/// later than its end in the cluster.
+/// Returns when the lease may have ended. `renewed` is when the last successful request was sent,
+/// so this is not later than its end in the cluster.
 async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
     loop {
         sleep_until(renewed + ttl / 3).await;
@@ -123,27 +127,32 @@ impl Session {
         self.0.lease
     }
 
-    /// Waits until the lease was revoked, or could not be renewed in time. The session can't be used after that.
+    /// Waits until the lease was revoked, or could not be renewed in time. The session can't be
+    /// used after that.
     pub async fn lost(&self) {
         let _ = self.0.alive.clone().changed().await;
     }
 
-    /// Waits for the lock `name`, in the order of arrival and through changes of the cluster's leader. Drop the
-    /// future to leave the queue. Users of one session exclude each other, too.
+    /// Waits for the lock `name`, in the order of arrival and through changes of the cluster's
+    /// leader. Drop the future to leave the queue. Users of one session exclude each other, too.
     ///
     /// # Errors
-    /// [`Rejection::LeaseNotFound`] if the session is [lost](Self::lost); missing permissions for the keys
-    /// below `name/`.
+    /// [`Rejection::LeaseNotFound`] if the session is [lost](Self::lost); missing permissions for
+    /// the keys below `name/`.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
         self.campaign(name, "").await
     }
 
-    /// Waits until this session leads the election `name`. [`Election::leader`] then returns `value`. Otherwise
-    /// like [`lock`](Self::lock).
+    /// Waits until this session leads the election `name`. [`Election::leader`] then returns
+    /// `value`. Otherwise like [`lock`](Self::lock).
     ///
     /// # Errors
     /// As for [`lock`](Self::lock).
-    pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock, Error> {
+    pub async fn campaign(
+        &self,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+    ) -> Result<Lock, Error> {
         let turn = self.while_alive(self.turn(name.as_ref()).lock_owned()).await?;
         let election = Election::new(self.0.client.clone(), name);
         let value = Bytes::copy_from_slice(value.as_ref());
@@ -203,7 +212,9 @@ impl Session {
     }
 
     async fn release(&self, key: &CandidateKey) -> Result<(), Error> {
-        self.persist(|| async { key.resign(&self.0.client.with_current_caller()?).await }).await.map(drop)
+        self.persist(|| async { key.resign(&self.0.client.with_current_caller()?).await })
+            .await
+            .map(drop)
     }
 }
 
@@ -213,14 +224,15 @@ impl Lock {
         Self { session, candidate, turn: Some(turn) }
     }
 
-    /// A condition that holds as long as the lock is held. Add it to the transactions that the lock protects.
+    /// A condition that holds as long as the lock is held. Add it to the transactions that the lock
+    /// protects.
     pub fn fence(&self) -> Compare {
         let CandidateKey { key, created, .. } = &self.candidate.key;
         Compare::create_revision(key.clone()).equals(*created)
     }
 
-    /// A number that is greater for each later holder, also after a restore. Use it as the term of a
-    /// [`Fence`](crate::orchestration::Fence), or as a fencing token in other systems.
+    /// A number that is greater for each later holder, also after a restore. Use it as the term of
+    /// a [`Fence`](crate::orchestration::Fence), or as a fencing token in other systems.
     pub fn term(&self) -> u64 {
         self.candidate.key.created.unsigned_abs()
     }
@@ -233,8 +245,8 @@ impl Lock {
         Ok(self.candidate.proclaim(Bytes::copy_from_slice(value.as_ref())).await?.is_some())
     }
 
-    /// Waits until the lock may belong to someone else: the session is lost, or the key was deleted or can't be
-    /// read any more.
+    /// Waits until the lock may belong to someone else: the session is lost, or the key was deleted
+    /// or can't be read any more.
     pub async fn lost(&self) {
         let _ = self.session.persist(|| self.deleted()).await;
     }
@@ -247,8 +259,9 @@ impl Lock {
             if found.kvs.first().is_none_or(|kv| kv.create_revision != *created) {
                 return Ok(());
             }
-            let mut watch =
-                client.watch(WatchRequest::key(key.clone()).from_revision(header.revision + 1)).await?;
+            let mut watch = client
+                .watch(WatchRequest::key(key.clone()).from_revision(header.revision + 1))
+                .await?;
             while let Some(WatchBatch::Progress(_)) = watch.next().await? {}
         }
     }
@@ -272,7 +285,9 @@ impl Drop for Lock {
         self.session.0.runtime.spawn(log_panic("unlock", async move {
             match session.release(&key).await {
                 Ok(()) | Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {}
-                Err(error) => tracing::warn!(%error, "a lock can't be released; it ends with its session"),
+                Err(error) => {
+                    tracing::warn!(%error, "a lock can't be released; it ends with its session")
+                }
             }
             drop(turn);
         }));

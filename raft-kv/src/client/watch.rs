@@ -1,9 +1,10 @@
 //! A watch, on the member in this process or over QUIC.
 //!
 //! A watch over QUIC resumes on another connection if its connection breaks, its member shuts down
-//! or lags, or the certificate is replaced. It continues after the last event that it delivered, without
-//! duplicates or gaps. If the history in between was compacted, it reports that. It always asks for
-//! progress notifications, so that its position keeps up with compaction while its keys do not change.
+//! or lags, or the certificate is replaced. It continues after the last event that it delivered,
+//! without duplicates or gaps. If the history in between was compacted, it reports that. It always
+//! asks for progress notifications, so that its position keeps up with compaction while its keys do
+//! not change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,8 +144,11 @@ impl RemoteWatch {
             // Fix the start revision now, in case this connection breaks before the first event.
             self.request.start_revision = opened.header.revision + 1;
         }
-        self.duplicates =
-            if self.partial_revision == self.request.start_revision { self.delivered_events } else { 0 };
+        self.duplicates = if self.partial_revision == self.request.start_revision {
+            self.delivered_events
+        } else {
+            0
+        };
         self.stream = Some(opened);
         Ok(())
     }
@@ -194,13 +198,16 @@ impl RemoteWatch {
             match answered {
                 Ok((_, Response::Watch(AuthoredBatch { batch, authors }))) => {
                     self.outage = Outage::default();
-                    let Some(batch) = remove_delivered(batch, self.partial_revision, &mut self.duplicates)
+                    let Some(batch) =
+                        remove_delivered(batch, self.partial_revision, &mut self.duplicates)
                     else {
                         continue;
                     };
                     let ends_parts = self.partial_revision == self.request.start_revision;
                     self.note(&batch);
-                    if self.request.progress_notify || ends_parts || !matches!(batch, WatchBatch::Progress(_))
+                    if self.request.progress_notify
+                        || ends_parts
+                        || !matches!(batch, WatchBatch::Progress(_))
                     {
                         return Ok(AuthoredBatch { batch, authors });
                     }
@@ -250,9 +257,14 @@ impl RemoteWatch {
 }
 
 /// Removes the events that were delivered before: the first `duplicates` events of `revision`.
-fn remove_delivered(batch: WatchBatch, revision: Revision, duplicates: &mut usize) -> Option<WatchBatch> {
+fn remove_delivered(
+    batch: WatchBatch,
+    revision: Revision,
+    duplicates: &mut usize,
+) -> Option<WatchBatch> {
     let mut fresh = |change: &mut RevisionEvents| {
-        let known = if change.revision == revision { (*duplicates).min(change.events.len()) } else { 0 };
+        let known =
+            if change.revision == revision { (*duplicates).min(change.events.len()) } else { 0 };
         change.events.drain(..known);
         *duplicates -= known;
         !change.events.is_empty()
@@ -309,8 +321,10 @@ mod tests {
     /// `duplicates` events of revision 5 were delivered: checks what remains of the batches on a
     /// new connection.
     fn check(mut duplicates: usize, batches: Vec<WatchBatch>, expect: &[WatchBatch]) {
-        let left: Vec<_> =
-            batches.into_iter().filter_map(|batch| remove_delivered(batch, 5, &mut duplicates)).collect();
+        let left: Vec<_> = batches
+            .into_iter()
+            .filter_map(|batch| remove_delivered(batch, 5, &mut duplicates))
+            .collect();
         assert_eq!(left, expect);
     }
 
@@ -332,13 +346,25 @@ mod tests {
         check(0, vec![Part(change(5, "ab"))], &[Part(change(5, "ab"))]);
         check(
             3,
-            vec![Part(change(5, "ab")), Part(change(5, "cd")), Changes(vec![change(5, "e"), change(6, "a")])],
+            vec![
+                Part(change(5, "ab")),
+                Part(change(5, "cd")),
+                Changes(vec![change(5, "e"), change(6, "a")]),
+            ],
             &[Part(change(5, "d")), Changes(vec![change(5, "e"), change(6, "a")])],
         );
         // All events were delivered, but not the end of the revision.
         check(2, vec![Changes(vec![change(5, "ab")])], &[Progress(5)]);
-        check(2, vec![Changes(vec![change(5, "ab"), change(6, "a")])], &[Changes(vec![change(6, "a")])]);
+        check(
+            2,
+            vec![Changes(vec![change(5, "ab"), change(6, "a")])],
+            &[Changes(vec![change(6, "a")])],
+        );
         check(2, vec![Part(change(5, "ab")), Progress(5)], &[Progress(5)]);
-        check(1, vec![Progress(4), Changes(vec![change(5, "ab")])], &[Changes(vec![change(5, "b")])]);
+        check(
+            1,
+            vec![Progress(4), Changes(vec![change(5, "ab")])],
+            &[Changes(vec![change(5, "b")])],
+        );
     }
 }

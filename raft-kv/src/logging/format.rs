@@ -78,8 +78,8 @@ fn text_line(level: Level, text: &str) -> String {
     line + "\n"
 }
 
-/// How a line begins from which systemd's journal reads the priority, such as `<3>`. Empty if standard error
-/// does not go to the journal.
+/// How a line begins from which systemd's journal reads the priority, such as `<3>`. Empty if
+/// standard error does not go to the journal.
 pub fn journal_priority(level: Level) -> &'static str {
     static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
         std::env::var("JOURNAL_STREAM").is_ok_and(|journal| {

@@ -1,17 +1,17 @@
 //! A log on standard error that never stops or delays the member.
 //!
-//! raft-kv logs with the crate `tracing`, also while it applies an entry. A subscriber that writes directly, such
-//! as `tracing_subscriber::fmt::init()`, blocks the member when a pipe is full, and can panic when a disk is.
-//! Begin `main` with this instead:
+//! raft-kv logs with the crate `tracing`, also while it applies an entry. A subscriber that writes
+//! directly, such as `tracing_subscriber::fmt::init()`, blocks the member when a pipe is full, and
+//! can panic when a disk is. Begin `main` with this instead:
 //!
 //! ```no_run
 //! let _log = raft_kv::logging::init();
 //! ```
 //!
-//! Lines then wait in memory for a thread that writes them. Those that it can't write, or that exceed
-//! [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES), are lost: a line marks the gap, and the member raises an
-//! alert. The audit lines of changes have [room of their own](crate::limits::AUDIT_QUEUE_BYTES), and wait until
-//! they can be written.
+//! Lines then wait in memory for a thread that writes them. Those that it can't write, or that
+//! exceed [`LOG_QUEUE_BYTES`](crate::limits::LOG_QUEUE_BYTES), are lost: a line marks the gap, and
+//! the member raises an alert. The audit lines of changes have [room of their
+//! own](crate::limits::AUDIT_QUEUE_BYTES), and wait until they can be written.
 
 mod format;
 mod queue;
@@ -47,7 +47,8 @@ impl Drop for FlushGuard {
     }
 }
 
-/// Logs events and panics as text. The variable `RUST_LOG` selects the events; the default is `info`.
+/// Logs events and panics as text. The variable `RUST_LOG` selects the events; the default is
+/// `info`.
 ///
 /// # Panics
 /// If the process already has a subscriber.
@@ -73,14 +74,15 @@ pub fn init_with(format: Format, filter: &str) -> FlushGuard {
     FlushGuard(())
 }
 
-/// The log as a layer, for a program that builds its own subscriber. Call [`flush`] before it exits.
+/// The log as a layer, for a program that builds its own subscriber. Call [`flush`] before it
+/// exits.
 pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(format: Format) -> impl Layer<S> {
     FORMAT.get_or_init(|| format);
     format.layer(QueueWriter { queue: stderr(), class: Class::Ordinary })
 }
 
-/// Writes `text` to standard output. Unlike `print!`, it never waits and never panics. The text is lost if it
-/// can't be written.
+/// Writes `text` to standard output. Unlike `print!`, it never waits and never panics. The text is
+/// lost if it can't be written.
 pub fn print(text: impl Into<Vec<u8>>) {
     let queue = STDOUT.get_or_init(|| start(io::stdout(), |_| String::new()));
     queue.push(Class::Ordinary, text.into());
@@ -114,14 +116,16 @@ fn format() -> Format {
 fn stderr() -> &'static LineQueue {
     STDERR.get_or_init(|| {
         start(io::stderr(), |lost| {
-            let message = format!("{lost} log lines were lost here: standard error failed or was too slow");
+            let message =
+                format!("{lost} log lines were lost here: standard error failed or was too slow");
             format().line(Level::WARN, &message)
         })
     })
 }
 
 fn start(stream: impl AsFd + Send + 'static, gap_line: fn(u64) -> String) -> Arc<LineQueue> {
-    // Without a handler, a file that reaches `ulimit -f` ends the process. With one, the write fails.
+    // Without a handler, a file that reaches `ulimit -f` ends the process. With one, the write
+    // fails.
     let handler = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
     handler.expect("this signal can be caught");
     // Not through `Write`: other threads would wait for the lock of the stream.
@@ -130,7 +134,8 @@ fn start(stream: impl AsFd + Send + 'static, gap_line: fn(u64) -> String) -> Arc
 
 /// The default hook can block, and a member with a bug would then never exit.
 fn log_panic(panic: &PanicHookInfo<'_>) {
-    let mut text = format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>"));
+    let mut text =
+        format!("thread '{}' {panic}", std::thread::current().name().unwrap_or("<unnamed>"));
     let backtrace = Backtrace::capture();
     if backtrace.status() == BacktraceStatus::Captured {
         text = format!("{text}\n{backtrace}");
@@ -139,7 +144,8 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     flush();
 }
 
-/// Whether an event is the audit line of a change. All others have a field that counts omitted lines.
+/// Whether an event is the audit line of a change. All others have a field that counts omitted
+/// lines.
 fn is_change(event: &Metadata<'_>) -> bool {
     event.target() == "audit" && event.fields().field("omitted").is_none()
 }

@@ -1,7 +1,7 @@
 //! Lines that wait for the thread that writes them. Adding one never waits for the destination.
 //!
-//! The queue of `tracing-appender` would not do: it has one class of lines, limits their number and not their
-//! size, and does not count those whose write has failed.
+//! The queue of `tracing-appender` would not do: it has one class of lines, limits their number and
+//! not their size, and does not count those whose write has failed.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -147,7 +147,8 @@ impl State {
             (Item::Gap(lost), Some(Item::Gap(earlier))) => return *earlier += lost,
             (Item::Gap(_), _) => {}
             (Item::Line(class, line), _) => {
-                let room = if *class == Class::Change { AUDIT_QUEUE_BYTES } else { LOG_QUEUE_BYTES };
+                let room =
+                    if *class == Class::Change { AUDIT_QUEUE_BYTES } else { LOG_QUEUE_BYTES };
                 let used = &mut self.bytes[*class as usize];
                 if *used + line.len() > room {
                     return self.lose_line();
@@ -199,7 +200,9 @@ impl<W: FnMut(&[u8]) -> io::Result<usize>> Destination<W> {
                     self.is_torn = !rest.is_empty();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(FULL_PAUSE),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    std::thread::sleep(FULL_PAUSE)
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -213,11 +216,14 @@ mod tests {
 
     use super::*;
 
-    /// What the thread writes to a disk that is full after `room` bytes, until one write has failed.
+    /// What the thread writes to a disk that is full after `room` bytes, until one write has
+    /// failed.
     fn drain(queue: &LineQueue, room: usize) -> String {
         let room = Cell::new(room);
         let mut file = Vec::new();
-        let write = |bytes: &[u8]| match bytes.len().min(room.replace(room.get().saturating_sub(bytes.len())))
+        let write = |bytes: &[u8]| match bytes
+            .len()
+            .min(room.replace(room.get().saturating_sub(bytes.len())))
         {
             0 => {
                 room.set(usize::MAX);
@@ -235,11 +241,15 @@ mod tests {
     #[test]
     fn a_flood_leaves_marked_gaps_and_all_changes() {
         let queue = LineQueue::default();
-        let flood = || (0..6).for_each(|_| queue.push(Class::Ordinary, vec![b' '; LOG_QUEUE_BYTES / 4]));
+        let flood =
+            || (0..6).for_each(|_| queue.push(Class::Ordinary, vec![b' '; LOG_QUEUE_BYTES / 4]));
         flood();
         queue.push(Class::Change, "change\n".into());
         flood();
-        assert_eq!(drain(&queue, usize::MAX).split_off(LOG_QUEUE_BYTES), "2 lost\nchange\n6 lost\n");
+        assert_eq!(
+            drain(&queue, usize::MAX).split_off(LOG_QUEUE_BYTES),
+            "2 lost\nchange\n6 lost\n"
+        );
     }
 
     #[test]

@@ -39,7 +39,11 @@ impl ClientEndpoint {
 
     /// Binds the address. Done before any file is written, so that an address in use leaves nothing
     /// behind.
-    fn bind(listen: Option<SocketAddr>, advertise: Option<&str>, addr: &str) -> Result<Self, StartError> {
+    fn bind(
+        listen: Option<SocketAddr>,
+        advertise: Option<&str>,
+        addr: &str,
+    ) -> Result<Self, StartError> {
         let Some(listen) = listen else {
             if advertise.is_some() {
                 let why = "the etcd API is disabled; set its address as well";
@@ -55,8 +59,8 @@ impl ClientEndpoint {
     }
 
     /// The socket of a restarted member. Without new addresses, it keeps the old ones. But if the
-    /// advertised host was that of the member's own address and that address has changed, it changes as
-    /// well.
+    /// advertised host was that of the member's own address and that address has changed, it
+    /// changes as well.
     pub(crate) fn for_restart(
         node: &NodeConfig,
         addr_before: &str,
@@ -65,15 +69,19 @@ impl ClientEndpoint {
         let old = node.client.as_ref();
         let listen = overrides.client_addr.unwrap_or(old.map(|(listen, _)| *listen));
         let given = overrides.advertise_client_addr.as_deref();
-        let followed =
-            |address: &str| host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr;
-        let is_kept =
-            |address: &&str| overrides.client_addr.is_none() && !address.is_empty() && !followed(address);
+        let followed = |address: &str| {
+            host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr
+        };
+        let is_kept = |address: &&str| {
+            overrides.client_addr.is_none() && !address.is_empty() && !followed(address)
+        };
         let kept = old.map(|(_, address)| address.as_str()).filter(is_kept);
-        Self::bind(listen, given.or(kept), &node.advertise_addr)?.with_url(overrides.client_url.clone())
+        Self::bind(listen, given.or(kept), &node.advertise_addr)?
+            .with_url(overrides.client_url.clone())
     }
 
-    /// Closes the socket while the member waits for its cluster, so that clients use another member.
+    /// Closes the socket while the member waits for its cluster, so that clients use another
+    /// member.
     pub(crate) fn close(&mut self) {
         self.listener = None;
     }
@@ -81,8 +89,9 @@ impl ClientEndpoint {
     /// Binds the socket again.
     pub(crate) fn reopen(&mut self) -> Result<(), StartError> {
         if let Some((listen, _)) = self.addresses {
-            self.listener =
-                Some(TcpListener::bind(listen).map_err(|error| client_listen_error(listen, &error))?);
+            self.listener = Some(
+                TcpListener::bind(listen).map_err(|error| client_listen_error(listen, &error))?,
+            );
         }
         Ok(())
     }
@@ -95,10 +104,12 @@ impl ClientEndpoint {
 fn client_listen_error(addr: SocketAddr, error: &std::io::Error) -> StartError {
     let why = match error.kind() {
         std::io::ErrorKind::AddrInUse => {
-            "it is in use by another process; stop that process, or choose another address".to_owned()
+            "it is in use by another process; stop that process, or choose another address"
+                .to_owned()
         }
         std::io::ErrorKind::AddrNotAvailable => {
-            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all".to_owned()
+            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all"
+                .to_owned()
         }
         _ => format!("{error}; choose another address"),
     };

@@ -55,14 +55,16 @@ pub struct Config {
     /// The address (`host:port`) that clients of the etcd API connect to. The default is the host
     /// of the advertised address.
     pub advertise_client_addr: Option<String>,
-    /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not stored: set
-    /// it at each start.
+    /// The URL that the cluster lists for an etcd API on sockets that the program binds itself. Not
+    /// stored: set it at each start.
     pub client_url: Option<String>,
-    /// Shows no client a certificate with this member's IP addresses, so that workers behind a proxy can't learn
-    /// them. etcd clients must then connect to a host name. Not stored: set it at each start.
+    /// Shows no client a certificate with this member's IP addresses, so that workers behind a
+    /// proxy can't learn them. etcd clients must then connect to a host name. Not stored: set it at
+    /// each start.
     pub hide_addresses: bool,
-    /// The root CA of a new cluster, as read by [`read_custom_root`](crate::certificates::read_custom_root). By default
-    /// the cluster generates one. Ignored when joining.
+    /// The root CA of a new cluster, as read by
+    /// [`read_custom_root`](crate::certificates::read_custom_root). By default the cluster
+    /// generates one. Ignored when joining.
     pub custom_root: Option<CustomRoot>,
     /// Signs certificates if the cluster's signing key is kept outside the cluster. Not stored: set
     /// it at each start.
@@ -73,10 +75,12 @@ pub struct Config {
     pub join: Option<ClusterToJoin>,
     /// Lets members join without a token, as in etcd. Not stored: set it at each start.
     pub peers: Option<Peers>,
-    /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster exists: a member
-    /// that has lost its disk then waits for the others, however long they are away.
+    /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster
+    /// exists: a member that has lost its disk then waits for the others, however long they are
+    /// away.
     pub no_create: bool,
-    /// The cluster's unlock key. While autolock is on, a member needs it to join and to start again.
+    /// The cluster's unlock key. While autolock is on, a member needs it to join and to start
+    /// again.
     pub unlock_key: Option<UnlockKey>,
     /// Lets a new member join as a read replica or a witness. Ignored when it is started
     /// again.
@@ -103,7 +107,11 @@ setters!(Config {
 impl Config {
     /// A node with its data in `data_dir` that listens on `listen_addr`, with defaults for
     /// everything else.
-    pub fn new(data_dir: impl Into<PathBuf>, name: impl Into<String>, listen_addr: SocketAddr) -> Self {
+    pub fn new(
+        data_dir: impl Into<PathBuf>,
+        name: impl Into<String>,
+        listen_addr: SocketAddr,
+    ) -> Self {
         Self {
             data_dir: data_dir.into(),
             name: name.into(),
@@ -127,11 +135,12 @@ impl Config {
     /// Lets [`Node::start`](crate::Node::start) join an existing cluster instead of creating one:
     /// with a [join token](crate::Client::join_token), through any of `endpoints` (`host:port`).
     ///
-    /// With a [`ClusterToken`](crate::certificates::ClusterToken), the cluster need not exist yet. Give all its
-    /// members the same token and the same list of their advertised addresses. The first ordinary voter of
-    /// the list creates the cluster as soon as all others run and have no data either. The cluster
-    /// accepts changes when most of the others have joined. If [`advertise_addr`](Self::advertise_addr) is
-    /// not set, it is the entry of the list that leads to this machine.
+    /// With a [`ClusterToken`](crate::certificates::ClusterToken), the cluster need not exist yet.
+    /// Give all its members the same token and the same list of their advertised addresses. The
+    /// first ordinary voter of the list creates the cluster as soon as all others run and have no
+    /// data either. The cluster accepts changes when most of the others have joined. If
+    /// [`advertise_addr`](Self::advertise_addr) is not set, it is the entry of the list that leads
+    /// to this machine.
     ///
     /// Before that, it listens for members that are not in the list and look for it. To be safe if
     /// these are off, set [`no_create`](Self::no_create) once the cluster exists.
@@ -182,28 +191,28 @@ pub struct Tuning {
     pub snapshot_rate: u64,
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
-    /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
-    /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set
-    /// it at each start.
+    /// Rejects serializable reads while the member may lack writes that were acknowledged longer
+    /// ago than this; at least [`limits::MIN_MAX_LAG`]. It also replaces
+    /// [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
-    /// How long the member waits for its leader before it starts an election, from [`limits::ELECTION_TIMEOUT`] to
-    /// [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the time of a slow sync, and the same on all
-    /// members. Not stored: set it at each start.
+    /// How long the member waits for its leader before it starts an election, from
+    /// [`limits::ELECTION_TIMEOUT`] to [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the
+    /// time of a slow sync, and the same on all members. Not stored: set it at each start.
     pub election_timeout: Duration,
-    /// How long a member with a cluster token or peers listens for members of an existing cluster before it serves a
-    /// new one.
+    /// How long a member with a cluster token or peers listens for members of an existing cluster
+    /// before it serves a new one.
     pub listen_before_create: Duration,
     /// What messages call the setting that lists the members.
     pub list_option: &'static str,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
     pub auth_token_ttl: Duration,
-    /// Limits on the history, for a program that takes them from its options as etcd does. They become the
-    /// cluster's if nobody has chosen any yet, or if they differ from those of its last start. Other
-    /// programs use [`Client::retention_set`](crate::Client::retention_set).
+    /// Limits on the history, for a program that takes them from its options as etcd does. They
+    /// become the cluster's if nobody has chosen any yet, or if they differ from those of its last
+    /// start. Other programs use [`Client::retention_set`](crate::Client::retention_set).
     pub retention: Option<Retention>,
-    /// The quota in bytes, or 0 for none, for a program that takes it from its options as etcd does. It becomes
-    /// the cluster's at each start.
+    /// The quota in bytes, or 0 for none, for a program that takes it from its options as etcd
+    /// does. It becomes the cluster's at each start.
     pub quota: Option<u64>,
 }
 
@@ -233,7 +242,11 @@ impl Tuning {
         let flush_bytes = self.log_retention.flush_bytes.min(limits::WITNESS_LOG_BYTES as usize);
         Self {
             log_segment_bytes: self.log_segment_bytes.min(limits::WITNESS_LOG_BYTES),
-            log_retention: LogRetention { flush_bytes, keep_for_followers: 0, ..self.log_retention },
+            log_retention: LogRetention {
+                flush_bytes,
+                keep_for_followers: 0,
+                ..self.log_retention
+            },
             ..self.clone()
         }
     }
@@ -347,13 +360,13 @@ impl fmt::Debug for FreeSpace {
 pub struct Overrides {
     /// The name of a restored member, at its first start. Other members ignore it.
     pub name: Option<String>,
-    /// A new listen address. If the last start had an advertised address, and this one has none, the
-    /// member has the default one again.
+    /// A new listen address. If the last start had an advertised address, and this one has none,
+    /// the member has the default one again.
     pub listen_addr: Option<SocketAddr>,
     /// A new advertised address.
     pub advertise_addr: Option<String>,
-    /// A new address of the etcd API, or `Some(None)` to disable it. The old advertised address is no
-    /// longer used then.
+    /// A new address of the etcd API, or `Some(None)` to disable it. The old advertised address is
+    /// no longer used then.
     pub client_addr: Option<Option<SocketAddr>>,
     /// A new advertised address of the etcd API.
     pub advertise_client_addr: Option<String>,
@@ -389,14 +402,16 @@ setters!(Overrides {
     external_signer: impl Into<Option<ExternalSigner>>,
 });
 
-/// Admits members as etcd does: those of the first list, and those that [`member_add`](crate::Client::member_add)
-/// has announced. A peer certificate that names hosts is accepted only from them.
+/// Admits members as etcd does: those of the first list, and those that
+/// [`member_add`](crate::Client::member_add) has announced. A peer certificate that names hosts is
+/// accepted only from them.
 ///
-/// This is weaker than a token. Without certificates, any process can join in such a place, and gets all secrets.
+/// This is weaker than a token. Without certificates, any process can join in such a place, and
+/// gets all secrets.
 #[derive(Clone, Debug)]
 pub struct Peers {
-    /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A new member that
-    /// is not among them only joins. If there are none, it creates a cluster.
+    /// The addresses (`host:port`) of the members that form the cluster, as for [`Config::join`]. A
+    /// new member that is not among them only joins. If there are none, it creates a cluster.
     pub members: Vec<String>,
     /// The certificates that members also need. The files are read again for each new member.
     pub certificates: Option<PeerCertificates>,

@@ -14,8 +14,8 @@ use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision, Role,
-    TransferCounts, report,
+    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
+    Role, TransferCounts, report,
 };
 use rand::RngCore;
 use tokio::sync::watch;
@@ -69,7 +69,8 @@ pub(crate) struct MemberContext {
     pub(crate) disk: Arc<DiskMonitor>,
     /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
     pub(crate) points_near_limit: Mutex<Option<u64>>,
-    /// On the leader: the members whose keys differed at their last comparison, with the text of the alert.
+    /// On the leader: the members whose keys differed at their last comparison, with the text of
+    /// the alert.
     pub(crate) differing_members: Mutex<BTreeMap<NodeId, String>>,
     /// The controllers of the program that runs this member.
     pub(crate) controllers: Mutex<Vec<ControllerObserver>>,
@@ -79,7 +80,8 @@ pub(crate) struct MemberContext {
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// The health of its background tasks.
     pub(crate) tasks: Arc<TaskRegistry>,
-    /// If this member leads: the alerts of a cluster that stores none, or those that could not be stored.
+    /// If this member leads: the alerts of a cluster that stores none, or those that could not be
+    /// stored.
     pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
     /// For each connected client that renews its certificate by itself, its node.
     pub(crate) renewing: Mutex<Vec<NodeId>>,
@@ -133,13 +135,14 @@ impl MemberContext {
     ) -> Result<(Option<MemberRecord>, Option<CertifiedNode>), Error> {
         self.read(|view| {
             let members = raft_kv_store::read::members(view)?;
-            let member = members.into_iter().map(|member| member.record).find(|record| record.id == id);
+            let member =
+                members.into_iter().map(|member| member.record).find(|record| record.id == id);
             Ok((member, raft_kv_store::read::node(view, id)?))
         })
     }
 
-    /// Whether this member gets an up-to-date state within the timeout of a request. It is no error if it
-    /// does not: it may have no quorum, or receive a large snapshot.
+    /// Whether this member gets an up-to-date state within the timeout of a request. It is no error
+    /// if it does not: it may have no quorum, or receive a large snapshot.
     pub(crate) async fn catches_up(&self) -> bool {
         self.barrier(self.runtime.request_timeout()).await.is_ok() && self.now().is_ok()
     }
@@ -149,9 +152,13 @@ impl MemberContext {
         self.runtime.barrier(timeout).await
     }
 
-    /// Waits until keys may be read from this member's state. Rejects a serializable read if the member is too
-    /// far behind.
-    pub(crate) async fn ready_to_read(&self, linearizable: bool, timeout: Duration) -> Result<(), Error> {
+    /// Waits until keys may be read from this member's state. Rejects a serializable read if the
+    /// member is too far behind.
+    pub(crate) async fn ready_to_read(
+        &self,
+        linearizable: bool,
+        timeout: Duration,
+    ) -> Result<(), Error> {
         if linearizable {
             self.runtime.barrier(timeout).await?;
         }
@@ -172,7 +179,8 @@ impl MemberContext {
     pub(crate) async fn replayed(&self) -> Result<(), Error> {
         let mut has_replayed = self.has_replayed.subscribe();
         let waited =
-            tokio::time::timeout(self.runtime.request_timeout(), has_replayed.wait_for(|has| *has)).await;
+            tokio::time::timeout(self.runtime.request_timeout(), has_replayed.wait_for(|has| *has))
+                .await;
         waited.map(drop).map_err(|_| Error::NotDone(NotDone::Deadline))
     }
 
@@ -220,10 +228,11 @@ impl MemberContext {
         Ok((header, members))
     }
 
-    /// Whether the cluster accepts changes, as far as this member knows. A new one needs more voters
-    /// first.
+    /// Whether the cluster accepts changes, as far as this member knows. A new one needs more
+    /// voters first.
     pub(crate) fn accepts_changes(&self) -> bool {
-        if !self.formed.load(Ordering::Relaxed) && matches!(self.read(raft_kv_store::read::forming), Ok(None))
+        if !self.formed.load(Ordering::Relaxed)
+            && matches!(self.read(raft_kv_store::read::forming), Ok(None))
         {
             self.formed.store(true, Ordering::Relaxed);
         }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use crate::limits::{DEFAULT_MEMORY_BYTES, MIN_MEMORY_BYTES};
 
-/// The memory that a member may use, in bytes; at least [`MIN_MEMORY_BYTES`]. It does not include what the program that
-/// links it allocates, such as the cache of a controller.
+/// The memory that a member may use, in bytes; at least [`MIN_MEMORY_BYTES`]. It does not include
+/// what the program that links it allocates, such as the cache of a controller.
 ///
-/// The [limits](crate::limits) for requests and responses hold from [`DEFAULT_MEMORY_BYTES`] on, and shrink below that. Half
-/// of any more memory goes to the block cache.
+/// The [limits](crate::limits) for requests and responses hold from [`DEFAULT_MEMORY_BYTES`] on,
+/// and shrink below that. Half of any more memory goes to the block cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory(pub u64);
 
@@ -33,7 +33,8 @@ impl Memory {
     }
 
     pub(crate) fn block_cache(self, usual: usize) -> usize {
-        self.buffer(2 * usual).min(usual) + (self.0.saturating_sub(DEFAULT_MEMORY_BYTES) / 2) as usize
+        self.buffer(2 * usual).min(usual)
+            + (self.0.saturating_sub(DEFAULT_MEMORY_BYTES) / 2) as usize
     }
 }
 
@@ -49,11 +50,14 @@ impl Default for Memory {
     }
 }
 
-/// The memory of the machine, and the limits of the cgroups that contain this process. A missing file means no limit.
+/// The memory of the machine, and the limits of the cgroups that contain this process. A missing
+/// file means no limit.
 fn limits_below(root: &Path) -> Vec<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let machine =
-        read("proc/meminfo".as_ref()).split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok());
+    let machine = read("proc/meminfo".as_ref())
+        .split_whitespace()
+        .nth(1)
+        .and_then(|kib| kib.parse::<u64>().ok());
     let mut limits = Vec::from_iter(machine.map(|kib| kib << 10));
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (folder, group, file) = match line.split_once(":/") {
@@ -63,7 +67,8 @@ fn limits_below(root: &Path) -> Vec<u64> {
             }
             _ => continue,
         };
-        let limit = |group| read(&Path::new(folder).join(group).join(file)).trim().parse::<u64>().ok();
+        let limit =
+            |group| read(&Path::new(folder).join(group).join(file)).trim().parse::<u64>().ok();
         limits.extend(Path::new(group).ancestors().filter_map(limit));
     }
     limits

@@ -1,9 +1,10 @@
 //! Chooses the revision and the term with which a restored or recovered cluster continues.
 //!
-//! They must be higher than any that clients have seen. The data does not tell which those are: the same
-//! backup may have been restored before, or another member recovered. So they are taken from the clock, which a
-//! cluster does not overtake with fewer than [`CLOCK_REVISIONS_PER_SECOND`] on average. Until the year 2089 the
-//! numbers have at most 14 digits, which is what Lua's JSON encoder writes.
+//! They must be higher than any that clients have seen. The data does not tell which those are: the
+//! same backup may have been restored before, or another member recovered. So they are taken from
+//! the clock, which a cluster does not overtake with fewer than [`CLOCK_REVISIONS_PER_SECOND`] on
+//! average. Until the year 2089 the numbers have at most 14 digits, which is what Lua's JSON
+//! encoder writes.
 
 use std::time::{Duration, SystemTime};
 

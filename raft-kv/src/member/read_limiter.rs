@@ -17,15 +17,17 @@ use crate::runtime::NodeRuntime;
 /// thread pool.
 struct ReadLimiter(LazyLock<FairQueue<Option<NodeId>>>);
 
-/// For reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. One that has to skip very many deleted
-/// keys takes long nevertheless, so one caller can't have all turns.
-static SHORT_READS: ReadLimiter =
-    ReadLimiter(LazyLock::new(|| FairQueue::new(limits::MAX_RANGE_READS, limits::MAX_RANGE_READS / 2)));
+/// For reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. One that has to skip very many
+/// deleted keys takes long nevertheless, so one caller can't have all turns.
+static SHORT_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
+    FairQueue::new(limits::MAX_RANGE_READS, limits::MAX_RANGE_READS / 2)
+}));
 
 /// For all other reads, including those of the whole store. As above, one caller can't have all
 /// turns.
-static LARGE_READS: ReadLimiter =
-    ReadLimiter(LazyLock::new(|| FairQueue::new(limits::MAX_LARGE_READS, limits::MAX_LARGE_READS / 2)));
+static LARGE_READS: ReadLimiter = ReadLimiter(LazyLock::new(|| {
+    FairQueue::new(limits::MAX_LARGE_READS, limits::MAX_LARGE_READS / 2)
+}));
 
 /// Reads the state on another thread, for the node that the request came from. A read that turns
 /// out to be large is stopped, and starts again when it is its turn among the large ones.
@@ -49,10 +51,12 @@ pub(crate) async fn read_state<R: Send + 'static>(
     if let Some(result) = SHORT_READS.run(caller, timeout, short).await?? {
         return Ok(result?);
     }
-    read_large(runtime, caller, timeout.saturating_sub(since.elapsed()), move |view| read(view)).await
+    read_large(runtime, caller, timeout.saturating_sub(since.elapsed()), move |view| read(view))
+        .await
 }
 
-/// Like [`read_state`], for a read that is known to be large. `timeout` limits only the wait for its turn.
+/// Like [`read_state`], for a read that is known to be large. `timeout` limits only the wait for
+/// its turn.
 pub(crate) async fn read_large<R: Send + 'static>(
     runtime: &Arc<NodeRuntime>,
     caller: Option<NodeId>,
@@ -161,7 +165,10 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert_eq!(read(short, timeout).await, Ok(()));
-        assert_eq!(read(large, Duration::from_millis(50)).await, Err(Error::NotDone(NotDone::Busy)));
+        assert_eq!(
+            read(large, Duration::from_millis(50)).await,
+            Err(Error::NotDone(NotDone::Busy))
+        );
         drop(open);
         assert_eq!(read(large, timeout).await, Ok(()));
         for other in others {

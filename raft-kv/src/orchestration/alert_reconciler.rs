@@ -3,8 +3,9 @@
 //!
 //! In a cluster with workers they are stored, so that no alert is lost when the leader changes. The
 //! number of stored alerts is limited, however many nodes are down. In a cluster that never had a
-//! worker, only clients create revisions: the leader keeps its alerts in memory, and clients ask it for
-//! them. It does the same with alerts that the store rejects, for example because the quota is reached.
+//! worker, only clients create revisions: the leader keeps its alerts in memory, and clients ask it
+//! for them. It does the same with alerts that the store rejects, for example because the quota is
+//! reached.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,7 +19,8 @@ use super::crash_loops::CrashLoops;
 use crate::certificates::CaStatus;
 use crate::cluster::Member;
 use crate::limits::{
-    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
+    MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
+    TASK_ROUND_TIMEOUT,
 };
 use crate::member::health::alerts::{ALERTS_TASK, task_alert};
 use crate::monitoring::{BackgroundFailure, Follower, Info};
@@ -43,8 +45,8 @@ const KINDS: [AlertKind; 12] = [
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
 const SILENCE: Duration = Duration::from_millis(500);
-/// How long before the CA expires there is an alert. It is replaced by hand, and every node needs a new
-/// certificate then.
+/// How long before the CA expires there is an alert. It is replaced by hand, and every node needs a
+/// new certificate then.
 const CA_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -79,13 +81,18 @@ impl AlertReconciler {
     }
 
     /// Updates the stored alerts. After an error, those that are missing there are kept in memory.
-    pub async fn store(&mut self, fence: impl Future<Output = Result<Fence, Error>>) -> Result<(), Error> {
+    pub async fn store(
+        &mut self,
+        fence: impl Future<Output = Result<Fence, Error>>,
+    ) -> Result<(), Error> {
         let orchestrator = Orchestrator::new(self.leader.client(), SystemClock);
         let mut active = down_nodes(&orchestrator).await?;
-        active.extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
+        active
+            .extend(first_few(AlertKind::CrashLoop, self.crash_loops.check(&orchestrator).await?));
         active.extend(self.cluster_alerts().await?);
         let alerts = Alerts::new(self.leader.client(), SystemClock);
-        let stored = async { alerts.clone().fenced(fence.await?).settle(&KINDS, &active).await }.await;
+        let stored =
+            async { alerts.clone().fenced(fence.await?).settle(&KINDS, &active).await }.await;
         if stored.is_ok() {
             active.clear();
         } else {
@@ -111,21 +118,30 @@ impl AlertReconciler {
         let is_down = |follower: &Follower| {
             !follower.active && before.iter().any(|it| it.member == follower.member && !it.active)
         };
-        let (down, up): (Vec<Follower>, Vec<Follower>) = info.followers.iter().copied().partition(is_down);
+        let (down, up): (Vec<Follower>, Vec<Follower>) =
+            info.followers.iter().copied().partition(is_down);
         let mut active = member_alerts(&info, &members, &down, &up);
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
-        let failing =
-            self.leader.controllers()?.into_iter().flat_map(|controller| controller.failing).collect();
+        let failing = self
+            .leader
+            .controllers()?
+            .into_iter()
+            .flat_map(|controller| controller.failing)
+            .collect();
         active.extend(first_few(AlertKind::ControllerFailing, failing));
         let mut differing = self.leader.differing_members();
         differing.retain(|id, _| members.iter().any(|member| member.record.id == *id));
-        active
-            .extend(differing.into_iter().map(|(id, text)| ((AlertKind::DataDiffers, id.to_string()), text)));
+        active.extend(
+            differing
+                .into_iter()
+                .map(|(id, text)| ((AlertKind::DataDiffers, id.to_string()), text)),
+        );
         if let Some(limit) = self.leader.points_near_limit() {
             let text = format!(
-                "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest ones are \
-                 removed; remove some with `raft-kv rollback point rm`, or raise the quota",
+                "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest \
+                 ones are removed; remove some with `raft-kv rollback point rm`, or raise the \
+                 quota",
                 limit >> 20
             );
             active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
@@ -135,14 +151,15 @@ impl AlertReconciler {
         active.extend(expiring_ca(&status));
         if status.is_blocked() {
             let pending = status.pending.len();
-            let text = format!("a CA rotation waits for {pending} nodes; `raft-kv ca status` lists them");
+            let text =
+                format!("a CA rotation waits for {pending} nodes; `raft-kv ca status` lists them");
             active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
         }
         Ok(active)
     }
 
-    /// Updates the reports of the followers that are up. Without a response, the last report remains, until
-    /// the lack of responses is a failure itself.
+    /// Updates the reports of the followers that are up. Without a response, the last report
+    /// remains, until the lack of responses is a failure itself.
     async fn ask_for_failures(&mut self, up: &[Follower]) {
         let ids: Vec<NodeId> = up.iter().map(|follower| follower.member).collect();
         self.reports.retain(|id, _| ids.contains(id));
@@ -162,17 +179,23 @@ impl AlertReconciler {
                 Err(error) if responded.elapsed() >= TASK_ROUND_TIMEOUT => {
                     let why = format!("it does not respond to the requests of the leader: {error}");
                     let since = SystemTime::now() - responded.elapsed();
-                    *known = vec![report!(BackgroundFailure { task: "member-listener".into(), why, since })];
+                    *known = vec![report!(BackgroundFailure {
+                        task: "member-listener".into(),
+                        why,
+                        since
+                    })];
                 }
                 Err(_) => {}
             }
         }
     }
 
-    /// The alerts for failing background tasks. The leader adds that for this task when it is asked.
+    /// The alerts for failing background tasks. The leader adds that for this task when it is
+    /// asked.
     fn task_alerts(&self, info: &Info, members: &[Member]) -> ActiveAlerts {
         let own = info.background_failures.iter().filter(|failure| failure.task != ALERTS_TASK);
-        let others = self.reports.iter().flat_map(|(id, (_, all))| all.iter().map(|failure| (*id, failure)));
+        let others =
+            self.reports.iter().flat_map(|(id, (_, all))| all.iter().map(|failure| (*id, failure)));
         let each = own.map(|failure| (info.member, failure)).chain(others).map(|(id, failure)| {
             let Alert { subject, text, .. } = task_alert(id, name_in(members, id), failure);
             (subject, text)
@@ -182,8 +205,8 @@ impl AlertReconciler {
     }
 }
 
-/// Raises and ends alerts to match `active`. As in the store, there is one for each kind and subject, and
-/// the oldest ended ones are deleted if there are more than [`MAX_ALERTS`].
+/// Raises and ends alerts to match `active`. As in the store, there is one for each kind and
+/// subject, and the oldest ended ones are deleted if there are more than [`MAX_ALERTS`].
 fn update(alerts: &mut Vec<Alert>, mut active: ActiveAlerts, now: SystemTime) {
     for alert in alerts.iter_mut().filter(|alert| alert.ended.is_none()) {
         match active.remove(&(alert.kind, alert.subject.clone())) {
@@ -192,7 +215,9 @@ fn update(alerts: &mut Vec<Alert>, mut active: ActiveAlerts, now: SystemTime) {
         }
     }
     alerts.retain(|alert| !active.contains_key(&(alert.kind, alert.subject.clone())));
-    alerts.extend(active.into_iter().map(|((kind, subject), text)| Alert::new(kind, subject, text, now)));
+    alerts.extend(
+        active.into_iter().map(|((kind, subject), text)| Alert::new(kind, subject, text, now)),
+    );
     alerts.sort_by_key(|alert| (alert.ended.is_none(), alert.last));
     alerts.drain(..alerts.len().saturating_sub(MAX_ALERTS));
 }
@@ -222,7 +247,12 @@ async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, 
         let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
         down.push((node.id.to_string(), text));
     }
-    Ok(combine(AlertKind::NodeDown, down, "nodes", "nodes are down; `raft-kv worker ls` lists them"))
+    Ok(combine(
+        AlertKind::NodeDown,
+        down,
+        "nodes",
+        "nodes are down; `raft-kv worker ls` lists them",
+    ))
 }
 
 fn named(name: &str, id: NodeId) -> String {
@@ -233,13 +263,21 @@ fn name_in(members: &[Member], id: NodeId) -> &str {
     members.iter().find(|member| member.record.id == id).map_or("", |member| &member.record.name)
 }
 
-fn member_alerts(info: &Info, members: &[Member], down: &[Follower], up: &[Follower]) -> ActiveAlerts {
+fn member_alerts(
+    info: &Info,
+    members: &[Member],
+    down: &[Follower],
+    up: &[Follower],
+) -> ActiveAlerts {
     let name = |id: NodeId| named(name_in(members, id), id);
     let about = |id: NodeId, what: &str| (id.to_string(), format!("member {} {what}", name(id)));
     let down = down.iter().map(|it| about(it.member, "does not respond to the leader")).collect();
     let lagging = up.iter().filter(|it| it.lag > MEMBER_LAG_ENTRIES);
-    let lagging = lagging.map(|it| about(it.member, &format!("is {} entries behind", it.lag))).collect();
-    let full = |id: &NodeId| format!("the disk of member {} is nearly full: writes are rejected", name(*id));
+    let lagging =
+        lagging.map(|it| about(it.member, &format!("is {} entries behind", it.lag))).collect();
+    let full = |id: &NodeId| {
+        format!("the disk of member {} is nearly full: writes are rejected", name(*id))
+    };
     let full = info.disk_low.iter().map(|id| (id.to_string(), full(id))).collect();
     let mut active = quota_alert(info.usage);
     for (kind, each, summary) in [
@@ -247,7 +285,12 @@ fn member_alerts(info: &Info, members: &[Member], down: &[Follower], up: &[Follo
         (AlertKind::MemberLagging, lagging, "members are lagging"),
         (AlertKind::DiskLow, full, "members have little disk space left"),
     ] {
-        active.extend(combine(kind, each, "members", &format!("{summary}; `raft-kv status` lists them")));
+        active.extend(combine(
+            kind,
+            each,
+            "members",
+            &format!("{summary}; `raft-kv status` lists them"),
+        ));
     }
     active
 }
@@ -258,8 +301,8 @@ fn quota_alert(usage: Usage) -> ActiveAlerts {
         return ActiveAlerts::new();
     };
     let text = format!(
-        "the keys and values have {} of the {quota} bytes that the quota allows; delete keys, or raise the \
-         quota with `raft-kv quota set`",
+        "the keys and values have {} of the {quota} bytes that the quota allows; delete keys, or \
+         raise the quota with `raft-kv quota set`",
         usage.bytes
     );
     ActiveAlerts::from([((AlertKind::QuotaNearlyReached, "cluster".to_owned()), text)])
@@ -276,7 +319,8 @@ fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
         let role = node.role;
         let name = named(&node.name, node.id);
         let hours = left.as_secs() / 3600;
-        let text = format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
+        let text =
+            format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
         is_due.then(|| (node.id.to_string(), text))
     });
     let see = "certificates expire soon; `raft-kv node ls` lists them";
@@ -288,8 +332,8 @@ fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
     let left = status.expires.duration_since(status.now).unwrap_or_default();
     let days = left.as_secs() / (24 * 3600);
     let text = format!(
-        "the cluster's CA certificate expires in {days} days, and all others with it; replace it with \
-         `raft-kv ca rotate`"
+        "the cluster's CA certificate expires in {days} days, and all others with it; replace it \
+         with `raft-kv ca rotate`"
     );
     (left < CA_NOTICE).then(|| ((AlertKind::CertificateExpires, "ca".to_owned()), text))
 }
@@ -312,8 +356,12 @@ mod tests {
         local.put("k", "v".repeat(900)).await.unwrap();
         local.quota_set(Some(1000)).await.unwrap();
         let rejected = Error::Rejected(Rejection::EmptyKey);
-        assert_eq!(reconciler.store(std::future::ready(Err(rejected.clone()))).await, Err(rejected));
-        let kinds: Vec<_> = local.unstored_alerts().await.unwrap().iter().map(|alert| alert.kind).collect();
+        assert_eq!(
+            reconciler.store(std::future::ready(Err(rejected.clone()))).await,
+            Err(rejected)
+        );
+        let kinds: Vec<_> =
+            local.unstored_alerts().await.unwrap().iter().map(|alert| alert.kind).collect();
         assert_eq!(kinds, [AlertKind::QuotaNearlyReached]);
         shut_down(nodes).await;
     }
@@ -322,7 +370,9 @@ mod tests {
     fn alerts_in_memory_keep_the_times_at_which_they_began_and_ended() {
         let mut alerts = Vec::new();
         let mut check = |now, subjects: &[&str]| {
-            let active = subjects.iter().map(|it| ((AlertKind::MemberDown, (*it).to_owned()), String::new()));
+            let active = subjects
+                .iter()
+                .map(|it| ((AlertKind::MemberDown, (*it).to_owned()), String::new()));
             update(&mut alerts, active.collect(), from_seconds(now));
             let times = |alert: &Alert| (alert.subject.clone(), alert.first, alert.ended);
             alerts.iter().map(times).collect::<Vec<_>>()
@@ -348,7 +398,11 @@ mod tests {
             let mut node = CertifiedNode::new(NodeId(1), role, "one", RootDigest([0; 32]));
             node.expires = Some(from_seconds(1000));
             let status = report!(CaStatus { nodes: vec![node], now: from_seconds(now) });
-            assert_eq!(expiring_certificates(&status).len(), usize::from(expect), "{role} at {now}");
+            assert_eq!(
+                expiring_certificates(&status).len(),
+                usize::from(expect),
+                "{role} at {now}"
+            );
         };
         check(Role::Worker, 799, false);
         check(Role::Worker, 801, true);
@@ -363,18 +417,24 @@ mod tests {
             expiring_ca(&report!(CaStatus { now, expires })).map(|(_, text)| text)
         };
         assert_eq!(alert(30), None);
-        assert!(alert(29).unwrap().contains("in 29 days") && alert(-1).unwrap().contains("in 0 days"));
+        assert!(
+            alert(29).unwrap().contains("in 29 days") && alert(-1).unwrap().contains("in 0 days")
+        );
     }
 
     #[test]
     fn alert_for_the_quota_begins_at_80_percent() {
         let alerts = |bytes, quota| quota_alert(report!(Usage { bytes, keys: 1, quota })).len();
-        assert_eq!([alerts(800, Some(1000)), alerts(801, Some(1000)), alerts(u64::MAX, None)], [0, 1, 0]);
+        assert_eq!(
+            [alerts(800, Some(1000)), alerts(801, Some(1000)), alerts(u64::MAX, None)],
+            [0, 1, 0]
+        );
     }
 
     #[test]
     fn many_subjects_share_one_alert() {
-        let each = |count: usize| (0..count).map(|it| (it.to_string(), String::new())).collect::<Vec<_>>();
+        let each =
+            |count: usize| (0..count).map(|it| (it.to_string(), String::new())).collect::<Vec<_>>();
         let of = |count| combine(AlertKind::NodeDown, each(count), "nodes", "nodes are down");
         assert_eq!(of(MAX_SEPARATE_NODE_ALERTS).len(), MAX_SEPARATE_NODE_ALERTS);
         let all = of(MAX_SEPARATE_NODE_ALERTS + 1);

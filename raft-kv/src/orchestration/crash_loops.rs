@@ -1,4 +1,5 @@
-//! Finds the services whose tasks keep failing. It follows the reports, because managers delete tasks that have ended.
+//! Finds the services whose tasks keep failing. It follows the reports, because managers delete
+//! tasks that have ended.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -47,16 +48,24 @@ impl CrashLoops {
             if times.len() >= CRASH_LOOP_FAILURES && !found.contains_key(id) {
                 let service = orchestrator.object(&ObjectKey::new("service", id)).await?;
                 let name = service.as_ref().map_or(id, |service| &service.name);
-                found.insert(id.clone(), format!("the tasks of {name} #{slot} keep failing: {last_error}"));
+                found.insert(
+                    id.clone(),
+                    format!("the tasks of {name} #{slot} keep failing: {last_error}"),
+                );
             }
         }
         Ok(found.into_iter().collect())
     }
 
-    async fn read_reports(&mut self, orchestrator: &Orchestrator<Client, SystemClock>) -> Result<(), Error> {
+    async fn read_reports(
+        &mut self,
+        orchestrator: &Orchestrator<Client, SystemClock>,
+    ) -> Result<(), Error> {
         let mut reports = match self.reports.take() {
             Some(reports) => reports,
-            None => orchestrator.store().watch(WatchRequest::new(KeyFamily::TaskStatus.keys())).await?,
+            None => {
+                orchestrator.store().watch(WatchRequest::new(KeyFamily::TaskStatus.keys())).await?
+            }
         };
         let began = Instant::now();
         while began.elapsed() < MAX_READING

@@ -1,5 +1,5 @@
-//! The background tasks for alerts and worker nodes, which work while this member is the leader. In a
-//! cluster without workers they write nothing, so that only clients create revisions.
+//! The background tasks for alerts and worker nodes, which work while this member is the leader. In
+//! a cluster without workers they write nothing, so that only clients create revisions.
 
 use std::time::{Duration, Instant};
 
@@ -18,11 +18,16 @@ use crate::member::health::alerts::ALERTS_TASK;
 use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
-/// Starts the tasks that do the leader's work whenever this member leads: they mark workers without heartbeats
-/// as down, and raise and end the alerts about the cluster.
-pub fn start_leader_tasks(tasks: &mut BackgroundTasks, local: &LocalMember, settings: SessionSettings) {
+/// Starts the tasks that do the leader's work whenever this member leads: they mark workers without
+/// heartbeats as down, and raise and end the alerts about the cluster.
+pub fn start_leader_tasks(
+    tasks: &mut BackgroundTasks,
+    local: &LocalMember,
+    settings: SessionSettings,
+) {
     let alerts = (local.clone(), AlertReconciler::new(local.clone()));
-    tasks.repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
+    tasks
+        .repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
     let extender = SessionExtender {
         local: local.clone(),
         timeout: settings.heartbeat * MANAGER_TIMEOUT_PERCENT / 100,
@@ -34,7 +39,8 @@ pub fn start_leader_tasks(tasks: &mut BackgroundTasks, local: &LocalMember, sett
     tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
 }
 
-/// Runs the round that `work` returns for this member's term, if it leads, and cancels it when that changes.
+/// Runs the round that `work` returns for this member's term, if it leads, and cancels it when that
+/// changes.
 async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
     local: &LocalMember,
     work: impl FnOnce(Term) -> F,
@@ -90,8 +96,10 @@ impl SessionExtender {
         let (header, found) = local.range(any_session).await?;
         self.lost.begin_round(self.began.elapsed());
         if !found.kvs.is_empty() {
-            let members = local.members().await?.1.into_iter().filter(|it| it.role != MemberRole::Witness);
-            let others: Vec<_> = members.map(|it| it.record.id).filter(|id| *id != header.member).collect();
+            let members =
+                local.members().await?.1.into_iter().filter(|it| it.role != MemberRole::Witness);
+            let others: Vec<_> =
+                members.map(|it| it.record.id).filter(|id| *id != header.member).collect();
             let if_silent = |id| async move {
                 let response = tokio::time::timeout(timeout, local.failures_of(id)).await;
                 (!matches!(response, Ok(Ok(_)))).then_some(id)
@@ -107,8 +115,8 @@ impl SessionExtender {
 struct WorkerMonitor {
     local: LocalMember,
     settings: SessionSettings,
-    /// The monitor and the term of its fence. It outlives errors, because a new one waits before it gives up
-    /// tasks.
+    /// The monitor and the term of its fence. It outlives errors, because a new one waits before it
+    /// gives up tasks.
     monitor: Option<(Term, NodeMonitor<Client, SystemClock>)>,
 }
 
@@ -147,11 +155,13 @@ async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> 
     Ok((found.count == 0).then_some(header.revision))
 }
 
-/// The next round begins when a worker may have been added after `revision`, or the leader has changed.
+/// The next round begins when a worker may have been added after `revision`, or the leader has
+/// changed.
 async fn wait_for_worker(local: &LocalMember, revision: Revision) -> Result<NextRound, Error> {
     let mut leadership = local.leadership();
-    let mut watch =
-        local.watch(WatchRequest::new(KeyFamily::Worker.keys()).from_revision(revision + 1)).await?;
+    let mut watch = local
+        .watch(WatchRequest::new(KeyFamily::Worker.keys()).from_revision(revision + 1))
+        .await?;
     Ok(NextRound::when(async move {
         tokio::select! {
             batch = watch.next() => batch.map(drop),

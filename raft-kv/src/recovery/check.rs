@@ -13,8 +13,8 @@ use raft_kv_types::error::StorageFailure;
 
 use super::{damage, replace_directory};
 use crate::member::disk::data_dir::{
-    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE, RECOVERED_FOLDER,
-    SECOND_CLUSTER_FILE, is_unfinished,
+    DAMAGE_FILE, DAMAGED_FOLDER, DataDir, ETCD_GUARD_FILE, FIRST_MINUTE_FILE, MEMBERS_FILE,
+    RECOVERED_FOLDER, SECOND_CLUSTER_FILE, is_unfinished,
 };
 use crate::member::disk::keyring_file::KEYRING_FILE;
 use crate::member::disk::keystore::Keystore;
@@ -41,8 +41,8 @@ const KNOWN_NAMES: [&str; 13] = [
     unlock::SOCKET,
 ];
 /// The message about an incomplete recovery.
-const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until it is completed; run \
-                         `raft-kv recover --data-dir DIR --yes`";
+const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until \
+                                    it is completed; run `raft-kv recover --data-dir DIR --yes`";
 const TEMPORARY_FOLDERS: [&str; 3] = ["checkpoints", "incoming", "copies"];
 
 /// The result of [`check_data_dir`].
@@ -86,14 +86,21 @@ impl CheckReport {
 /// # Errors
 /// [`StartError::DataDir`]: the directory holds no member, is in use, or is unreadable. Damage is
 /// not an error; the report lists it.
-pub fn check_data_dir(data_dir: &Path, unlock: Option<&UnlockKey>) -> Result<CheckReport, StartError> {
+pub fn check_data_dir(
+    data_dir: &Path,
+    unlock: Option<&UnlockKey>,
+) -> Result<CheckReport, StartError> {
     let dir = DataDir::inspect(data_dir)?;
     let mut report = CheckReport::default();
     check_names(data_dir, &mut report);
     if is_unfinished(data_dir) {
         // Some files were replaced already and others were not, so neither the old member nor the
         // new one is complete.
-        report.problems.push(Problem::spare(&data_dir.join(RECOVERED_FOLDER), None, INTERRUPTED_RECOVERY));
+        report.problems.push(Problem::spare(
+            &data_dir.join(RECOVERED_FOLDER),
+            None,
+            INTERRUPTED_RECOVERY,
+        ));
         report.unseen.push(format!("content of {}: {INTERRUPTED_RECOVERY}", data_dir.display()));
         return Ok(report);
     }
@@ -166,21 +173,25 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
             ));
         } else if TEMPORARY_FOLDERS.contains(&name) {
             if holds_any() {
-                report.problems.push(Problem::note(&path, "left-over files; the next start removes them"));
+                report
+                    .problems
+                    .push(Problem::note(&path, "left-over files; the next start removes them"));
             }
         } else if name == DAMAGE_FILE {
-            let recorded = damage::recorded_damage(dir).map(|noted| format!("{}: {}", noted.file, noted.why));
+            let recorded =
+                damage::recorded_damage(dir).map(|noted| format!("{}: {}", noted.file, noted.why));
             report.damage(
                 &path,
                 format!(
-                    "found while the member was running: {}; the next start gets the data from the other \
-                     members",
+                    "found while the member was running: {}; the next start gets the data from the \
+                     other members",
                     recorded.unwrap_or_default()
                 ),
             );
         } else if let Some(epoch) = replace_directory::epoch_of(name) {
             let what = format!(
-                "data of epoch {epoch}, replaced by a recovery; remove it when it is no longer needed"
+                "data of epoch {epoch}, replaced by a recovery; remove it when it is no longer \
+                 needed"
             );
             report.problems.push(Problem::note(&path, what));
         } else if name == replace_directory::BUILDING || name == RECOVERED_FOLDER {
@@ -198,7 +209,8 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
 fn check_copies(dir: &Path, report: &mut CheckReport) {
     let file = dir.join(COPIES_FILE);
     let Some(copies) = metadata_copies::read(dir) else {
-        let what = "it is missing or damaged; the next start creates it again from the original files";
+        let what =
+            "it is missing or damaged; the next start creates it again from the original files";
         return report.problems.push(Problem::spare(&file, None, what));
     };
     let wrong = metadata_copies::damaged_files(dir, &copies);
@@ -216,7 +228,8 @@ fn check_copies(dir: &Path, report: &mut CheckReport) {
             (None, _) => "it is missing; its copy is intact, and the next start restores it",
             (_, true) => "it is damaged; its copy is intact, and the next start restores it",
             (_, false) => {
-                "it differs from its copy, because of a crash during an update or because one is damaged"
+                "it differs from its copy, because of a crash during an update or because one is \
+                 damaged"
             }
         };
         report.problems.push(Problem::spare(&path, offset.map(|at| at as u64), what));
@@ -224,7 +237,11 @@ fn check_copies(dir: &Path, report: &mut CheckReport) {
 }
 
 /// Checks the keyring, the certificate and its key. Returns the identity in the certificate.
-fn check_secrets(dir: &Path, unlock: Option<&UnlockKey>, report: &mut CheckReport) -> Option<Identity> {
+fn check_secrets(
+    dir: &Path,
+    unlock: Option<&UnlockKey>,
+    report: &mut CheckReport,
+) -> Option<Identity> {
     let identity = certificate(dir, report);
     match Keystore::open(dir, unlock) {
         Ok(keystore) => {
@@ -233,7 +250,11 @@ fn check_secrets(dir: &Path, unlock: Option<&UnlockKey>, report: &mut CheckRepor
             }
         }
         Err(StartError::Locked { wrong, .. }) => {
-            let why = if wrong { "the unlock key is wrong" } else { "it is locked; set RAFT_KV_UNLOCK_KEY" };
+            let why = if wrong {
+                "the unlock key is wrong"
+            } else {
+                "it is locked; set RAFT_KV_UNLOCK_KEY"
+            };
             report.unseen.push(format!("content of {}: {why}", dir.join(KEYRING_FILE).display()));
         }
         Err(other) => report.damage(&dir.join(KEYRING_FILE), error_text(other)),
@@ -256,10 +277,11 @@ fn certificate(dir: &Path, report: &mut CheckReport) -> Option<Identity> {
             return None;
         }
     };
-    let outdated = credentials.check_date(std::time::SystemTime::now(), "the member renews it").is_err();
+    let outdated =
+        credentials.check_date(std::time::SystemTime::now(), "the member renews it").is_err();
     if !outdated && !metadata_copies::is_trusted(cacert.as_ref(), cert.as_ref()) {
-        let what = "this certificate is not valid under the roots in cert/cacert.pem; one of the two files \
-                    is damaged";
+        let what = "this certificate is not valid under the roots in cert/cacert.pem; one of the \
+                    two files is damaged";
         report.damage(&dir.join(metadata_copies::CERT), what);
     }
     Some(identity)
@@ -273,15 +295,17 @@ fn compare(dir: &Path, node: Option<&NodeConfig>, report: &mut CheckReport) {
         if let Some(node) = node
             && (log.identity.cluster, log.identity.node) != (node.cluster, node.node)
         {
-            let what =
-                format!("it belongs to member {} of cluster {}", log.identity.node, log.identity.cluster);
+            let what = format!(
+                "it belongs to member {} of cluster {}",
+                log.identity.node, log.identity.cluster
+            );
             report.damage(&log_dir, what);
         }
         let applied = report.state.as_ref().map(|state| state.applied.index);
         if let Some(applied) = applied.filter(|applied| *applied < log.boundary) {
             let what = format!(
-                "the state ends with entry {applied}, but the log starts after entry {}: the entries in \
-                 between are missing",
+                "the state ends with entry {applied}, but the log starts after entry {}: the \
+                 entries in between are missing",
                 log.boundary
             );
             report.damage(&state_dir, what);

@@ -31,7 +31,8 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// First and longest pause between two attempts to rejoin.
 const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
-/// Records damage, so that the next start does not use the data on this disk. The first record stays.
+/// Records damage, so that the next start does not use the data on this disk. The first record
+/// stays.
 pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
     // Several tasks notice the same damage, and each relies on the record when this returns.
     static WRITING: Mutex<()> = Mutex::new(());
@@ -57,7 +58,11 @@ pub(crate) fn recorded_damage(dir: &Path) -> Option<StorageFailure> {
     };
     let (file, why) = text.split_once('\n').unwrap_or(("", ""));
     let file = if file.is_empty() { dir.display().to_string() } else { file.to_owned() };
-    let why = if why.is_empty() { "damage was found while the member was running" } else { why.trim_end() };
+    let why = if why.is_empty() {
+        "damage was found while the member was running"
+    } else {
+        why.trim_end()
+    };
     Some(StorageFailure::damaged(file, why))
 }
 
@@ -70,7 +75,9 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
     );
     let mut places = locate(&dir.join("state"));
     places.extend(
-        check_log(&dir.join("log"), false, &mut |_| true).map(|(problems, _)| problems).unwrap_or_default(),
+        check_log(&dir.join("log"), false, &mut |_| true)
+            .map(|(problems, _)| problems)
+            .unwrap_or_default(),
     );
     for Problem { file, offset, description: what, .. } in
         places.into_iter().filter(|problem| problem.severity == Severity::Damage)
@@ -81,9 +88,9 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
 
 /// The error for damage if there is no other member to get the data from.
 pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
-    let next = "nothing was changed, because this member knows no other member of its cluster; restore the \
-                file from a copy, or restore a backup into a new data directory; `raft-kv check --data-dir \
-                DIR` lists the damage";
+    let next = "nothing was changed, because this member knows no other member of its cluster; \
+                restore the file from a copy, or restore a backup into a new data directory; \
+                `raft-kv check --data-dir DIR` lists the damage";
     StartError::Storage(report!(StorageFailure { next: next.into(), ..damage }))
 }
 
@@ -101,9 +108,9 @@ where
             ) => {
                 tracing::warn!(
                     %error,
-                    "failed to rejoin; retrying. The data on this disk is unchanged. The other members \
-                     need a quorum without this one: start them, or run `raft-kv recover` on a surviving \
-                     member"
+                    "failed to rejoin; retrying. The data on this disk is unchanged. The other \
+                     members need a quorum without this one: start them, or run `raft-kv recover` \
+                     on a surviving member"
                 );
             }
             ended => return ended,
@@ -180,7 +187,8 @@ mod tests {
 
     #[test]
     fn concurrent_callers_all_find_the_record() {
-        let (damage, start) = (StorageFailure::damaged("log", "a checksum is wrong"), Barrier::new(4));
+        let (damage, start) =
+            (StorageFailure::damaged("log", "a checksum is wrong"), Barrier::new(4));
         for _ in 0..20 {
             let dir = tempfile::tempdir().unwrap();
             let record = || {

@@ -49,7 +49,10 @@ use crate::member::start_error::StartError;
 ///
 /// # Errors
 /// [`StartError`]: the directory holds no member, is in use, locked or damaged.
-pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<RecoverStatus, StartError> {
+pub fn survey_recovery(
+    data_dir: &Path,
+    options: &RecoverOptions,
+) -> Result<RecoverStatus, StartError> {
     let dir = DataDir::open_for_recovery(data_dir)?;
     if let Some(unfinished) = replace_directory::unfinished(&dir)? {
         return Ok(RecoverStatus::Unfinished(unfinished));
@@ -65,8 +68,9 @@ pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<Reco
         let others = recovery.others.iter().map(|member| member.record.id.to_string());
         let purge = purge.clone().remove(purge.remove.iter().cloned().chain(others).collect());
         // The log is not applied yet, so a node that is named may be unknown so far.
-        let planned =
-            checkpoint::inspect(&dir.join("state"), |view| read::purge_plan(view, &purge, recovery.old_id));
+        let planned = checkpoint::inspect(&dir.join("state"), |view| {
+            read::purge_plan(view, &purge, recovery.old_id)
+        });
         recovery.purged = planned?.transpose()?.and_then(Result::ok);
     }
     Ok(RecoverStatus::Possible(recovery))
@@ -117,7 +121,8 @@ async fn recover_in_steps(
         true => Some(StateDb::open(&path, state_options(&options.tuning))?),
         false => None,
     };
-    let found = StoppedMember::look(&dir, state.as_ref().map(|state| state.view(read_summary)), options)?;
+    let found =
+        StoppedMember::look(&dir, state.as_ref().map(|state| state.view(read_summary)), options)?;
     let Some(state) = state.filter(|_| !found.alone) else {
         return Ok(RecoverStatus::Alone(found.recovery));
     };
@@ -176,14 +181,24 @@ impl StoppedMember {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
         let wrong = |why: &str| StartError::data_dir(dir.path(), why);
-        let Some(StateSummary { applied: state, members, witness, revision, epoch, is_key_external, fences }) =
-            seen.transpose()?.flatten()
+        let Some(StateSummary {
+            applied: state,
+            members,
+            witness,
+            revision,
+            epoch,
+            is_key_external,
+            fences,
+        }) = seen.transpose()?.flatten()
         else {
-            return Err(wrong("this member has no state yet; recover another member, or restore a backup"));
+            return Err(wrong(
+                "this member has no state yet; recover another member, or restore a backup",
+            ));
         };
         if witness == Some(node_config.node) {
             return Err(wrong(
-                "this member is a witness, which has no keys; recover another member, or restore a backup",
+                "this member is a witness, which has no keys; recover another member, or restore a \
+                 backup",
             ));
         }
         raised(revision, options)?;
@@ -226,17 +241,19 @@ fn look_at_log(
     state: &SnapshotMeta,
     options: &RecoverOptions,
 ) -> Result<LogInspection<FolderFiles>, StartError> {
-    const NEXT: &str = "recover another member, or restore a backup; if neither is possible, --without-log \
-                        continues with the state alone";
+    const NEXT: &str = "recover another member, or restore a backup; if neither is possible, \
+                        --without-log continues with the state alone";
     let path = dir.join("log");
     let file = path.display().to_string();
     let identity = log::LogIdentity { cluster: node_config.cluster, node: node_config.node };
     let looked = match path.exists() {
-        true => RaftLog::inspect(log_files(dir.path())?, log_options(&options.tuning), identity, state),
+        true => {
+            RaftLog::inspect(log_files(dir.path())?, log_options(&options.tuning), identity, state)
+        }
         false => Err(StorageFailure::damaged(file.clone(), "it is missing")),
     };
-    let why = "it ends before the last entry that this member acknowledged: the disk has lost entries that \
-               may be committed";
+    let why = "it ends before the last entry that this member acknowledged: the disk has lost \
+               entries that may be committed";
     let whole = looked.and_then(|log| match log.incomplete {
         true => Err(StorageFailure::damaged(file.clone(), why)),
         false => Ok(log),
@@ -247,7 +264,9 @@ fn look_at_log(
             Err(Rejection::invalid("without-log", why).into())
         }
         Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        whole => Ok(whole.map_err(|failed| report!(StorageFailure { next: NEXT.into(), ..failed }))?),
+        whole => {
+            Ok(whole.map_err(|failed| report!(StorageFailure { next: NEXT.into(), ..failed }))?)
+        }
     }
 }
 
@@ -280,7 +299,8 @@ fn follow(
         true => Some(MemberRole::Voter),
         false => conf.learners.contains(&id).then_some(MemberRole::Learner),
     };
-    let named = records.into_values().filter_map(|record| Some(Member { role: role(record.id)?, record }));
+    let named =
+        records.into_values().filter_map(|record| Some(Member { role: role(record.id)?, record }));
     let named = named.collect();
     Ok((conf, named))
 }
@@ -303,13 +323,13 @@ async fn build(
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
     let sure = raft_kv_replica::replay::apply_log(&found.log, &mut machine)?;
     if state.view(read::is_partially_applied)? {
-        let why = "a rollback is incomplete, and the log lacks the entry that completes it; recover \
-                   another member, or restore a backup";
+        let why = "a rollback is incomplete, and the log lacks the entry that completes it; \
+                   recover another member, or restore a backup";
         return Err(StartError::data_dir(dir.path(), why));
     }
     if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
-        let why =
-            "this member has not received the newest data key; recover another member, or restore a backup";
+        let why = "this member has not received the newest data key; recover another member, or \
+                   restore a backup";
         return Err(StartError::data_dir(dir.path(), why));
     }
     step("carried out")?;
@@ -325,7 +345,9 @@ async fn build(
     let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let purged = match &options.purge {
-        Some(purge) => Some(machine.begin_epoch_after_theft(&epoch, purge, found.node_config.node)??),
+        Some(purge) => {
+            Some(machine.begin_epoch_after_theft(&epoch, purge, found.node_config.node)??)
+        }
         None => machine.begin_epoch(&epoch).map(|_| None)?,
     };
     let boundary = machine.applied();
@@ -358,7 +380,10 @@ fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejectio
 }
 
 /// The signer of the options. Fails if there is none although the cluster needs one.
-fn external_signer(is_needed: bool, options: &RecoverOptions) -> Result<Option<Signer>, StartError> {
+fn external_signer(
+    is_needed: bool,
+    options: &RecoverOptions,
+) -> Result<Option<Signer>, StartError> {
     if is_needed && options.external_signer.is_none() {
         let why = "the cluster's signing key is external; give the signer with --external-signer";
         return Err(Rejection::invalid("external signer", why).into());
@@ -377,13 +402,22 @@ async fn certify(
     let authority = trusted.issuing_root();
     let signer = external_signer(authority.key.is_none(), options)?;
     let keyring = found.keystore.keyring();
-    let leaf_signer =
-        LeafSigner { keyring: &keyring, external: signer.as_ref(), validity: options.tuning.leaf_validity };
+    let leaf_signer = LeafSigner {
+        keyring: &keyring,
+        external: signer.as_ref(),
+        validity: options.tuning.leaf_validity,
+    };
     let roots = roots_of(&trusted);
     let cluster = found.node_config.cluster;
     let predecessors = state.view(read::predecessors)?;
     let signed = leaf_signer
-        .first_member(authority, &roots, (cluster, &predecessors), me, raft_kv_net::pki::NodeKey::generate())
+        .first_member(
+            authority,
+            &roots,
+            (cluster, &predecessors),
+            me,
+            raft_kv_net::pki::NodeKey::generate(),
+        )
         .await;
     let (credentials, node) = signed.map_err(|error| match error {
         Error::Rejected(rejection) => rejection,

@@ -81,7 +81,11 @@ pub(crate) fn decide(dir: &DataDir, recovery: &Recovery) -> Result<(), StorageFa
 }
 
 /// Moves every part to its place.
-pub(crate) fn finish(dir: &DataDir, recovery: &Recovery, step: &mut StepHook<'_>) -> Result<(), StartError> {
+pub(crate) fn finish(
+    dir: &DataDir,
+    recovery: &Recovery,
+    step: &mut StepHook<'_>,
+) -> Result<(), StartError> {
     let decided = dir.join(RECOVERED_FOLDER);
     let aside = dir.join(&recovery.set_aside);
     make_folder(&aside)?;
@@ -115,5 +119,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), StorageFailure> {
 }
 
 fn sync(folder: &Path) -> Result<(), StorageFailure> {
-    fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder, "syncing it"))
+    fs::File::open(folder)
+        .and_then(|folder| folder.sync_all())
+        .map_err(failed(folder, "syncing it"))
 }

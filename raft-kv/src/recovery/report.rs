@@ -2,7 +2,8 @@
 
 use raft_kv_net::pki::UnlockKey;
 use raft_kv_types::{
-    ClusterId, Index, Member, MemberRole, NodeId, Purge, PurgeReport, Revision, Term, setters, wire_struct,
+    ClusterId, Index, Member, MemberRole, NodeId, Purge, PurgeReport, Revision, Term, setters,
+    wire_struct,
 };
 
 use crate::member::config::{ExternalSigner, Tuning};
@@ -16,16 +17,17 @@ pub struct RecoverOptions {
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub external_signer: Option<ExternalSigner>,
     /// By how much the revision is raised; at least 1. It must exceed the number of revisions that
-    /// the old epoch may have created without this member. By default, the new revision is a number that is
-    /// taken from the clock.
+    /// the old epoch may have created without this member. By default, the new revision is a number
+    /// that is taken from the clock.
     pub revisions: Option<Revision>,
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.
     pub without_log: bool,
-    /// Also recovers a member that has a quorum by itself, if there are members without a vote to remove.
+    /// Also recovers a member that has a quorum by itself, if there are members without a vote to
+    /// remove.
     pub remove_learners: bool,
-    /// Also takes all access away from a thief, like [`Client::purge`](crate::Client::purge). The member replaces the
-    /// data key and the root when it starts.
+    /// Also takes all access away from a thief, like [`Client::purge`](crate::Client::purge). The
+    /// member replaces the data key and the root when it starts.
     pub purge: Option<Purge>,
     /// Settings of the member.
     pub tuning: Tuning,
@@ -78,12 +80,13 @@ pub struct Recovery {
     pub kept_revision: Revision,
     /// The first revision of the new epoch; 0 before the recovery.
     pub new_revision: Revision,
-    /// The number of managers' fences. A recovery closes them until they are acquired with a higher term.
+    /// The number of managers' fences. A recovery closes them until they are acquired with a higher
+    /// term.
     pub closed_fences: u64,
     /// The folder in the data directory with the old content; empty before the recovery.
     pub set_aside: String,
-    /// What [`RecoverOptions::purge`] has done. Before the recovery, what it would do as far as the state tells
-    /// without the log.
+    /// What [`RecoverOptions::purge`] has done. Before the recovery, what it would do as far as the
+    /// state tells without the log.
     pub purged: Option<PurgeReport>,
 }
 wire_struct!(Recovery {

@@ -20,31 +20,35 @@ use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::histogram::Histogram;
 use raft_kv_types::{
-    CommittedEntry, CommittedPayload, Index, Revision, RevisionEvents, SnapshotMeta, SpaceStatus, Txn, TxnOp,
+    CommittedEntry, CommittedPayload, Index, Revision, RevisionEvents, SnapshotMeta, SpaceStatus,
+    Txn, TxnOp,
 };
 use tokio::sync::watch;
 
 use super::audit_lines::AuditLines;
 use super::own_kind::OwnKind;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
-use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped};
+use super::threads::{
+    ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped,
+};
 use super::watch_registry::WatchRegistry;
 
 /// The most messages taken at once.
 const MAX_MESSAGES: usize = 256;
 /// The most entries in one batch of the store.
 const MAX_ENTRIES: usize = 1024;
-/// A batch gets no more entries after this time, so that the leader sees the speed of a slow member.
+/// A batch gets no more entries after this time, so that the leader sees the speed of a slow
+/// member.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(100);
 /// How long the thread sleeps when nothing arrives. Only an entry can make more versions obsolete.
 const IDLE: Duration = Duration::from_secs(3600);
-/// While entries keep arriving, one step of removing old versions follows this many changes. A change leaves
-/// up to four records to remove, so the removal keeps up with any writer.
+/// While entries keep arriving, one step of removing old versions follows this many changes. A
+/// change leaves up to four records to remove, so the removal keeps up with any writer.
 const CHANGES_PER_COLLECTION: usize = raft_kv_store::limits::COMPACT_STEP_KEYS / 4;
 /// The most such steps before the next entries are applied.
 const MAX_COLLECTIONS: usize = 100;
-/// The most entries that the Raft thread applies itself at once, the most proposals and keys in each of
-/// them, and their size in bytes. The values of the keys may have to be read from the disk.
+/// The most entries that the Raft thread applies itself at once, the most proposals and keys in
+/// each of them, and their size in bytes. The values of the keys may have to be read from the disk.
 const MAX_DIRECT_ENTRIES: usize = 4;
 const MAX_DIRECT_PROPOSALS: u32 = 4;
 const MAX_DIRECT_KEYS: usize = 12;
@@ -65,7 +69,10 @@ pub(super) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    pub(super) fn new(stage: Arc<Mutex<ApplyStage>>, to_thread: Sender<ApplyThreadMessage>) -> Self {
+    pub(super) fn new(
+        stage: Arc<Mutex<ApplyStage>>,
+        to_thread: Sender<ApplyThreadMessage>,
+    ) -> Self {
         let slow = stage.lock().slow.clone();
         Self { stage, slow, to_thread, sent: 0, direct: Vec::new() }
     }
@@ -76,7 +83,9 @@ impl ApplyQueue {
         let is_free = self.sent <= applied && !self.slow.load(Ordering::Relaxed);
         let room = if is_free { MAX_DIRECT_ENTRIES.saturating_sub(self.direct.len()) } else { 0 };
         match work {
-            ApplyWork::Entries(entries) if entries.len() <= room && entries.iter().all(is_short) => {
+            ApplyWork::Entries(entries)
+                if entries.len() <= room && entries.iter().all(is_short) =>
+            {
                 self.direct.extend(entries);
             }
             work => self.send(ApplyThreadMessage::Work(work)),
@@ -106,8 +115,8 @@ impl ApplyQueue {
     }
 
     /// Applies the short entries. If the apply thread is removing old versions or makes a
-    /// checkpoint, it applies them afterwards. It also does so if they might wait for a flush, because
-    /// too much is in memory.
+    /// checkpoint, it applies them afterwards. It also does so if they might wait for a flush,
+    /// because too much is in memory.
     pub(super) fn apply(&mut self) -> Result<(), StorageFailure> {
         if self.direct.is_empty() {
             return Ok(());
@@ -119,8 +128,10 @@ impl ApplyQueue {
             let compacted = stage.applier.compacted();
             stage.apply(entries)?;
             if stage.applier.compacted() != compacted {
-                // The history has reached its limit. This wakes the thread, which removes the old versions.
-                let _ = self.to_thread.send(ApplyThreadMessage::Work(ApplyWork::Entries(Vec::new())));
+                // The history has reached its limit. This wakes the thread, which removes the old
+                // versions.
+                let _ =
+                    self.to_thread.send(ApplyThreadMessage::Work(ApplyWork::Entries(Vec::new())));
             }
             return Ok(());
         }
@@ -136,8 +147,10 @@ fn is_short(entry: &CommittedEntry) -> bool {
     let count = u32::decode(&mut Reader::new(data.clone())).unwrap_or(0);
     let is_short = |proposal: &Proposal| {
         let command = &proposal.command;
-        matches!(command, Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. })
-            && !raft_kv_store::read::depends_on_keys(command)
+        matches!(
+            command,
+            Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. }
+        ) && !raft_kv_store::read::depends_on_keys(command)
     };
     if count > MAX_DIRECT_PROPOSALS || data.len() > MAX_DIRECT_BYTES {
         return false;
@@ -151,7 +164,8 @@ fn is_short(entry: &CommittedEntry) -> bool {
 fn keys_in(command: &Command) -> usize {
     fn in_txn(request: &Txn) -> usize {
         let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
-        request.compares.len() + request.success.iter().chain(&request.failure).map(of).sum::<usize>()
+        request.compares.len()
+            + request.success.iter().chain(&request.failure).map(of).sum::<usize>()
     }
     if let Command::Txn(request) = command { in_txn(request) } else { 1 }
 }
@@ -257,7 +271,8 @@ impl ApplyStage {
             ApplyThreadMessage::Checkpoint => {
                 let meta = self.applier.applied();
                 self.checkpoints.make(&self.state, &meta)?;
-                let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::CheckpointMade(meta)));
+                let _ =
+                    self.back.send(RaftThreadMessage::Input(ReplicaInput::CheckpointMade(meta)));
             }
             ApplyThreadMessage::Flush { rewrite } => self.flush_in_background(rewrite),
             ApplyThreadMessage::FlushAndEnd => {
@@ -316,10 +331,15 @@ impl ApplyStage {
     }
 
     /// Publishes revisions in order, including large ones whose events are not in memory.
-    fn publish(&self, changes: Vec<RevisionEvents>, large: &[Revision]) -> Result<(), StorageFailure> {
+    fn publish(
+        &self,
+        changes: Vec<RevisionEvents>,
+        large: &[Revision],
+    ) -> Result<(), StorageFailure> {
         let mut changes = changes.into_iter().peekable();
         for revision in large {
-            let before = std::iter::from_fn(|| changes.next_if(|change| change.revision < *revision));
+            let before =
+                std::iter::from_fn(|| changes.next_if(|change| change.revision < *revision));
             self.watches.publish(before.collect());
             self.watches.publish_large(&self.state, *revision)?;
         }
@@ -376,7 +396,8 @@ impl ApplyStage {
         self.uncollected_changes =
             if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
         if let Some(compacted) = self.applier.compacted().filter(|_| !more) {
-            self.collected.send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
+            self.collected
+                .send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
         }
         Ok(more)
     }
@@ -392,9 +413,13 @@ mod tests {
     fn only_short_entries_are_applied_by_the_raft_thread() {
         let check = |commands: Vec<Command>, expect: bool| {
             let text = format!("{commands:?}");
-            let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 }
-                .to_bytes();
-            let entry = CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
+            let data = EntryData {
+                proposals: commands.into_iter().map(Proposal::from).collect(),
+                time: 1,
+            }
+            .to_bytes();
+            let entry =
+                CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
             assert_eq!(is_short(&entry), expect, "{text:.200}");
         };
         let put = |bytes: usize| PutRequest::new("k", vec![0_u8; bytes]);
@@ -405,8 +430,10 @@ mod tests {
         check(vec![Command::Put(put(MAX_DIRECT_BYTES))], false);
         check(vec![txn(TxnOp::Put(put(1)))], true);
         check(vec![txn(TxnOp::Delete(delete(KeyRange::prefix("k"))))], false);
-        let deletes =
-            |count| Txn { success: vec![TxnOp::Delete(delete(KeyRange::key("k"))); count], ..Txn::default() };
+        let deletes = |count| Txn {
+            success: vec![TxnOp::Delete(delete(KeyRange::key("k"))); count],
+            ..Txn::default()
+        };
         check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS))], true);
         // Each value may be long, and is read.
         check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS + 1))], false);
@@ -414,8 +441,11 @@ mod tests {
         check(vec![Command::Delete(delete(KeyRange::prefix("k")))], false);
         // Old versions are removed afterwards.
         check(vec![Command::Compact { revision: 1 }], false);
-        let first_of_leader =
-            CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(Default::default()) };
+        let first_of_leader = CommittedEntry {
+            index: 2,
+            term: 1,
+            payload: CommittedPayload::Proposals(Default::default()),
+        };
         assert!(is_short(&first_of_leader));
     }
 }

@@ -1,7 +1,8 @@
-//! Writes the audit lines of applied entries, and leaves out those that a replay of the log would repeat.
+//! Writes the audit lines of applied entries, and leaves out those that a replay of the log would
+//! repeat.
 //!
-//! A file has the index of the last line. It is written after the lines and is not synced, so a power cut can
-//! repeat a line, with the same index.
+//! A file has the index of the last line. It is written after the lines and is not synced, so a
+//! power cut can repeat a line, with the same index.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,18 +24,21 @@ pub(super) struct AuditLines {
 }
 
 impl AuditLines {
-    /// `log_end` is the last entry in the log. If the file is missing or damaged, no line is left out.
+    /// `log_end` is the last entry in the log. If the file is missing or damaged, no line is left
+    /// out.
     pub(super) fn new(data_dir: &Path, member: NodeId, log_end: Index) -> Self {
         let file = data_dir.join(AUDITED_FILE);
         let text = fs::read_to_string(&file).unwrap_or_default();
-        let index = text.strip_prefix(&member.to_string()).and_then(|index| index.trim().parse().ok());
+        let index =
+            text.strip_prefix(&member.to_string()).and_then(|index| index.trim().parse().ok());
         Self { file, member, written_before: index.filter(|index| *index <= log_end).unwrap_or(0) }
     }
 
     pub(super) fn write(&self, mut events: Vec<AuditEvent>) {
         events.retain(|event| event.index > self.written_before);
         for AuditEvent { index, action, caller, through, object } in &events {
-            // As text and not with `%`, because only text is escaped: names can contain line breaks.
+            // As text and not with `%`, because only text is escaped: names can contain line
+            // breaks.
             let object = Some(object.as_str()).filter(|object| !object.is_empty());
             tracing::info!(target: "audit", action, caller = caller.as_str(), through = through.as_str(), object, index);
         }
@@ -48,8 +52,12 @@ impl AuditLines {
 
     /// The text has a fixed length, so it replaces the previous one in place, also on a full disk.
     fn store(&self, index: Index) -> io::Result<()> {
-        let mut file =
-            File::options().write(true).create(true).truncate(false).mode(0o600).open(&self.file)?;
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&self.file)?;
         file.write_all(format!("{} {index:020}\n", self.member).as_bytes())
     }
 }

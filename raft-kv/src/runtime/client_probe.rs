@@ -1,5 +1,5 @@
-//! Notices from the Raft thread that the threads which serve clients hang. They belong to the program, and also run
-//! the leader's background tasks.
+//! Notices from the Raft thread that the threads which serve clients hang. They belong to the
+//! program, and also run the leader's background tasks.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use tokio::task::JoinHandle;
 /// The time between two probes, and the time that each has.
 const INTERVAL: Duration = Duration::from_millis(150);
 
-/// Gives a runtime empty tasks. One that is only busy soon runs them, because tasks from other threads have a
-/// queue of their own.
+/// Gives a runtime empty tasks. One that is only busy soon runs them, because tasks from other
+/// threads have a queue of their own.
 pub(super) struct ClientProbe {
     runtime: Handle,
     task: Option<JoinHandle<()>>,

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn only_a_leader_measures_commits() {
-        let (mut timer, durations, start) = (CommitTimer::default(), Histogram::default(), Instant::now());
+        let (mut timer, durations, start) =
+            (CommitTimer::default(), Histogram::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         let sum = || durations.sum().as_secs();
         timer.appended(5, false, at(0));

@@ -1,4 +1,5 @@
-//! Runs the searches of all watchers of a member on one blocking thread, for as long as there are any.
+//! Runs the searches of all watchers of a member on one blocking thread, for as long as there are
+//! any.
 
 use std::sync::{Arc, Weak};
 
@@ -46,7 +47,9 @@ impl HistorySearcher {
             }
             search.cancel(|owner| owner.strong_count() == 0);
             match state.view(|view| search.step(view, STEP_CHANGES)) {
-                Ok(ended) => ended.into_iter().for_each(|(owner, matches)| report(&owner, Ok(matches))),
+                Ok(ended) => {
+                    ended.into_iter().for_each(|(owner, matches)| report(&owner, Ok(matches)))
+                }
                 Err(failed) => search.cancel(|owner| {
                     report(owner, Err(&failed));
                     true

@@ -1,8 +1,8 @@
 //! Writes and syncs the Raft log. All waiting writes become one group commit.
 //!
 //! The log thread does this, because a disk can take long. If little is to be written and the disk
-//! is fast, handing it over costs more than the write. A Raft thread whose messages nobody waits for
-//! then writes the log itself.
+//! is fast, handing it over costs more than the write. A Raft thread whose messages nobody waits
+//! for then writes the log itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -106,8 +106,8 @@ impl LogQueue {
             && writes.iter().map(LogWrite::bytes).sum::<usize>() <= MAX_DIRECT_BYTES
     }
 
-    /// Waits until the writes are on disk. Returns `None` if the log thread was busy: then it writes
-    /// them, as after [`send`](Self::send).
+    /// Waits until the writes are on disk. Returns `None` if the log thread was busy: then it
+    /// writes them, as after [`send`](Self::send).
     pub(super) fn write(&self, writes: Vec<LogWrite>) -> Result<Option<Durable>, StorageFailure> {
         if let Some(mut writer) = self.log.writer.try_lock() {
             return self.log.write(&mut writer, writes).map(Some);
@@ -140,7 +140,8 @@ impl LogThread {
                 let written = self.log.write(&mut self.log.writer.lock(), writes);
                 self.log.queued.fetch_sub(count, Ordering::Release);
                 result = written.map(|proof| {
-                    // The Raft thread may have ended in the meantime. Then no promise is made any more.
+                    // The Raft thread may have ended in the meantime. Then no promise is made any
+                    // more.
                     drop(self.back.send(RaftThreadMessage::Input(ReplicaInput::Durable(proof))))
                 });
             }
@@ -183,7 +184,8 @@ mod tests {
             RaftLog::create(files, LogOptions::default(), identity, boundary, hard).unwrap();
         let mut stage = |number: u64, bytes: usize| {
             let (index, data) = (number + 1, Bytes::from(vec![0; bytes]));
-            let entry = Entry { index, term: 1, kind: EntryKind::Normal, data, context: Bytes::new() };
+            let entry =
+                Entry { index, term: 1, kind: EntryKind::Normal, data, context: Bytes::new() };
             vec![log.stage(number, None, &[entry])]
         };
         let shared = SharedLog::new(writer, Arc::default(), Histogram::default());
@@ -203,10 +205,11 @@ mod tests {
 
         drop(queue);
         LogThread { log: shared.clone(), back }.run(&inbox);
-        let durable = std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
-            RaftThreadMessage::Input(ReplicaInput::Durable(proof)) => Some(proof.number()),
-            _ => None,
-        });
+        let durable =
+            std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
+                RaftThreadMessage::Input(ReplicaInput::Durable(proof)) => Some(proof.number()),
+                _ => None,
+            });
         assert_eq!(durable.last(), Some(3));
         assert_eq!(shared.queued.load(Ordering::Relaxed), 0);
     }

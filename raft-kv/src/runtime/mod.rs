@@ -129,7 +129,8 @@ fn request_timeout(election_timeout: Duration) -> Duration {
 }
 
 impl NodeRuntime {
-    /// Starts the threads. The Raft loop runs on `peers`. Call it within the runtime that serves clients.
+    /// Starts the threads. The Raft loop runs on `peers`. Call it within the runtime that serves
+    /// clients.
     pub fn start(
         parts: RuntimeParts,
         transport: Arc<dyn PeerTransport>,
@@ -166,7 +167,8 @@ impl NodeRuntime {
         let durations = StageDurations::default();
         let counts = Arc::new(EventCounts::default());
 
-        let shared_log = log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
+        let shared_log =
+            log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
         let log_busy_since = shared_log.busy_since.clone();
         let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
@@ -216,7 +218,9 @@ impl NodeRuntime {
         };
         let others = [
             spawn("raft-kv log", move || log_thread.run(&log_inbox)),
-            spawn("raft-kv apply", move || apply_thread::ApplyStage::run(&apply_stage, &apply_inbox)),
+            spawn("raft-kv apply", move || {
+                apply_thread::ApplyStage::run(&apply_stage, &apply_inbox)
+            }),
         ];
         let (running, raft) = channel();
         peers.handle().spawn(async move {
@@ -264,7 +268,11 @@ impl NodeRuntime {
     }
 
     /// Passes a request to the loop and waits for the response.
-    pub async fn request(&self, request: NodeRequest, timeout: Duration) -> Result<NodeResponse, Error> {
+    pub async fn request(
+        &self,
+        request: NodeRequest,
+        timeout: Duration,
+    ) -> Result<NodeResponse, Error> {
         let (answer, response) = oneshot::channel();
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
@@ -302,15 +310,19 @@ impl NodeRuntime {
         // The first snapshot is in the store a moment before it is announced.
         self.is_witness().ok_or(Error::NotDone(NotDone::NoState))?;
         self.state
-            .view(
-                |view| if raft_kv_store::read::holds_state(view)? { read(view).map(Some) } else { Ok(None) },
-            )
+            .view(|view| {
+                if raft_kv_store::read::holds_state(view)? {
+                    read(view).map(Some)
+                } else {
+                    Ok(None)
+                }
+            })
             .map_err(|failed| Error::Stopped(failed.to_string()))?
             .ok_or(Error::NotDone(NotDone::NoState))
     }
 
-    /// Like [`read`](Self::read), but returns `None` if `read` takes longer: if it needs more than `keys`
-    /// records, or if it can't be done [briefly](StateDb::view_briefly).
+    /// Like [`read`](Self::read), but returns `None` if `read` takes longer: if it needs more than
+    /// `keys` records, or if it can't be done [briefly](StateDb::view_briefly).
     pub fn read_briefly<R>(
         &self,
         mut keys: u64,
@@ -369,7 +381,8 @@ impl NodeRuntime {
         self.auth.clone()
     }
 
-    /// Notifies when members or trust data change: roots, nodes, tokens. Its value rises when a node is removed.
+    /// Notifies when members or trust data change: roots, nodes, tokens. Its value rises when a
+    /// node is removed.
     pub fn trust_changes(&self) -> watch::Receiver<u64> {
         self.trust.clone()
     }
@@ -486,8 +499,8 @@ impl NodeRuntime {
         let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::DiskLow(is_low)));
     }
 
-    /// Whether the disk has not completed a write of the log for two election timeouts. This needs no response
-    /// of the Raft thread, which may be the one that waits.
+    /// Whether the disk has not completed a write of the log for two election timeouts. This needs
+    /// no response of the Raft thread, which may be the one that waits.
     pub fn is_log_stalled(&self) -> bool {
         self.log_busy_since.lock().is_some_and(|since| since.elapsed() > 2 * self.election_timeout)
     }

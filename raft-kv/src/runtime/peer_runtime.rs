@@ -1,5 +1,5 @@
-//! The runtime of the Raft thread. The Raft loop and the connections with other members are tasks on
-//! it. So a frame reaches the loop, and the response reaches the network, without waking another
+//! The runtime of the Raft thread. The Raft loop and the connections with other members are tasks
+//! on it. So a frame reaches the loop, and the response reaches the network, without waking another
 //! thread.
 
 use std::thread::JoinHandle;
@@ -25,7 +25,9 @@ impl PeerRuntime {
     /// [`Error::Stopped`] if the system has no resources left.
     pub fn start() -> Result<Self, Error> {
         let runtime = Builder::new_current_thread().enable_all().build().map_err(|error| {
-            Error::Stopped(format!("failed to start: {error}; free some file descriptors or memory"))
+            Error::Stopped(format!(
+                "failed to start: {error}; free some file descriptors or memory"
+            ))
         })?;
         let handle = runtime.handle().clone();
         let (running, ended) = oneshot::channel::<()>();
@@ -45,7 +47,9 @@ impl PeerRuntime {
 
     /// Whether this is called on the thread.
     pub(super) fn is_current(&self) -> bool {
-        self.thread.as_ref().is_some_and(|thread| thread.thread().id() == std::thread::current().id())
+        self.thread
+            .as_ref()
+            .is_some_and(|thread| thread.thread().id() == std::thread::current().id())
     }
 }
 

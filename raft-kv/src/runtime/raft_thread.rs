@@ -107,7 +107,8 @@ impl RaftThread {
         loop {
             let delayed_ticks = self.replica.ticks_together() - 1;
             let last_tick = next_tick + limits::TICK * delayed_ticks;
-            let until = TimerInstant::from_std(self.wake.map_or(last_tick, |wake| last_tick.min(wake)));
+            let until =
+                TimerInstant::from_std(self.wake.map_or(last_tick, |wake| last_tick.min(wake)));
             if timer.deadline() != until {
                 timer.as_mut().reset(until);
             }
@@ -118,9 +119,9 @@ impl RaftThread {
             }
             let now = Instant::now();
             let mut inputs = Vec::with_capacity(arrived.len() + 1);
-            // The ticks that an idle replica leaves for the last one were due before anything arrived.
-            // What has arrived comes before all others: a queued heartbeat of the leader counts
-            // before an election timeout.
+            // The ticks that an idle replica leaves for the last one were due before anything
+            // arrived. What has arrived comes before all others: a queued heartbeat of the leader
+            // counts before an election timeout.
             add_ticks(&mut inputs, &mut next_tick, now, delayed_ticks);
             if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
                 return self.end(error).await;
@@ -162,13 +163,16 @@ impl RaftThread {
         let received = inputs.iter().any(has_snapshot);
         let now = Instant::now();
         self.replica.set_wall_clock(SystemTime::now());
-        let effects =
-            self.replica.process(now - self.clock, inputs).map_err(|failed| self.storage_failed(&failed))?;
+        let effects = self
+            .replica
+            .process(now - self.clock, inputs)
+            .map_err(|failed| self.storage_failed(&failed))?;
         self.measure_commits(&effects, now);
         self.wake = effects.wake.map(|wake| self.clock + wake);
         self.traced.observe(&self.replica, &effects);
         if received {
-            self.incoming.settle(effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_))));
+            self.incoming
+                .settle(effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_))));
         }
         if let Some(stale) = effects.stale_directory {
             // Nothing that this call returned is sent.
@@ -229,7 +233,9 @@ impl RaftThread {
                     drop(answer.send(self.replica.leases_by_expiry()))
                 }
                 RaftThreadMessage::Failed(error) => return Err(error),
-                RaftThreadMessage::StorageFailed(failed) => return Err(self.storage_failed(&failed)),
+                RaftThreadMessage::StorageFailed(failed) => {
+                    return Err(self.storage_failed(&failed));
+                }
             }
         }
         self.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -273,7 +279,10 @@ impl RaftThread {
     }
 
     /// Carries out everything in order: see [`step`](Self::step).
-    fn carry_out(&mut self, effects: ReplicaOutput<LogWrite>) -> Result<(Vec<LogWrite>, bool), Error> {
+    fn carry_out(
+        &mut self,
+        effects: ReplicaOutput<LogWrite>,
+    ) -> Result<(Vec<LogWrite>, bool), Error> {
         if let Some(members) = &effects.members {
             self.transport.members(members);
         }
@@ -321,7 +330,11 @@ impl RaftThread {
         if let Some(index) = effects.cut {
             self.checkpoints.forget_before(index);
         }
-        if effects.stopped { Err(Error::NotDone(NotDone::ShuttingDown)) } else { Ok((writes, sends)) }
+        if effects.stopped {
+            Err(Error::NotDone(NotDone::ShuttingDown))
+        } else {
+            Ok((writes, sends))
+        }
     }
 
     async fn end(&mut self, error: Error) {
@@ -337,8 +350,8 @@ impl RaftThread {
         if clean {
             self.apply.send(ApplyThreadMessage::FlushAndEnd);
         }
-        // A message that is being sent at this moment would stay in the channel if that were only dropped,
-        // and its caller would wait forever.
+        // A message that is being sent at this moment would stay in the channel if that were only
+        // dropped, and its caller would wait forever.
         self.inbox.close();
         while self.inbox.recv().await.is_some() {}
     }
@@ -356,6 +369,7 @@ fn add_ticks(inputs: &mut Vec<ReplicaInput<Durable>>, next: &mut Instant, now: I
 
 /// Whether the input holds a received snapshot.
 fn has_snapshot(input: &ReplicaInput<Durable>) -> bool {
-    let is_snapshot = |frame: &PeerFrame| matches!(frame, PeerFrame::Raft(message) if message.is_snapshot());
+    let is_snapshot =
+        |frame: &PeerFrame| matches!(frame, PeerFrame::Raft(message) if message.is_snapshot());
     matches!(input, ReplicaInput::Frames(frames) if frames.iter().any(|(_, frame)| is_snapshot(frame)))
 }

@@ -32,8 +32,9 @@ pub(super) struct CheckpointStore {
 
 /// Creates a directory, and removes everything in it except `keep`.
 fn clean_directory(folder: &Path, keep: &str) -> Result<(), StorageFailure> {
-    let fail =
-        |action: &'static str| move |error| StorageFailure::io(folder.display().to_string(), action, &error);
+    let fail = |action: &'static str| {
+        move |error| StorageFailure::io(folder.display().to_string(), action, &error)
+    };
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
     made.map_err(fail("creating the directory"))?;
     for entry in std::fs::read_dir(folder).map_err(fail("listing the directory"))? {
@@ -96,7 +97,8 @@ impl CheckpointStore {
         let mut made = self.made.lock();
         made.sending += 1;
         let mut all = made.newest.iter().chain(&made.older);
-        all.find(|(at, _)| *at == index).map_or_else(|| self.folder.join("none"), |(_, path)| path.clone())
+        all.find(|(at, _)| *at == index)
+            .map_or_else(|| self.folder.join("none"), |(_, path)| path.clone())
     }
 
     pub(super) fn release(&self) {
@@ -329,7 +331,11 @@ mod tests {
         let folder = incoming.start().unwrap();
         std::fs::create_dir(&folder).unwrap();
         let first = incoming.broken(true);
-        assert_eq!(incoming.start().as_ref(), Some(&folder), "the same directory as for the first transfer");
+        assert_eq!(
+            incoming.start().as_ref(),
+            Some(&folder),
+            "the same directory as for the first transfer"
+        );
         incoming.forget(first);
         assert!(folder.exists(), "it is being received");
         let second = incoming.broken(true);

@@ -167,7 +167,11 @@ impl TracedRequests {
 
     /// Notes how far the requests have come, after a step of the replica and before its output is
     /// carried out.
-    pub(super) fn observe<L: LogView>(&mut self, replica: &Replica<L>, output: &ReplicaOutput<L::Write>) {
+    pub(super) fn observe<L: LogView>(
+        &mut self,
+        replica: &Replica<L>,
+        output: &ReplicaOutput<L::Write>,
+    ) {
         if self.0.is_empty() {
             return;
         }

@@ -51,14 +51,16 @@ pub(super) enum ApplyThreadMessage {
     FlushAndEnd,
 }
 
-/// Aborts the process if it is dropped by a panic: a loop with a bug must not continue with a part of
-/// its threads.
+/// Aborts the process if it is dropped by a panic: a loop with a bug must not continue with a part
+/// of its threads.
 pub(super) struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!("internal error in a thread of the member; aborting (see the panic above)");
+            tracing::error!(
+                "internal error in a thread of the member; aborting (see the panic above)"
+            );
             crate::logging::flush();
             std::process::abort();
         }
@@ -71,7 +73,10 @@ pub(super) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHand
         let _guard = AbortOnPanic;
         run();
     };
-    std::thread::Builder::new().name(name.into()).spawn(body).expect("the system can start a thread")
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(body)
+        .expect("the system can start a thread")
 }
 
 /// Takes what has arrived: waits for the first item until `until`, then takes at most `most`

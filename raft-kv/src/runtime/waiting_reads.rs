@@ -1,8 +1,8 @@
 //! Linearizable reads that the Raft thread has not taken yet. They share one message to it, and one
 //! request to the replica: the quorum confirms the leader for all of them at once anyway.
 //!
-//! The round that confirms them starts after the Raft thread has taken them. So it covers every read
-//! that was added before.
+//! The round that confirms them starts after the Raft thread has taken them. So it covers every
+//! read that was added before.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -30,8 +30,8 @@ impl WaitingReads {
     }
 }
 
-/// A message that reads wait. If the Raft thread has ended, it is dropped, and with it their callers'
-/// channels.
+/// A message that reads wait. If the Raft thread has ended, it is dropped, and with it their
+/// callers' channels.
 pub(super) struct ReadsMessage(Option<SharedReads>);
 
 impl ReadsMessage {

@@ -80,7 +80,8 @@ pub struct WatchRegistry {
 
 impl WatchRegistry {
     pub(super) fn new(head: Revision) -> Self {
-        let hub = WatchHub::new(WatchHubOptions { recent_bytes: limits::RECENT_CHANGES_BYTES }, head);
+        let hub =
+            WatchHub::new(WatchHubOptions { recent_bytes: limits::RECENT_CHANGES_BYTES }, head);
         Self {
             inner: Mutex::new(RegistryState { hub, notifiers: HashMap::new() }),
             shares: FairBudget::new(limits::MAX_WATCHERS, limits::MAX_WATCHERS / 8),
@@ -104,10 +105,15 @@ impl WatchRegistry {
 
     /// Publishes a revision with too many events to hold in memory: the watchers of its keys read
     /// them from the store. The keys are processed in parts, so that the lock is free in between.
-    pub(super) fn publish_large(&self, state: &StateDb, revision: Revision) -> Result<(), StorageFailure> {
+    pub(super) fn publish_large(
+        &self,
+        state: &StateDb,
+        revision: Revision,
+    ) -> Result<(), StorageFailure> {
         self.lock().hub.begin_large();
         for part in 0.. {
-            let keys = state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
+            let keys =
+                state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
             let Some(keys) = keys else { break };
             self.lock().hub.note_large(revision, &keys);
         }

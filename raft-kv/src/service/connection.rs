@@ -29,7 +29,9 @@ pub(crate) fn sender(service: &Service, stream: &RequestStream) -> RequestOrigin
 /// The caller of a request, according to the certificate of the connection.
 pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller, Error> {
     match stream.identity.map(|identity| identity.role) {
-        Some(Role::Manager | Role::Client) => service.access.caller(None, stream.certificate.as_ref()),
+        Some(Role::Manager | Role::Client) => {
+            service.access.caller(None, stream.certificate.as_ref())
+        }
         // The policy of a request says whether it gets here.
         Some(Role::Witness) => Ok(Caller::Internal),
         Some(Role::Worker) => Err(Rejection::NotAllowed { role: Role::Worker.to_string() }.into()),

@@ -1,4 +1,5 @@
-//! The parts that the handlers of requests work with. Each has its own state, and none knows the service.
+//! The parts that the handlers of requests work with. Each has its own state, and none knows the
+//! service.
 
 use std::sync::Arc;
 
@@ -38,8 +39,8 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// The certificate authority for a request. Its changes are rejected if the sender has lost its access
-    /// by the time that they are applied.
+    /// The certificate authority for a request. Its changes are rejected if the sender has lost its
+    /// access by the time that they are applied.
     pub(crate) fn ca_for(&self, origin: &RequestOrigin) -> Ca {
         Ca { origin: origin.for_log(self.member.me), ..Ca::clone(&self.ca) }
     }

@@ -11,8 +11,9 @@ use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    Annotation, Caller, ConfChange, Header, KeyCollector, KeyFamily, KeyRange, MemberAction, MemberKind,
-    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, TrustChange, Txn, TxnOp,
+    Annotation, Caller, ConfChange, Header, KeyCollector, KeyFamily, KeyRange, MemberAction,
+    MemberKind, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest,
+    TrustChange, Txn, TxnOp,
 };
 
 use super::context::{Service, needs_connection};
@@ -43,9 +44,10 @@ impl Service {
         mut timeout: Duration,
     ) -> ServiceResult {
         let reason = match &mut call {
-            Request::Command { reason, .. } if !reason.is_empty() => {
-                Some(Arc::new(Annotation { reason: std::mem::take(reason), ..Annotation::default() }))
-            }
+            Request::Command { reason, .. } if !reason.is_empty() => Some(Arc::new(Annotation {
+                reason: std::mem::take(reason),
+                ..Annotation::default()
+            })),
             _ => None,
         };
         // Choose the ID first: the checks of the request report a missing one as an error.
@@ -58,7 +60,8 @@ impl Service {
             *id = random::<u64>() as i64 & i64::MAX | 1;
         }
         let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
-        let queue = if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
+        let queue =
+            if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
         let _share = queue.enter(origin, content, &mut timeout).await?;
         let mut origin = self.access.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
@@ -68,7 +71,10 @@ impl Service {
         if admitted.is_ok() && !self.member.accepts_changes() && call.policy().needs_voters {
             admitted = Box::pin(wait_for_voters(&self.member, timeout)).await;
         }
-        if admitted.is_ok() && self.member.runtime.is_witness() != Some(false) && call.policy().needs_keys {
+        if admitted.is_ok()
+            && self.member.runtime.is_witness() != Some(false)
+            && call.policy().needs_keys
+        {
             // A member that has just joined learns its kind with its state.
             admitted = Box::pin(self.member.ready_to_read(true, timeout)).await;
         }
@@ -85,8 +91,8 @@ impl Service {
         answered
     }
 
-    /// Serves a [`Request::Range`], with the keys in the form `K`. The caller's permissions are checked on
-    /// the view that serves it, and the audit log has no line for it.
+    /// Serves a [`Request::Range`], with the keys in the form `K`. The caller's permissions are
+    /// checked on the view that serves it, and the audit log has no line for it.
     pub(crate) async fn range_as<K: KeyCollector>(
         &self,
         origin: &RequestOrigin,
@@ -110,7 +116,12 @@ impl Service {
     ///
     /// A future is as large as its largest branch, and it is moved. All branches except the
     /// frequent requests are boxed.
-    async fn dispatch(&self, origin: &RequestOrigin, call: Request, timeout: Duration) -> ServiceResult {
+    async fn dispatch(
+        &self,
+        origin: &RequestOrigin,
+        call: Request,
+        timeout: Duration,
+    ) -> ServiceResult {
         match call {
             Request::Range(request) => {
                 let (header, response) = self.range(origin, request, timeout).await?;
@@ -123,7 +134,9 @@ impl Service {
             Request::Compact { revision, physical } => {
                 Box::pin(self.compact(origin, revision, physical, timeout)).await
             }
-            Request::LeaseKeepAlive(id) => Box::pin(leases::keep_alive(&self.member, id, timeout)).await,
+            Request::LeaseKeepAlive(id) => {
+                Box::pin(leases::keep_alive(&self.member, id, timeout)).await
+            }
             Request::LeaseTimeToLive { id, keys } => {
                 Box::pin(leases::time_to_live(&self.member, origin, id, keys, timeout)).await
             }
@@ -143,12 +156,14 @@ impl Service {
             }
             Request::MemberPromote(id) => {
                 Box::pin(self.record_member_request(origin, id, MemberAction::Promote)).await?;
-                let promoted = Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
+                let promoted =
+                    Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
                 promoted.await.map(|(header, members)| (header, Response::Members(members)))
             }
             Request::MemberRemove { id, force } => {
                 Box::pin(self.record_member_request(origin, id, MemberAction::Remove)).await?;
-                let (header, members) = Box::pin(self.member.remove_member(id, force, timeout)).await?;
+                let (header, members) =
+                    Box::pin(self.member.remove_member(id, force, timeout)).await?;
                 Ok((header, Response::Members(members)))
             }
             Request::Info => {
@@ -160,8 +175,9 @@ impl Service {
             }
             Request::UnstoredAlerts => {
                 let stored = KeyFamily::Alert.keys();
-                self.member
-                    .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&stored)))??;
+                self.member.read(|view| {
+                    authorize(view, &origin.caller, &AccessRequest::Range(&stored))
+                })??;
                 let alerts = Box::pin(self.member.alerts_of_leader()).await?;
                 Ok((self.member.now()?, Response::Alerts(alerts)))
             }
@@ -170,13 +186,16 @@ impl Service {
                 check_name(&name)?;
                 if role != Role::Client {
                     let why = format!(
-                        "certificates of the role {role} are not issued by name; use the role client"
+                        "certificates of the role {role} are not issued by name; use the role \
+                         client"
                     );
                     return Err(Rejection::invalid("role", why).into());
                 }
                 let issued_for = self.ca.check_issued_for(role, issued_for)?;
-                let wanted =
-                    CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
+                let wanted = CertificateSpec {
+                    issued_for,
+                    ..CertificateSpec::new(NodeId(random()), role, name)
+                };
                 let IssuedCertificate { chain, roots, .. } =
                     Box::pin(self.ca_for(origin).issue_request(&wanted, &request)).await?;
                 Ok((self.member.now()?, Response::Certificate { chain, roots }))
@@ -185,7 +204,9 @@ impl Service {
                 self.member.runtime.request(NodeRequest::Transfer { to }, timeout).await?;
                 Ok((self.member.now()?, Response::Done))
             }
-            Request::Auth(change) => Box::pin(self.access.auth_change(origin, change, timeout)).await,
+            Request::Auth(change) => {
+                Box::pin(self.access.auth_change(origin, change, timeout)).await
+            }
             Request::AuthQuery(query) => Box::pin(self.access.auth_query(query, timeout)).await,
             Request::Authenticate { name, password } => {
                 Box::pin(self.access.authenticate(origin, name, password.0, timeout)).await
@@ -202,10 +223,13 @@ impl Service {
             Request::HistoryLimits(new) => {
                 Box::pin(retention::retention(&self.member, origin, new, timeout)).await
             }
-            Request::Quota(call) => Box::pin(quota::quota(&self.member, origin, call, timeout)).await,
+            Request::Quota(call) => {
+                Box::pin(quota::quota(&self.member, origin, call, timeout)).await
+            }
             Request::ResetFence(key) => {
                 let (header, _) =
-                    Box::pin(origin.apply(&self.member, Command::ResetFence { key }, timeout)).await?;
+                    Box::pin(origin.apply(&self.member, Command::ResetFence { key }, timeout))
+                        .await?;
                 Ok((header, Response::Done))
             }
             // No barrier: the requesting member may be unable to reach a quorum
@@ -217,12 +241,22 @@ impl Service {
             Request::History(request) => {
                 Box::pin(history::history(&self.member, origin, request, timeout)).await
             }
-            Request::Diff(request) => Box::pin(history::diff(&self.member, origin, request, timeout)).await,
+            Request::Diff(request) => {
+                Box::pin(history::diff(&self.member, origin, request, timeout)).await
+            }
             Request::UndoPreview(request) => {
                 Box::pin(history::undo_preview(&self.member, origin, request, timeout)).await
             }
             Request::RollbackCheck { point, prefix, secrets } => {
-                Box::pin(history::rollback_check(&self.member, origin, point, prefix, secrets, timeout)).await
+                Box::pin(history::rollback_check(
+                    &self.member,
+                    origin,
+                    point,
+                    prefix,
+                    secrets,
+                    timeout,
+                ))
+                .await
             }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::SealSecret { id, plain } => {
@@ -272,10 +306,19 @@ impl Service {
         }
     }
 
-    async fn read_txn(&self, origin: &RequestOrigin, request: Txn, timeout: Duration) -> ServiceResult {
+    async fn read_txn(
+        &self,
+        origin: &RequestOrigin,
+        request: Txn,
+        timeout: Duration,
+    ) -> ServiceResult {
         raft_kv_store::validate_txn(&request)?;
         if !request.is_read_only() {
-            return Err(Rejection::invalid("transaction", "it contains writes; send it as a command").into());
+            return Err(Rejection::invalid(
+                "transaction",
+                "it contains writes; send it as a command",
+            )
+            .into());
         }
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
         let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
@@ -287,17 +330,26 @@ impl Service {
                 raft_kv_store::read::txn_read_only(view, &request)
             })
         };
-        let (revision, response) =
-            match self.member.runtime.read_briefly(crate::limits::MAX_BRIEF_READ_KEYS, &read)? {
-                Some(found) => found?,
-                None => {
-                    read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?
-                }
-            };
+        let (revision, response) = match self
+            .member
+            .runtime
+            .read_briefly(crate::limits::MAX_BRIEF_READ_KEYS, &read)?
+        {
+            Some(found) => found?,
+            None => {
+                read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read)
+                    .await?
+            }
+        };
         Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
 
-    async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
+    async fn tree(
+        &self,
+        origin: &RequestOrigin,
+        request: TreeRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
         let range = KeyRange::prefix(request.prefix.clone());
         let page = origin.read_latest(&self.member, timeout, move |view, caller| {
             let page = || raft_kv_store::read::tree(view, &request);
@@ -328,7 +380,9 @@ impl Service {
             | Command::LeaseRevoke { .. }
             | Command::Undo(_)
             | Command::Noop => {}
-            _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
+            _ => {
+                return Err(Rejection::invalid("command", "clients can't send this command").into());
+            }
         }
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
@@ -352,7 +406,8 @@ impl Service {
         physical: bool,
         timeout: Duration,
     ) -> ServiceResult {
-        let (header, _) = origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
+        let (header, _) =
+            origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
         if physical {
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);

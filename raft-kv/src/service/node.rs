@@ -105,8 +105,8 @@ impl Node {
         self.service.member.runtime.log_stats()
     }
 
-    /// Waits until the node has stopped without a shutdown: its disk failed, it was removed, or [its cluster
-    /// no longer exists](Self::leave_lost_cluster).
+    /// Waits until the node has stopped without a shutdown: its disk failed, it was removed, or
+    /// [its cluster no longer exists](Self::leave_lost_cluster).
     pub async fn stopped(&self) -> Error {
         let mut ended = self.service.member.runtime.ended();
         let error = ended.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
@@ -133,9 +133,9 @@ impl Node {
             || damage::recorded_damage(self.dir.path()).is_some()
     }
 
-    /// Ends a member that has [stopped](Self::stopped) because its cluster no longer exists, before it got
-    /// any data. Its directory is emptied, so that [`start`](Self::start) lets it join again. Returns
-    /// false if it has stopped for another reason.
+    /// Ends a member that has [stopped](Self::stopped) because its cluster no longer exists, before
+    /// it got any data. Its directory is emptied, so that [`start`](Self::start) lets it join
+    /// again. Returns false if it has stopped for another reason.
     ///
     /// # Errors
     /// [`StartError`]: the directory can't be emptied.

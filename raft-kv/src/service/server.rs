@@ -8,7 +8,8 @@ use raft_kv_formats::messages::policy::ServedBy;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
-    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver, RequestStream, Turn,
+    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, PeerProver,
+    RequestStream, Turn,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
@@ -41,14 +42,20 @@ struct RequestTurn {
 
 impl RequestTurns {
     fn new(all: Arc<FairQueue<Option<NodeId>>>) -> Self {
-        Self { all, workers: FairQueue::new(MAX_CONCURRENT_REQUESTS / 4, MAX_CONCURRENT_REQUESTS / 8) }
+        Self {
+            all,
+            workers: FairQueue::new(MAX_CONCURRENT_REQUESTS / 4, MAX_CONCURRENT_REQUESTS / 8),
+        }
     }
 
     /// Waits for the turn of a request from this node. Cancel safe.
     async fn next(&self, from: Option<Identity>) -> RequestTurn {
         let node = from.map(|peer| peer.node);
-        let of_workers =
-            if worker_access::is_worker(from) { Some(self.workers.turn(node, 1).await) } else { None };
+        let of_workers = if worker_access::is_worker(from) {
+            Some(self.workers.turn(node, 1).await)
+        } else {
+            None
+        };
         RequestTurn { _among_workers: of_workers, _among_all: self.all.turn(node, 1).await }
     }
 }
@@ -65,8 +72,8 @@ pub(crate) async fn accept(
         let service = service.clone();
         match accepted {
             AcceptedConnection::Peer(connection) => {
-                // A new member does not know those that joined after it. One of them can be the leader,
-                // which sends the data only if it gets responses.
+                // A new member does not know those that joined after it. One of them can be the
+                // leader, which sends the data only if it gets responses.
                 if service.member.now().is_err() {
                     peers.connect_back(&connection);
                 }
@@ -78,7 +85,9 @@ pub(crate) async fn accept(
             AcceptedConnection::Client(connection) => {
                 drop(tokio::spawn(serve_client(service, connection, turns.clone())))
             }
-            AcceptedConnection::Join(connection) => drop(tokio::spawn(serve_joiner(service, connection))),
+            AcceptedConnection::Join(connection) => {
+                drop(tokio::spawn(serve_joiner(service, connection)))
+            }
         }
     }
 }
@@ -108,9 +117,10 @@ async fn serve_request(
         Err(_) => Ok(()),
     };
     let mut call = checked.and(call);
-    // The port is open during the replay, because members need it to find a quorum. They ask no more for that than
-    // the witness may.
-    if service.member.check_replayed().is_err() && call.as_ref().is_ok_and(|call| !call.policy().from_witness)
+    // The port is open during the replay, because members need it to find a quorum. They ask no
+    // more for that than the witness may.
+    if service.member.check_replayed().is_err()
+        && call.as_ref().is_ok_and(|call| !call.policy().from_witness)
     {
         call = service.member.replayed().await.and(call);
     }
@@ -139,12 +149,19 @@ async fn serve_request(
         // A rejoining member proves its old ID by its certificate. Other requests are checked by
         // name.
         Ok(ref call @ Request::Rejoin { ref request, ref name, ref addr, ref client_url }) => {
-            let requested =
-                RequestedMember { name: name.clone(), addr: addr.clone(), client_url: client_url.clone() };
+            let requested = RequestedMember {
+                name: name.clone(),
+                addr: addr.clone(),
+                client_url: client_url.clone(),
+            };
             let rejoined = async {
                 service
                     .access
-                    .admit(&origin(&service, &stream)?, call, service.member.runtime.request_timeout())
+                    .admit(
+                        &origin(&service, &stream)?,
+                        call,
+                        service.member.runtime.request_timeout(),
+                    )
                     .await?;
                 rejoin(&service, &stream, request.clone(), requested, &mut rejoining).await
             };
@@ -156,7 +173,8 @@ async fn serve_request(
     send_response(&mut stream, answered).await;
 }
 
-/// Rejects a request that a worker or the witness may not send, or that the witness can't serve on a connection.
+/// Rejects a request that a worker or the witness may not send, or that the witness can't serve on
+/// a connection.
 fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
     let policy = call.policy();
     if service.member.is_witness() && policy.needs_keys && policy.served_by != ServedBy::Dispatch {
@@ -179,7 +197,8 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
 
 async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
     let origin = origin(service, stream)?;
-    if let Request::ReadTxn(txn) | Request::Command { command: raft_kv_store::Command::Txn(txn), .. } = &call
+    if let Request::ReadTxn(txn)
+    | Request::Command { command: raft_kv_store::Command::Txn(txn), .. } = &call
     {
         raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
     }
@@ -237,7 +256,8 @@ async fn serve_watch(
             error = &mut lagging => Err(error),
             batch = watch.next() => batch,
         };
-        let is_compacted = matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));
+        let is_compacted =
+            matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));
         let answered: ServiceResult = match batch {
             Ok(batch) => service.member.now().map(|header| (header, Response::Watch(batch))),
             Err(error) => Err(error),
@@ -262,7 +282,8 @@ async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
                 Ok(call) => {
-                    let served = serve_join_request(&service, from, &session, &mut joiner, call.clone());
+                    let served =
+                        serve_join_request(&service, from, &session, &mut joiner, call.clone());
                     service.audit.record(&origin, &call, served).await
                 }
                 Err(error) => {
@@ -298,22 +319,28 @@ async fn serve_join_request(
         return Err(Error::NotDone(NotDone::Witness));
     }
     // With a join token or with --no-create, a node says nothing about a list.
-    *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
+    *is_listed |=
+        matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
-        // Only members of the list count as voters of a new cluster. The node does not know the election timeout,
-        // and must learn the reason before it gives up.
+        // Only members of the list count as voters of a new cluster. The node does not know the
+        // election timeout, and must learn the reason before it gives up.
         wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
-        Request::Enroll(request) => service.ca.response(service.ca.enroll(from, session, request).await?),
+        Request::Enroll(request) => {
+            service.ca.response(service.ca.enroll(from, session, request).await?)
+        }
         Request::Readmit(request) => service.ca.response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {
             let has_token = !PeerProver::is_from_peer(session, &proof);
             let response = match has_token {
                 true => service.ca.prove_token(from, session, &proof).await?,
-                false => prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof).await?,
+                false => {
+                    prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof)
+                        .await?
+                }
             };
             *is_peer = !has_token;
             *is_listed = new_member.is_some();

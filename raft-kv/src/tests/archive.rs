@@ -51,12 +51,19 @@ impl Archiver {
         Self { stop, events, task }
     }
 
-    async fn until<T>(&mut self, what: &str, mut look: impl FnMut(&ArchiveEvent) -> Option<T>) -> T {
+    async fn until<T>(
+        &mut self,
+        what: &str,
+        mut look: impl FnMut(&ArchiveEvent) -> Option<T>,
+    ) -> T {
         let mut seen = Vec::new();
         let found = timeout(DEADLINE, async {
             loop {
-                let event =
-                    self.events.recv().await.unwrap_or_else(|| panic!("the archiver ended: {seen:?}"));
+                let event = self
+                    .events
+                    .recv()
+                    .await
+                    .unwrap_or_else(|| panic!("the archiver ended: {seen:?}"));
                 if let Some(found) = look(&event) {
                     return found;
                 }
@@ -130,8 +137,9 @@ async fn every_revision_of_an_archive_can_be_restored() {
     let (folder, key) = (dir.path().join("archive"), BackupKey::generate());
     let plan = plan(Some(&key)).every_bytes(4096).full_every(Duration::from_secs(1));
     let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> =
-        (0..3u64).map(|number| writer(nodes[number as usize].client(), number, stop.clone())).collect();
+    let writers: Vec<_> = (0..3u64)
+        .map(|number| writer(nodes[number as usize].client(), number, stop.clone()))
+        .collect();
     // The members archive one after the other. Each continues where the previous one was
     // interrupted.
     for node in [&nodes[0], &nodes[1], &nodes[2], &nodes[0]] {
@@ -159,7 +167,9 @@ async fn every_revision_of_an_archive_can_be_restored() {
     assert_eq!((found.to, found.cluster), (last, nodes[0].cluster()));
     assert!(found.gaps.is_empty() && found.fulls >= 2 && found.changes >= 20, "{found:?}");
     let span = last - found.from;
-    for at in [found.from, found.from + 1, found.from + span / 3, found.from + span / 2, last - 1, last] {
+    for at in
+        [found.from, found.from + 1, found.from + span / 3, found.from + span / 2, last - 1, last]
+    {
         let name = format!("at-{at}");
         let to = RestoreTo::Revision(at);
         let (made, data_dir) = restored(dir.path(), &name, &folder, to, Some(&key)).await.unwrap();
@@ -170,7 +180,8 @@ async fn every_revision_of_an_archive_can_be_restored() {
     }
     let out = restored(dir.path(), "out", &folder, RestoreTo::Revision(last + 1), Some(&key)).await;
     assert!(out.unwrap_err().to_string().contains(&format!("ends at revision {last}")));
-    let old = restored(dir.path(), "old", &folder, RestoreTo::Revision(found.from - 1), Some(&key)).await;
+    let old =
+        restored(dir.path(), "old", &folder, RestoreTo::Revision(found.from - 1), Some(&key)).await;
     assert!(old.unwrap_err().to_string().contains("older"));
 }
 
@@ -205,11 +216,13 @@ async fn restoring_to_a_time_selects_the_right_revision() {
     archiver.stop().await;
     for (at, revision) in moments.into_iter().filter(|(at, _)| *at >= first.made) {
         let name = format!("at-{revision}");
-        let (made, _) = restored(dir.path(), &name, &folder, RestoreTo::Time(at), None).await.unwrap();
+        let (made, _) =
+            restored(dir.path(), &name, &folder, RestoreTo::Time(at), None).await.unwrap();
         assert_eq!(made.from, revision);
     }
     let early = RestoreTo::Time(first.made - MILLISECOND);
-    let refused = restored(dir.path(), "early", &folder, early, None).await.unwrap_err().to_string();
+    let refused =
+        restored(dir.path(), "early", &folder, early, None).await.unwrap_err().to_string();
     assert!(refused.contains("older"), "{refused}");
 }
 
@@ -217,7 +230,8 @@ async fn restoring_to_a_time_selects_the_right_revision() {
 async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (client, folder, key) = (nodes[0].client(), dir.path().join("archive"), BackupKey::generate());
+    let (client, folder, key) =
+        (nodes[0].client(), dir.path().join("archive"), BackupKey::generate());
     let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
     archiver.full(FullReason::First).await;
     let begins = verify_archive(&folder, Some(&key)).unwrap().begins;
@@ -236,12 +250,14 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     client.quota_set(None).await.unwrap();
     archiver.stop().await;
     // These revocations are then known only from a later full backup.
-    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)).full_every(Duration::ZERO));
+    let mut archiver =
+        Archiver::start(&client, &folder, plan(Some(&key)).full_every(Duration::ZERO));
     archiver.full(FullReason::Due).await;
     archiver.stop().await;
     let (made, data_dir) =
         restored(dir.path(), "then", &folder, RestoreTo::Time(moment), Some(&key)).await.unwrap();
-    let revoked = [format!("client \"stolen\" ({node}) was removed"), "user \"early\" was deleted".into()];
+    let revoked =
+        [format!("client \"stolen\" ({node}) was removed"), "user \"early\" was deleted".into()];
     assert_eq!(made.kept_revocations, revoked);
     let then = open(&data_dir).await;
     assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
@@ -275,11 +291,14 @@ async fn a_restored_cluster_accepts_newer_certificates_and_no_older_ones() {
     let third = renewed(&nodes[0], &renewed(&nodes[0], &first).await).await;
     nodes[0].client().backup(&file, Some(&key), false).await.unwrap();
     let fourth = renewed(&nodes[0], &third).await;
-    let node = open(&restored(dir.path(), "new", &file, RestoreTo::End, Some(&key)).await.unwrap().1).await;
+    let node =
+        open(&restored(dir.path(), "new", &file, RestoreTo::End, Some(&key)).await.unwrap().1)
+            .await;
     for (credentials, is_admitted) in [(&first, false), (&fourth, true), (&third, true)] {
         assert_eq!(admits(&node, credentials).await, is_admitted);
     }
-    until("the use of the recorded key ends the doubt", async || !admits(&node, &fourth).await).await;
+    until("the use of the recorded key ends the doubt", async || !admits(&node, &fourth).await)
+        .await;
     end(nodes.into_iter().chain([node])).await;
 }
 
@@ -295,7 +314,8 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     client.ca_rotate(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
     let target = eventually("the rotation waits only for the client", async || {
         let status = client.ca_status().await.ok()?;
-        Some(status.rotation?.target).filter(|_| status.pending == [behind.identity().unwrap().node])
+        Some(status.rotation?.target)
+            .filter(|_| status.pending == [behind.identity().unwrap().node])
     })
     .await;
     client.backup(&file, Some(&key), false).await.unwrap();
@@ -303,12 +323,15 @@ async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive(
     end(nodes).await;
     for (name, source) in [("from-backup", &file), ("from-archive", &folder)] {
         let node =
-            open(&restored(dir.path(), name, source, RestoreTo::End, Some(&key)).await.unwrap().1).await;
-        let status =
-            async || eventually("the member leads", async || node.client().ca_status().await.ok()).await;
+            open(&restored(dir.path(), name, source, RestoreTo::End, Some(&key)).await.unwrap().1)
+                .await;
+        let status = async || {
+            eventually("the member leads", async || node.client().ca_status().await.ok()).await
+        };
         assert_eq!(status().await.rotation.map(|rotation| rotation.target), Some(target), "{name}");
         let new = renewed(&node, &behind).await;
-        until("the rotation ends with the new root", async || status().await.digests == [target]).await;
+        until("the rotation ends with the new root", async || status().await.digests == [target])
+            .await;
         assert!(admits(&node, &new).await, "{name}");
         end([node]).await;
     }
@@ -342,13 +365,18 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     archiver.archived(last).await;
     archiver.stop().await;
     let found = verify_archive(&folder, None).unwrap();
-    assert_eq!((found.gaps.len(), found.gaps[0].after, found.gaps[0].before), (1, before, compacted));
+    assert_eq!(
+        (found.gaps.len(), found.gaps[0].after, found.gaps[0].before),
+        (1, before, compacted)
+    );
     for at in [before, compacted, last] {
         let name = format!("at-{at}");
-        let (made, _) = restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
+        let (made, _) =
+            restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
         assert_eq!(made.from, at);
     }
-    let within = restored(dir.path(), "within", &folder, RestoreTo::Revision(before + 1), None).await;
+    let within =
+        restored(dir.path(), "within", &folder, RestoreTo::Revision(before + 1), None).await;
     assert!(within.unwrap_err().to_string().contains("continues with revision"));
     // A new archiver continues after the gap without another full backup.
     let mut archiver = Archiver::start(&client, &folder, plan(None));
@@ -375,7 +403,8 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;
 
-    let (_, data_dir) = restored(dir.path(), "new", &folder, RestoreTo::Revision(last), None).await.unwrap();
+    let (_, data_dir) =
+        restored(dir.path(), "new", &folder, RestoreTo::Revision(last), None).await.unwrap();
     let node = open(&data_dir).await;
     assert_eq!(node.client().retention().await.unwrap().1.retention, retention);
     assert_eq!(all(&node.client()).await, all(&client).await);
@@ -432,15 +461,23 @@ async fn damaged_archives_are_detected_and_not_continued() {
         files[0].1
     );
     let is_shortened = async || {
-        let refused =
-            restored(dir.path(), "short", &folder, RestoreTo::End, None).await.unwrap_err().to_string();
+        let refused = restored(dir.path(), "short", &folder, RestoreTo::End, None)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("was shortened"), "{refused}");
     };
     fs::remove_file(&files[1].0).unwrap();
     check("a file is missing");
-    for to in [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))] {
-        let refused = restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
-        assert!(refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)), "{refused}");
+    for to in
+        [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))]
+    {
+        let refused =
+            restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
+        assert!(
+            refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)),
+            "{refused}"
+        );
         assert!(refused.contains(&format!("at most --to {} or --to 2", files[0].1)), "{refused}");
     }
     is_shortened().await;
@@ -497,7 +534,8 @@ async fn damaged_archives_are_detected_and_not_continued() {
     for wrong in [None, Some(BackupKey::generate())] {
         let refused = verify_archive(&secret, wrong.as_ref()).unwrap_err();
         assert!(matches!(refused, StartError::Rejected(_)), "{refused}");
-        let refused = Archiver::start(&foreign[0].client(), &secret, plan(wrong.as_ref())).refused().await;
+        let refused =
+            Archiver::start(&foreign[0].client(), &secret, plan(wrong.as_ref())).refused().await;
         assert!(refused.contains("key"), "{refused}");
     }
 }
@@ -507,7 +545,8 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
-    let mut archiver = Archiver::start(&client, &folder, plan(None).every(Duration::from_millis(20)));
+    let mut archiver =
+        Archiver::start(&client, &folder, plan(None).every(Duration::from_millis(20)));
     archiver.full(FullReason::First).await;
     let write = async |archiver: &mut Archiver| {
         let revision = client.put("k", "v").await.unwrap();
@@ -528,13 +567,16 @@ async fn an_archiver_reports_and_replaces_removed_files() {
         let warning = warning.await;
         assert!(warning.contains("removed"), "{warning}");
         // The status after a failure repeats what was known before it.
-        archiver.until("a status", |event| matches!(event, ArchiveEvent::Status(_)).then_some(())).await;
+        archiver
+            .until("a status", |event| matches!(event, ArchiveEvent::Status(_)).then_some(()))
+            .await;
     };
     let (last, revision) = write(&mut archiver).await;
     remove(&mut archiver, &last).await;
     archiver.archived(revision).await;
-    let end =
-        async |name: &str| restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from;
+    let end = async |name: &str| {
+        restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from
+    };
     assert_eq!(end("first").await, revision);
     let (mut removed, _) = write(&mut archiver).await;
     write(&mut archiver).await;
@@ -553,7 +595,10 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     // The loss is reported, but does not hide damage after it.
     let failure = || verify_archive(&folder, None).unwrap_err().to_string();
     let lost = failure();
-    assert!(lost.contains("a file is missing") && lost.contains("nothing can be restored between"), "{lost}");
+    assert!(
+        lost.contains("a file is missing") && lost.contains("nothing can be restored between"),
+        "{lost}"
+    );
     let whole = fs::read(&newest).unwrap();
     fs::write(&newest, &whole[..whole.len() - 1]).unwrap();
     assert!(failure().contains("at byte"), "{}", failure());

@@ -47,24 +47,34 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let release = hang(&mut tasks, "hangs");
     tasks.repeat("fails", (), |()| async { Err(TaskError::Other("a reason".into())) }.boxed());
     // Its rounds succeed, like those that only open a watch.
-    tasks
-        .repeat("idles", (), |()| ready(Ok(NextRound::when(ready(Err(Rejection::EmptyKey.into()))))).boxed());
+    tasks.repeat("idles", (), |()| {
+        ready(Ok(NextRound::when(ready(Err(Rejection::EmptyKey.into()))))).boxed()
+    });
     tasks.serve("ends", async {});
-    let subjects =
-        |names: &[&str]| names.iter().map(|name| format!("{}/{name}", node.id())).collect::<Vec<_>>();
+    let subjects = |names: &[&str]| {
+        names.iter().map(|name| format!("{}/{name}", node.id())).collect::<Vec<_>>()
+    };
     let reported = subjects(&["ends", "fails", "hangs", "idles"]);
     until("the leader raises the alerts", async || alerts(node).await == reported).await;
     // A client that may read the stored alerts gets these from any member.
     for member in &nodes {
         let client = new_client(member, member.name(), IssuedFor::Anyone).await;
-        assert!(client.unstored_alerts().await.unwrap().iter().any(|alert| alert.subject == reported[0]));
+        assert!(
+            client
+                .unstored_alerts()
+                .await
+                .unwrap()
+                .iter()
+                .any(|alert| alert.subject == reported[0])
+        );
     }
     let failures = node.client().info().await.unwrap().1.background_failures;
     assert!(failures.iter().any(|it| it.task == "fails" && it.why == "a reason"), "{failures:?}");
     assert!(node.local().metrics().await.unwrap().background_tasks.contains(&("hangs", true)));
 
     release.notify_one();
-    until("the alert ends", async || alerts(node).await == subjects(&["ends", "fails", "idles"])).await;
+    until("the alert ends", async || alerts(node).await == subjects(&["ends", "fails", "idles"]))
+        .await;
 
     nodes.remove(0).shutdown().await.unwrap();
     let client = nodes[0].client().with_timeout(Duration::from_secs(1));

@@ -14,8 +14,8 @@ use crate::backups::{BackupKey, RestorePlan, RestoreTo, restore_backup, verify_b
 use crate::certificates::IssuedFor;
 use crate::config::Overrides;
 use crate::{
-    Client, Credentials, DeleteRequest, Error, EventKind, KeyRange, KeyValue, Node, RangeRequest, Revision,
-    Role, StartError, WatchBatch, WatchRequest,
+    Client, Credentials, DeleteRequest, Error, EventKind, KeyRange, KeyValue, Node, RangeRequest,
+    Revision, Role, StartError, WatchBatch, WatchRequest,
 };
 
 fn plan(key: Option<&BackupKey>) -> RestorePlan {
@@ -68,7 +68,10 @@ async fn a_second_restore_reuses_no_revision_and_no_term() {
     for name in ["first", "second"] {
         let place = config(dir.path(), name);
         let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
-        assert!(seen.revision < restored.revision && restored.revision < 1 << 53, "{name}: {restored:?}");
+        assert!(
+            seen.revision < restored.revision && restored.revision < 1 << 53,
+            "{name}: {restored:?}"
+        );
         let node = open(&place.data_dir).await;
         let (header, _) = node.client().put_with(put("k", name)).await.unwrap();
         assert!(header.term > seen.term, "{name}: {header:?} after {seen:?}");
@@ -100,8 +103,9 @@ async fn a_backup_under_load_is_consistent() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> =
-        (0..3u64).map(|number| writer(nodes[number as usize].client(), number, stop.clone())).collect();
+    let writers: Vec<_> = (0..3u64)
+        .map(|number| writer(nodes[number as usize].client(), number, stop.clone()))
+        .collect();
     let asking = issued(&nodes[1], "backup", IssuedFor::Administrator).await;
     let mut made = Vec::new();
     // Backups through members in this process, and one over QUIC.
@@ -129,7 +133,11 @@ async fn a_backup_under_load_is_consistent() {
         let found = all(&node.client()).await;
         assert_eq!(found, expect);
         let (header, _) = node.client().put_with(put("after", "it")).await.unwrap();
-        assert_eq!(header.revision, restored.revision + 1, "higher than all revisions of the old cluster");
+        assert_eq!(
+            header.revision,
+            restored.revision + 1,
+            "higher than all revisions of the old cluster"
+        );
         assert!(header.term > 1 << 20, "the term is a fencing token too");
         // Watches that start at an earlier revision are told that it was compacted.
         for start_revision in [1, summary.info.revision, restored.revision - 1] {
@@ -170,14 +178,20 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let old_member = crate::certificates::credentials_of(nodes[1].data_dir()).unwrap().0;
 
     let place = config(dir.path(), "new");
-    let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate()))).await.unwrap_err();
+    let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate())))
+        .await
+        .unwrap_err();
     assert!(wrong.to_string().contains("another key"), "{wrong}");
     let without = plan(Some(&key)).without(vec![id(&unknown).to_string()]);
     let wrong = restore_backup(place.clone(), &file, &without).await.unwrap_err();
     assert!(wrong.to_string().contains("matches no node"), "{wrong}");
-    let without = plan(Some(&key)).without(vec![id(&late).to_string()[..8].into(), id(&removed).to_string()]);
+    let without =
+        plan(Some(&key)).without(vec![id(&late).to_string()[..8].into(), id(&removed).to_string()]);
     let restored = restore_backup(place.clone(), &file, &without).await.unwrap();
-    assert!(restored.removed_nodes.contains(&format!("client \"late\" ({})", id(&late))), "{restored:?}");
+    assert!(
+        restored.removed_nodes.contains(&format!("client \"late\" ({})", id(&late))),
+        "{restored:?}"
+    );
     assert!(restored.kept_root && !restored.locked);
     // The old cluster is still running. Neither cluster admits members of the other.
     let node = open(&place.data_dir).await;
@@ -193,7 +207,11 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
         };
         assert!(matches!(found, Err(Error::Rejected(_))), "{who}: {found:?}");
     }
-    assert_eq!(value(&nodes[0].client(), "k").await.as_deref(), Some("v"), "the old cluster is unchanged");
+    assert_eq!(
+        value(&nodes[0].client(), "k").await.as_deref(),
+        Some("v"),
+        "the old cluster is unchanged"
+    );
     // Tokens for members of the old cluster are not valid.
     let endpoints = [node.addr().to_owned()];
     let joiner = config(dir.path(), "joiner");
@@ -254,14 +272,16 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
         }
     }
     // A directory that contains a member is never overwritten.
-    let taken = restore_backup(config(dir.path(), "a"), &file, &plan(None)).await.unwrap_err().to_string();
+    let taken =
+        restore_backup(config(dir.path(), "a"), &file, &plan(None)).await.unwrap_err().to_string();
     assert!(taken.contains("another process uses it"), "{taken}");
     let place = config(dir.path(), "new");
     restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
     let taken = restore_backup(place, &file, &plan(None)).await.unwrap_err().to_string();
     assert!(taken.contains("holds member"), "{taken}");
     let raise = plan(None).raise(0);
-    let refused = restore_backup(config(dir.path(), "other"), &file, &raise).await.unwrap_err().to_string();
+    let refused =
+        restore_backup(config(dir.path(), "other"), &file, &raise).await.unwrap_err().to_string();
     assert!(refused.contains("revision increase"), "{refused}");
 }
 
@@ -279,7 +299,10 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
         let add = AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
         client.auth_change(add).await.unwrap();
         let _ = client.auth_change(AuthChange::RoleAdd { role: role.into() }).await;
-        client.auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() }).await.unwrap();
+        client
+            .auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() })
+            .await
+            .unwrap();
     }
     client.auth_change(AuthChange::enable()).await.unwrap();
     let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
@@ -344,7 +367,8 @@ async fn an_incremental_backup_has_the_data_keys_and_changes_without_a_revision(
     })
     .await;
     client.backup_since(&full, &changes, Some(&key), false).await.unwrap();
-    let (place, plan) = (config(dir.path(), "new"), plan(Some(&key)).changes(vec![(&changes).into()]));
+    let (place, plan) =
+        (config(dir.path(), "new"), plan(Some(&key)).changes(vec![(&changes).into()]));
     assert!(restore_backup(place.clone(), &full, &plan).await.unwrap().locked);
     let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock));
     let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
@@ -360,7 +384,8 @@ async fn incremental_backups_restore_every_revision() {
     let client = nodes[0].client();
     let at = |name: &str| dir.path().join(name);
     let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..2).map(|number| writer(client.clone(), number, stop.clone())).collect();
+    let writers: Vec<_> =
+        (0..2).map(|number| writer(client.clone(), number, stop.clone())).collect();
     let key = BackupKey::generate();
     // The first backup must not be empty.
     client.put("mark", "0").await.unwrap();
@@ -369,7 +394,8 @@ async fn incremental_backups_restore_every_revision() {
     for number in 1..4 {
         client.put("mark", number.to_string()).await.unwrap();
         let file = at(&format!("part-{number}"));
-        let made = client.backup_since(files.last().unwrap(), &file, Some(&key), false).await.unwrap();
+        let made =
+            client.backup_since(files.last().unwrap(), &file, Some(&key), false).await.unwrap();
         let before = verify_backup(files.last().unwrap(), Some(&key)).unwrap();
         assert_eq!(
             (made.info.since, verify_backup(&file, Some(&key)).unwrap()),
@@ -403,30 +429,42 @@ async fn incremental_backups_restore_every_revision() {
         (vec![files[2].clone()], RestoreTo::End, "is missing"),
         (vec![files[0].clone()], RestoreTo::End, "full backup"),
         (changes.clone(), RestoreTo::Revision(last + 1), "end at revision"),
-        (changes.clone(), RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)), "ends at"),
+        (
+            changes.clone(),
+            RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)),
+            "ends at",
+        ),
         (changes.clone(), RestoreTo::Revision(1), "newer than"),
         (changes.clone(), RestoreTo::Time(SystemTime::UNIX_EPOCH), "newer than"),
     ] {
         let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
-        let refused = restore_backup(other.clone(), &files[0], &plan).await.unwrap_err().to_string();
+        let refused =
+            restore_backup(other.clone(), &files[0], &plan).await.unwrap_err().to_string();
         assert!(refused.contains(part), "{refused}");
     }
-    let refused = restore_backup(other.clone(), &files[1], &plan(Some(&key))).await.unwrap_err().to_string();
+    let refused =
+        restore_backup(other.clone(), &files[1], &plan(Some(&key))).await.unwrap_err().to_string();
     assert!(refused.contains("start with a full backup"), "{refused}");
     let mut bent = fs::read(&files[2]).unwrap();
     let middle = bent.len() / 2;
     bent[middle] ^= 4;
     fs::write(at("bent"), bent).unwrap();
     let changes = [files[1].clone(), at("bent")];
-    let refused =
-        restore_backup(other, &files[0], &plan(Some(&key)).changes(changes.iter().map(Into::into).collect()))
-            .await
-            .unwrap_err();
+    let refused = restore_backup(
+        other,
+        &files[0],
+        &plan(Some(&key)).changes(changes.iter().map(Into::into).collect()),
+    )
+    .await
+    .unwrap_err();
     assert!(refused.to_string().contains("damaged"), "{refused}");
     // Changes that have been compacted are no longer available.
     client.compact(last, true).await.unwrap();
-    let refused =
-        client.backup_since(&files[0], &at("compacted"), Some(&key), false).await.unwrap_err().to_string();
+    let refused = client
+        .backup_since(&files[0], &at("compacted"), Some(&key), false)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("full backup"), "{refused}");
     assert!(!at("compacted").exists() && !at("compacted.part").exists());
     nodes.into_iter().next().unwrap().shutdown().await.unwrap();

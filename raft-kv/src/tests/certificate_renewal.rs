@@ -66,7 +66,9 @@ async fn through_rotations(
     if result.is_ok() {
         assert!(renewals.renewed >= rotations, "{renewals:?}");
         // The files contain valid credentials.
-        let again = Client::connect(&addresses(&nodes), read_credentials_in(&files).unwrap()).await.unwrap();
+        let again = Client::connect(&addresses(&nodes), read_credentials_in(&files).unwrap())
+            .await
+            .unwrap();
         again.put("k", "v").await.unwrap();
     }
     drop(client);
@@ -117,7 +119,10 @@ async fn a_watch_continues_on_another_member() {
     // The client is connected to the first endpoint.
     let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
     let load = Load::start(&vec![nodes[1].client(); 2], &vec![client.clone(); 5], PAUSE).await;
-    tokio::time::timeout(Duration::from_secs(30), nodes.remove(0).shutdown()).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(30), nodes.remove(0).shutdown())
+        .await
+        .unwrap()
+        .unwrap();
     eventually("writes continue", async || nodes[0].client().put("other", "v").await.ok()).await;
     load.stop(&nodes[0].client()).await.unwrap();
 }
@@ -131,13 +136,15 @@ async fn a_certificate_is_renewed_in_time() {
     let client = Client::connect_renewing(&[node.addr().to_owned()], &files).await.unwrap();
     let load = Load::start(from_ref(&client), from_ref(&client), PAUSE).await;
     let mut renewals = client.renewals().unwrap();
-    let done = tokio::time::timeout(Duration::from_secs(30), renewals.wait_for(|now| now.renewed >= 2));
+    let done =
+        tokio::time::timeout(Duration::from_secs(30), renewals.wait_for(|now| now.renewed >= 2));
     done.await.expect("the certificate is renewed in time").unwrap();
     load.stop(&node.client()).await.unwrap();
     node.shutdown().await.unwrap();
 }
 
-/// The certificates name the first cluster, and its root. Both are replaced before they are used again.
+/// The certificates name the first cluster, and its root. Both are replaced before they are used
+/// again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_outlive_restores_a_recovery_and_rotations() {
     let dir = tempfile::tempdir().unwrap();
@@ -161,7 +168,8 @@ async fn certificates_outlive_restores_a_recovery_and_rotations() {
     let node = retried(|| Node::open(&data_dir, Overrides::default(), tuning())).await;
     let (own, endpoints) = (node.client(), addresses(from_ref(&node)));
     let works = async |files: &Path| {
-        let client = Client::connect(&endpoints, read_credentials_in(files).unwrap()).await.unwrap();
+        let client =
+            Client::connect(&endpoints, read_credentials_in(files).unwrap()).await.unwrap();
         client.put("k", "v").await.unwrap();
     };
     eventually("a write succeeds", async || own.put("k", "v").await.ok()).await;

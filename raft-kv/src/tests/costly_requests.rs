@@ -5,7 +5,8 @@ use std::path::Path;
 use super::support::{cluster, committed, put, shut_down};
 use crate::kv::{CompareOp, CompareTarget};
 use crate::{
-    Compare, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection, Txn, TxnOp, TxnOpResponse,
+    Compare, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection, Txn, TxnOp,
+    TxnOpResponse,
 };
 
 /// More keys than one transaction may read.
@@ -75,8 +76,11 @@ async fn transactions_with_ranges_get_their_results() {
     for (number, node) in nodes.iter().enumerate() {
         let client = node.client();
         let some = KeyRange::span(key_of(0), key_of(3000));
-        let exist =
-            Compare { range: some.clone(), op: CompareOp::Greater, target: CompareTarget::Version(0) };
+        let exist = Compare {
+            range: some.clone(),
+            op: CompareOp::Greater,
+            target: CompareTarget::Version(0),
+        };
         let new = TxnOp::Put(put(&format!("k/000000-{number}"), ""));
         let success = vec![count(some.clone()), new, count(some)];
         let (_, response) =
@@ -89,7 +93,10 @@ async fn transactions_with_ranges_get_their_results() {
                 _ => None,
             })
             .collect();
-        assert_eq!((response.succeeded, counts), (true, vec![3000 + number as i64, 3001 + number as i64]));
+        assert_eq!(
+            (response.succeeded, counts),
+            (true, vec![3000 + number as i64, 3001 + number as i64])
+        );
     }
     let all = DeleteRequest::prefix("k/");
     let (_, deleted) = nodes[1].client().delete_with(all).await.unwrap();

@@ -16,20 +16,23 @@ use raft_kv_types::codec::Wire;
 use test_kit::free_addr;
 
 use super::support::{
-    cluster, config, end, eventually, free_space, logs, make_leader, retried, shut_down, tuning, until,
-    value, wait_for_leader, wait_for_voters,
+    cluster, config, end, eventually, free_space, logs, make_leader, retried, shut_down, tuning,
+    until, value, wait_for_leader, wait_for_voters,
 };
 use crate::backups::{RestorePlan, restore_backup};
 use crate::certificates::{ClusterToken, NodeKey, credentials_of, readmit};
 use crate::config::{ClusterToJoin, FreeSpace, holds_member};
-use crate::{Client, Config, Credentials, Error, Node, NodeId, Rejection, Role, StartError, enroll};
+use crate::{
+    Client, Config, Credentials, Error, Node, NodeId, Rejection, Role, StartError, enroll,
+};
 
 /// The configurations of members that form a cluster.
 fn configs(dir: &Path, names: &[&str]) -> Vec<Config> {
     logs();
     let token = ClusterToken::generate().to_string();
     let configs: Vec<Config> = names.iter().map(|name| config(dir, name)).collect();
-    let endpoints: Vec<String> = configs.iter().map(|config| config.listen_addr.to_string()).collect();
+    let endpoints: Vec<String> =
+        configs.iter().map(|config| config.listen_addr.to_string()).collect();
     configs.into_iter().map(|config| config.join(token.clone(), endpoints.clone())).collect()
 }
 
@@ -107,7 +110,8 @@ async fn the_first_member_returns_with_an_empty_disk() {
 async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
     let dir = tempfile::tempdir().unwrap();
     let listed = configs(dir.path(), &["a", "b"]);
-    let unlisted = ["c", "d"].map(|name| Config { join: listed[0].join.clone(), ..config(dir.path(), name) });
+    let unlisted =
+        ["c", "d"].map(|name| Config { join: listed[0].join.clone(), ..config(dir.path(), name) });
     let (a, b) = tokio::join!(started(&listed[0]), started(&listed[1]));
     let (c, d) = tokio::join!(started(&unlisted[0]), started(&unlisted[1]));
     have_joined(&[&a, &b, &c, &d]).await;
@@ -118,24 +122,29 @@ async fn no_cluster_is_created_while_another_member_of_the_list_is_called() {
     b.shutdown().await.unwrap();
     listed.iter().for_each(|config| fs::remove_dir_all(&config.data_dir).unwrap());
 
-    let listening =
-        listed[1].clone().tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE));
+    let listening = listed[1]
+        .clone()
+        .tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE));
     let (a, b) = tokio::join!(started(&listed[0]), started(&listening));
     assert_eq!([a.cluster(), b.cluster()], [c.cluster(); 2]);
     end([a, b, c, d]).await;
 }
 
-/// Whether a member that is alone in its list finds its cluster again, of which only others have the data.
+/// Whether a member that is alone in its list finds its cluster again, of which only others have
+/// the data.
 async fn finds_members_that_are_not_listed() -> bool {
     let dir = tempfile::tempdir().unwrap();
     let first = configs(dir.path(), &["a"]).remove(0);
     let a = started(&first).await;
-    let unlisted = ["b", "c"].map(|name| Config { join: first.join.clone(), ..config(dir.path(), name) });
+    let unlisted =
+        ["b", "c"].map(|name| Config { join: first.join.clone(), ..config(dir.path(), name) });
     let (b, c) = tokio::join!(started(&unlisted[0]), started(&unlisted[1]));
     have_joined(&[&a, &b, &c]).await;
     a.shutdown().await.unwrap();
     fs::remove_dir_all(&first.data_dir).unwrap();
-    let a = started(&first.tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE))).await;
+    let a =
+        started(&first.tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE)))
+            .await;
     let is_same = a.cluster() == b.cluster();
     end([a, b, c]).await;
     is_same
@@ -196,7 +205,15 @@ async fn announce_others(first: &Config, list: &[String]) {
 fn join_request(secret: &JoinSecret, key: &NodeKey, addr: &str) -> Request {
     let (secret, request) = (secret.to_text().into(), key.request().into());
     let (name, addr, client_url) = ("b".into(), addr.into(), String::new());
-    Request::Join(JoinRequest { secret, request, name, addr, client_url, kind: None, unlock_proof: None })
+    Request::Join(JoinRequest {
+        secret,
+        request,
+        name,
+        addr,
+        client_url,
+        kind: None,
+        unlock_proof: None,
+    })
 }
 
 async fn announce_on(
@@ -211,7 +228,12 @@ async fn announce_on(
     let proof = secret.prove(TokenClaim::Node, &session);
     let request = Request::FindCluster {
         proof,
-        new_member: Some(WaitingMember { endpoints, position, can_create: true, is_searching: false }),
+        new_member: Some(WaitingMember {
+            endpoints,
+            position,
+            can_create: true,
+            is_searching: false,
+        }),
     };
     let answered = connection.call(request.to_bytes()).await?;
     Ok(ServiceResult::from_bytes(answered).unwrap()?.1)
@@ -228,12 +250,19 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
         listens(first).await;
         for _ in 0..3 {
             let same = announce(first, 1, &list).await;
-            assert!(matches!(same, Ok(Response::NoCluster { same_endpoints: true, .. })), "{same:?}");
+            assert!(
+                matches!(same, Ok(Response::NoCluster { same_endpoints: true, .. })),
+                "{same:?}"
+            );
             let other = announce(first, 2, &other_list).await;
-            assert!(matches!(other, Ok(Response::NoCluster { same_endpoints: false, .. })), "{other:?}");
+            assert!(
+                matches!(other, Ok(Response::NoCluster { same_endpoints: false, .. })),
+                "{other:?}"
+            );
         }
         assert!(!holds_member(&first.data_dir), "the third member may have data");
-        // That was the only obstacle. The member may close the connection before its response arrives.
+        // That was the only obstacle. The member may close the connection before its response
+        // arrives.
         let _ = announce(first, 2, &list).await;
         until("the cluster is created", async || holds_member(&first.data_dir)).await;
     };
@@ -242,12 +271,13 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
         () = announced => {}
     }
 
-    // If the first member lost its disk now, or another process had its address, the others could form
-    // another cluster. So this one accepts no changes yet, not even with its own certificate.
+    // If the first member lost its disk now, or another process had its address, the others could
+    // form another cluster. So this one accepts no changes yet, not even with its own certificate.
     let write = async {
         let (credentials, addr) = credentials_of(&first.data_dir).unwrap();
-        let connect =
-            || async { Client::connect(std::slice::from_ref(&addr), credentials.clone()).await.ok() };
+        let connect = || async {
+            Client::connect(std::slice::from_ref(&addr), credentials.clone()).await.ok()
+        };
         let client = eventually("the first member listens", connect).await;
         while client.put("k", "v").await.is_err() {}
     };
@@ -280,7 +310,8 @@ async fn the_first_member_stops_just_after_it_created_the_cluster() {
         until("the cluster is created", async || holds_member(&first.data_dir)).await;
     };
     tokio::select! {
-        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: \
+                                                        {started:?}"),
         () = created => {}
     }
     let again = retried(|| Node::start(first.clone()));
@@ -302,7 +333,8 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
         started(&configs[1].clone().tuning(full)).await
     };
     let b = tokio::select! {
-        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: \
+                                                        {started:?}"),
         b = joined => b,
     };
     let mut empty = first.clone();
@@ -317,8 +349,8 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     shut_down([a, b, c]).await;
 }
 
-/// Regression test: members whose first certificates were not valid, because a clock was wrong, could not
-/// get others until they voted.
+/// Regression test: members whose first certificates were not valid, because a clock was wrong,
+/// could not get others until they voted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_a_new_cluster_get_other_certificates() {
     let dir = tempfile::tempdir().unwrap();
@@ -343,7 +375,8 @@ async fn members_of_a_new_cluster_get_other_certificates() {
         readmit(&credentials, &token.0, &list[..1]).await.unwrap();
     };
     tokio::select! {
-        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: \
+                                                        {started:?}"),
         () = readmitted => {}
     }
 }
@@ -379,13 +412,18 @@ async fn the_cluster_token_enrolls_administrators() {
     let ClusterToJoin { token, endpoints } = one.join.clone().unwrap();
     let a = started(&one).await;
     wait_for_leader(&a).await;
-    let client = Client::connect(&endpoints, enroll(&token.0, &endpoints, "x").await.unwrap()).await.unwrap();
+    let client = Client::connect(&endpoints, enroll(&token.0, &endpoints, "x").await.unwrap())
+        .await
+        .unwrap();
     // Only administrators can list the tokens.
     assert_eq!(client.tokens().await.unwrap().len(), 1);
     // Other tokens for members are not for clients.
     let other = client.join_token(Role::Manager).await.unwrap();
     let refused = enroll(&other, &endpoints, "x").await;
-    assert!(matches!(refused, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))), "{refused:?}");
+    assert!(
+        matches!(refused, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))),
+        "{refused:?}"
+    );
     shut_down([a]).await;
 }
 
@@ -442,7 +480,8 @@ async fn a_member_waits_for_the_cluster_that_it_joins() {
 async fn a_new_member_gets_its_data_from_a_later_one() {
     let dir = tempfile::tempdir().unwrap();
     let a = Node::create(config(dir.path(), "a")).await.unwrap();
-    let (token, endpoints) = (a.client().join_token(Role::Manager).await.unwrap(), [a.addr().to_owned()]);
+    let (token, endpoints) =
+        (a.client().join_token(Role::Manager).await.unwrap(), [a.addr().to_owned()]);
     // It accepts no data yet.
     let free = Arc::new(AtomicU64::new(0));
     let full = config(dir.path(), "b").tuning(tuning().free_space(free_space(&free)));
@@ -467,7 +506,9 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
 
     // The member is running, and may be another one than the operator meant.
     let other_addr = free_addr().unwrap().to_string();
-    for twin in [same_name("d", &other_addr).advertise_addr(addr.clone()), same_name("d", &other_addr)] {
+    for twin in
+        [same_name("d", &other_addr).advertise_addr(addr.clone()), same_name("d", &other_addr)]
+    {
         let refused = Node::join(twin, &token, &endpoints).await;
         let Err(StartError::Rejected(Rejection::MemberConflict { owner, .. })) = refused else {
             panic!("{refused:?}");
@@ -481,7 +522,10 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
     eventually("the address is free", async || std::net::UdpSocket::bind(&addr).ok()).await;
     // With another address, it is another member.
     let refused = Node::join(same_name("d", &other_addr), &token, &endpoints).await;
-    assert!(matches!(refused, Err(StartError::Rejected(Rejection::MemberConflict { .. }))), "{refused:?}");
+    assert!(
+        matches!(refused, Err(StartError::Rejected(Rejection::MemberConflict { .. }))),
+        "{refused:?}"
+    );
     let c = Node::join(same_name("d", &addr), &token, &endpoints).await.unwrap();
     assert_ne!(c.id(), old);
     have_joined(&[&a, &b, &c]).await;
@@ -519,7 +563,8 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
     shut_down([a, b, c]).await;
 }
 
-/// Restores a backup on all three members, as etcd's guide says. Returns whether that ends with one cluster.
+/// Restores a backup on all three members, as etcd's guide says. Returns whether that ends with one
+/// cluster.
 async fn restores_on_every_member_give_one_cluster() -> bool {
     let dir = tempfile::tempdir().unwrap();
     let old = started(&config(dir.path(), "old")).await;
@@ -527,8 +572,9 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     let file = dir.path().join("backup");
     old.client().backup(&file, None, false).await.unwrap();
     shut_down([old]).await;
-    let configs =
-        Vec::from_iter(configs(dir.path(), &["a", "b", "c"]).into_iter().map(|it| it.no_create(true)));
+    let configs = Vec::from_iter(
+        configs(dir.path(), &["a", "b", "c"]).into_iter().map(|it| it.no_create(true)),
+    );
     let token: ClusterToken = configs[0].join.as_ref().unwrap().token.0.parse().unwrap();
     let plan = RestorePlan::default().cluster_token(token);
     for config in &configs {
@@ -537,7 +583,10 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     let follow_advice = async |config: &Config| match Node::start(config.clone()).await {
         Ok(node) => node,
         Err(error) => {
-            assert!(error.to_string().contains("move the data directory of this member"), "{error}");
+            assert!(
+                error.to_string().contains("move the data directory of this member"),
+                "{error}"
+            );
             retried(async || fs::remove_dir_all(&config.data_dir)).await;
             started(config).await
         }

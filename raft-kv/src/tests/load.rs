@@ -1,4 +1,5 @@
-//! Writers and watchers that run during a test. No write may fail, and no event may be lost or duplicated.
+//! Writers and watchers that run during a test. No write may fail, and no event may be lost or
+//! duplicated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

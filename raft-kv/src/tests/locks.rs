@@ -14,7 +14,12 @@ const TTL: Duration = Duration::from_secs(60);
 const BLOCKED: Duration = Duration::from_millis(300);
 
 async fn can_write(client: &Client, lock: &Lock) -> bool {
-    client.txn(Txn::new().when([lock.fence()]).then([TxnOp::put("k", "v")])).await.unwrap().1.succeeded
+    client
+        .txn(Txn::new().when([lock.fence()]).then([TxnOp::put("k", "v")]))
+        .await
+        .unwrap()
+        .1
+        .succeeded
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,7 +33,8 @@ async fn a_lock_has_one_holder_and_waiters_survive_the_leader() {
     let key = Election::new(remote.clone(), "gc").leader().await.unwrap().1.unwrap();
     assert_eq!((key.key, key.value), (format!("gc/{:x}", first.lease()).into(), "one".into()));
 
-    // A caller that gives up leaves no key behind, and does not release the lock of its own session.
+    // A caller that gives up leaves no key behind, and does not release the lock of its own
+    // session.
     for session in [&first, &second] {
         timeout(BLOCKED, session.lock("gc")).await.unwrap_err();
     }
@@ -53,7 +59,9 @@ async fn a_holder_learns_that_its_lock_is_lost() {
     let ttl = Duration::from_secs(3);
     let session = client.session(ttl).await.unwrap();
     let lock = session.lock("gc").await.unwrap();
-    timeout(ttl + Duration::from_secs(1), lock.lost()).await.expect_err("the session renews itself");
+    timeout(ttl + Duration::from_secs(1), lock.lost())
+        .await
+        .expect_err("the session renews itself");
     client.delete(format!("gc/{:x}", session.lease())).await.unwrap();
     lock.lost().await;
     assert!(!can_write(&client, &lock).await);

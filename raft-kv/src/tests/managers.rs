@@ -43,7 +43,8 @@ async fn wait_for_tasks(node: &Node, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_controller_continues_on_the_next_leader_and_follows_a_rollback() {
     let mut cluster = testing::cluster(3).await.unwrap();
-    let start = |node: &Node| node.controller("scheduler").objects::<Service>().tasks().spawn(reconcile);
+    let start =
+        |node: &Node| node.controller("scheduler").objects::<Service>().tasks().spawn(reconcile);
     let mut controllers: Vec<_> = cluster.nodes().map(start).collect();
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
@@ -72,7 +73,10 @@ async fn a_controller_that_blocks_its_thread_loses_the_leadership() {
         async { Ok::<_, Error>(Next::Idle) }
     });
     leader.orchestrator().save("web", &Service { replicas: 1 }).await.unwrap();
-    until("another member leads", async || cluster.node(cluster.leader().await).id() != leader.id()).await;
+    until("another member leads", async || {
+        cluster.node(cluster.leader().await).id() != leader.id()
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,7 +32,9 @@ async fn a_removed_member_stops_with_a_reason() {
     match Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await {
         Err(_) => {}
         Ok(back) => {
-            let Error::Stopped(why) = back.stopped().await else { panic!("the member stops again") };
+            let Error::Stopped(why) = back.stopped().await else {
+                panic!("the member stops again")
+            };
             assert!(why.contains("removed"), "{why}");
         }
     }
@@ -58,8 +60,9 @@ async fn a_member_that_does_not_respond_is_removed_without_force() {
     let gone = nodes.pop().unwrap();
     let id = gone.id();
     gone.shutdown().await.unwrap();
-    let removed =
-        eventually("the member is removed", async || nodes[0].client().member_remove(id, false).await.ok());
+    let removed = eventually("the member is removed", async || {
+        nodes[0].client().member_remove(id, false).await.ok()
+    });
     assert_eq!(removed.await.1.len(), 2);
 }
 
@@ -106,7 +109,9 @@ async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
     wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));
     let (_, members) = nodes[0].client().members().await.unwrap();
-    assert!(members.iter().all(|member| member.record.id != old_id && member.role == MemberRole::Voter));
+    assert!(
+        members.iter().all(|member| member.record.id != old_id && member.role == MemberRole::Voter)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +126,8 @@ async fn an_interrupted_join_can_be_repeated() {
     // The directory is lost before or after the member became a voter. In both cases, the name can
     // be used again.
     drop(joined);
-    eventually("the address is free", async || std::net::UdpSocket::bind(first.listen_addr).ok()).await;
+    eventually("the address is free", async || std::net::UdpSocket::bind(first.listen_addr).ok())
+        .await;
     let (_, members) = nodes[0].client().members().await.unwrap_or_default();
     if members.iter().any(|member| member.record.id == id && member.role == MemberRole::Learner) {
         fs::remove_dir_all(&first.data_dir).unwrap();
@@ -169,7 +175,8 @@ async fn a_member_does_not_serve_its_past_after_a_crash() {
         revision
     };
     let reopen = async || {
-        retried(async || Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await).await
+        retried(async || Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await)
+            .await
     };
     let revision_of = |node: &Node| node.local().local_header().unwrap().revision;
 

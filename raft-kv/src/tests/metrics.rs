@@ -14,7 +14,8 @@ fn count(histogram: &Histogram) -> u64 {
 async fn steps(node: &Node) -> [u64; 5] {
     let metrics = node.local().metrics().await.unwrap();
     let stages = metrics.stages;
-    [&stages.queue, &stages.log_sync, &stages.commit, &stages.apply, &metrics.state.write].map(count)
+    [&stages.queue, &stages.log_sync, &stages.commit, &stages.apply, &metrics.state.write]
+        .map(count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,7 +38,10 @@ async fn members_measure_writes_and_the_traffic_between_them() {
         let peers = leader.local().metrics().await.unwrap().peers;
         assert_eq!(peers.iter().map(|peer| peer.member).collect::<Vec<_>>(), others);
         peers.iter().all(|peer| {
-            peer.connected && peer.sent_bytes > 0 && peer.received_bytes > 0 && count(&peer.round_trip) > 0
+            peer.connected
+                && peer.sent_bytes > 0
+                && peer.received_bytes > 0
+                && count(&peer.round_trip) > 0
         })
     })
     .await;

@@ -90,7 +90,9 @@ async fn all_members_can_be_moved_at_once() {
     for place in &places {
         until("the addresses are stored", async || {
             let file = std::fs::read_to_string(place.join("node")).unwrap();
-            nodes.iter().all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
+            nodes
+                .iter()
+                .all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
         })
         .await;
     }
@@ -109,7 +111,8 @@ async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
     let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
     shut_down(nodes).await;
     let a = opened(&places[0], &Overrides::default().listen_addr(new_addr())).await;
-    let overrides = Overrides::default().listen_addr(new_addr()).endpoints(vec![a.addr().to_owned()]);
+    let overrides =
+        Overrides::default().listen_addr(new_addr()).endpoints(vec![a.addr().to_owned()]);
     let b = opened(&places[1], &overrides).await;
     for node in [&a, &b] {
         recorded(&a.client(), node, node.addr()).await;
@@ -159,11 +162,14 @@ async fn member_that_was_off_gets_the_new_data_key() {
         client.member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
     }
     client.autolock(true).await.unwrap();
-    eventually("the data key is replaced", async || client.lock_status().await.ok()?.settled.then_some(()))
-        .await;
+    eventually("the data key is replaced", async || {
+        client.lock_status().await.ok()?.settled.then_some(())
+    })
+    .await;
     let (token, _) = client.tokens().await.unwrap().remove(0);
     let c = opened(&place, &Overrides::default()).await;
-    eventually("the member can decrypt a token", async || c.client().token_text(&token).await.ok()).await;
+    eventually("the member can decrypt a token", async || c.client().token_text(&token).await.ok())
+        .await;
     drop(client);
     shut_down([a, b, c]).await;
 }

@@ -46,10 +46,12 @@ async fn recorded_credentials(by: &Node, role: Role, name: &str) -> Credentials 
 async fn forged_credentials(by: &Node, role: Role, node: NodeId) -> Credentials {
     let key = NodeKey::generate();
     let trusted = by.service().member.read(raft_kv_store::read::trusted).unwrap();
-    let (cluster, name) = (by.cluster(), if role == Role::Client { "thief".into() } else { String::new() });
+    let (cluster, name) =
+        (by.cluster(), if role == Role::Client { "thief".into() } else { String::new() });
     let subject = Subject { cluster, node, role, name, hosts: Vec::new() };
     let signer = by.service().ca.leaf_signer();
-    let chain = signer.sign(trusted.active_root(), &subject, &key.public(), &key.request()).await.unwrap();
+    let chain =
+        signer.sign(trusted.active_root(), &subject, &key.public(), &key.request()).await.unwrap();
     Credentials::new(&key, &chain, &[&trusted.active_root().root])
 }
 
@@ -86,7 +88,8 @@ fn credentials_from(node: &Node, now: SystemTime) -> Credentials {
     let (own, Identity { cluster, node, role }) =
         (NodeKey::from_der(&old.key).unwrap(), old.identity().unwrap());
     let subject = Subject { cluster, node, role, name: String::new(), hosts: Vec::new() };
-    let leaf = pki::issue(&root, &subject, &own.public(), now, pki::LEAF_VALIDITY, &mut rand::rng());
+    let leaf =
+        pki::issue(&root, &subject, &own.public(), now, pki::LEAF_VALIDITY, &mut rand::rng());
     Credentials { chain: vec![leaf.unwrap()], ..old }
 }
 
@@ -125,7 +128,8 @@ async fn previous_certificate_gets_nothing_that_lasts() {
         // Shortly after a renewal, the request is to be repeated with the newest certificate.
         let refused = matches!(
             answered,
-            Err(Error::NotDone(NotDone::Busy) | Error::Rejected(Rejection::CertificateRejected { .. }))
+            Err(Error::NotDone(NotDone::Busy)
+                | Error::Rejected(Rejection::CertificateRejected { .. }))
         );
         assert!(refused, "{request:?}: {answered:?}");
     }
@@ -148,7 +152,8 @@ async fn only_the_newest_certificate_gets_the_unlock_key() {
 /// Renews the certificate of a client.
 async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
     let (client, key) = (connect(node, old).await.unwrap(), NodeKey::generate());
-    let (_, reply) = client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap();
+    let (_, reply) =
+        client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap();
     let CaResponse::Certificate { chain, .. } = reply else { panic!("{reply:?}") };
     Credentials::new(&key, &chain, &old.roots)
 }
@@ -194,7 +199,8 @@ async fn member_accepts_certificates_that_were_renewed_while_it_was_off() {
     }
     nodes[0].client().put("k", "v").await.unwrap();
     let back = open(&dir.path().join("manager-charlie")).await;
-    eventually("the member has caught up", async || back.client().get("k").await.ok().flatten()).await;
+    eventually("the member has caught up", async || back.client().get("k").await.ok().flatten())
+        .await;
     nodes.push(back);
     end(nodes).await;
 }
@@ -218,7 +224,8 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
     }
     let own = nodes[0].client();
     eventually("the cluster accepts writes", async || own.put("k", "v").await.ok()).await;
-    let is_valid = |node: &Node| node.trust().credentials().check_date(SystemTime::now(), "").is_ok();
+    let is_valid =
+        |node: &Node| node.trust().credentials().check_date(SystemTime::now(), "").is_ok();
     let all_valid = nodes.iter().all(is_valid);
     // The same while a member runs.
     nodes[0].trust().swap(credentials_from(&nodes[0], ahead)).unwrap();
@@ -229,7 +236,10 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_replace_certificates_that_are_not_valid_yet() {
-    assert!(future_certificates_are_replaced(&["manager-alpha", "manager-bravo", "manager-charlie"]).await);
+    assert!(
+        future_certificates_are_replaced(&["manager-alpha", "manager-bravo", "manager-charlie"])
+            .await
+    );
 }
 
 /// The clocks were wrong while it joined. Without data, it can't replace its certificate itself.
@@ -255,7 +265,8 @@ async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() 
         hosts: Vec::new(),
     };
     let ahead = SystemTime::now() + Duration::from_secs(100 * 86_400);
-    let leaf = pki::issue(&root, &subject, &key.public(), ahead, pki::LEAF_VALIDITY, &mut rand::rng());
+    let leaf =
+        pki::issue(&root, &subject, &key.public(), ahead, pki::LEAF_VALIDITY, &mut rand::rng());
     let joined = Joined { chain: vec![leaf.unwrap().into()], ..joined };
     let settings = new.node_config(joined.cluster, joined.node);
     store_joined_member(&new.dir, &tuning(), &key, joined, settings).unwrap();
@@ -266,7 +277,8 @@ async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() 
     let overrides = Overrides::default().readmission(Readmission::new(text));
     let bravo = Node::open(&dir.path().join("manager-bravo"), overrides, tuning()).await.unwrap();
     let alpha = retried(|| Node::open(&first.data_dir, Overrides::default(), tuning())).await;
-    eventually("the member has its data", async || bravo.client().get("k").await.ok().flatten()).await;
+    eventually("the member has its data", async || bravo.client().get("k").await.ok().flatten())
+        .await;
     end([bravo, alpha]).await;
 }
 
@@ -274,7 +286,11 @@ fn id_of(credentials: &Credentials) -> NodeId {
     Identity::from_cert(&credentials.chain[0]).unwrap().node
 }
 
-async fn dial(to: &Node, own: &Credentials, purpose: ConnectionPurpose) -> Result<MemberConnection, Error> {
+async fn dial(
+    to: &Node,
+    own: &Credentials,
+    purpose: ConnectionPurpose,
+) -> Result<MemberConnection, Error> {
     MemberConnection::connect(&[to.addr().to_owned()], own, purpose).await
 }
 
@@ -290,7 +306,9 @@ async fn assert_closes(connection: &MemberConnection) {
 #[track_caller]
 fn assert_rejected<T>(result: Result<T, Error>, part: &str) {
     match result.map(drop) {
-        Err(Error::Rejected(rejection)) => assert!(rejection.to_string().contains(part), "{rejection}"),
+        Err(Error::Rejected(rejection)) => {
+            assert!(rejection.to_string().contains(part), "{rejection}")
+        }
         other => panic!("{other:?} instead of a rejection with {part:?}"),
     }
 }
@@ -303,9 +321,15 @@ async fn new_member_serves_watches() {
     let second = join(&first, config(dir.path(), "manager-bravo")).await;
     // The second member has no state yet. The watch waits for it.
     let request = WatchRequest::key("k").from_revision(header.revision);
-    let mut watch = second.client().with_timeout(Duration::from_secs(30)).watch(request).await.unwrap();
-    let batch = tokio::time::timeout(Duration::from_secs(30), watch.next()).await.expect("it comes").unwrap();
-    assert!(matches!(batch, Some(WatchBatch::Changes(changes)) if changes[0].events[0].kv.value == "v"));
+    let mut watch =
+        second.client().with_timeout(Duration::from_secs(30)).watch(request).await.unwrap();
+    let batch = tokio::time::timeout(Duration::from_secs(30), watch.next())
+        .await
+        .expect("it comes")
+        .unwrap();
+    assert!(
+        matches!(batch, Some(WatchBatch::Changes(changes)) if changes[0].events[0].kv.value == "v")
+    );
     end([second, first]).await;
 }
 
@@ -377,7 +401,8 @@ async fn removed_member_is_rejected_by_all_others() {
     let stopped = tokio::time::timeout(Duration::from_secs(30), nodes[2].stopped()).await.unwrap();
     assert!(stopped.to_string().contains("removed"), "{stopped}");
     for node in &nodes[..2] {
-        for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
+        for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client]
+        {
             assert_rejected(dial(node, &out, purpose).await, "was removed");
         }
     }
@@ -403,7 +428,9 @@ async fn forged_certificates_are_rejected() {
             for purpose in purposes {
                 let thief = forged_credentials(node, role, NodeId(0xbad + number as u64)).await;
                 let (to, purpose) = (vec![node.addr().to_owned()], *purpose);
-                tries.spawn(async move { MemberConnection::connect(&to, &thief, purpose).await.map(drop) });
+                tries.spawn(async move {
+                    MemberConnection::connect(&to, &thief, purpose).await.map(drop)
+                });
             }
         }
     }
@@ -454,7 +481,9 @@ async fn all_bytes(dialer: &MemberConnection, call: &Request, received: &mut Vec
         }
     }
     for frame in frames {
-        received.extend_from_slice(format!("{:?}", ServiceResult::from_bytes(frame.clone())).as_bytes());
+        received.extend_from_slice(
+            format!("{:?}", ServiceResult::from_bytes(frame.clone())).as_bytes(),
+        );
         received.extend_from_slice(&frame);
     }
 }
@@ -501,14 +530,18 @@ async fn workers_learn_nothing_about_managers() {
     let mut own = Vec::new();
     all_bytes(&dialer, &Request::Trust(CaRequest::Status), &mut own).await;
     let own = String::from_utf8_lossy(&own).into_owned();
-    assert!(own.contains("rack-7") && own.contains("nodes: ["), "a worker gets its own record: {own}");
+    assert!(
+        own.contains("rack-7") && own.contains("nodes: ["),
+        "a worker gets its own record: {own}"
+    );
     for call in &calls {
         all_bytes(&dialer, call, &mut received).await;
         let joiner = MemberConnection::join(&[nodes[0].addr().to_owned()], &token).await.unwrap();
         all_bytes(&joiner, call, &mut received).await;
     }
     all_bytes(&dialer, &Request::Members, &mut received).await;
-    let watch = |endpoint: &str| Request::Trust(CaRequest::Watch { endpoints: vec![endpoint.into()] });
+    let watch =
+        |endpoint: &str| Request::Trust(CaRequest::Watch { endpoints: vec![endpoint.into()] });
     all_bytes(&dialer, &watch("192.0.2.1:2380"), &mut received).await;
     nodes[0].service().member.trust.hide_addresses();
     all_bytes(&dialer, &watch(nodes[0].addr()), &mut received).await;
@@ -525,17 +558,23 @@ async fn workers_learn_nothing_about_managers() {
     assert!(received.len() > 5_000, "{} bytes", received.len());
     // Of the manager that it connected to, it knows the address, and sees the ID in the
     // certificate.
-    let is_in = |secret: &Vec<u8>, all: &Vec<u8>| all.windows(secret.len()).any(|part| part == secret);
+    let is_in =
+        |secret: &Vec<u8>, all: &Vec<u8>| all.windows(secret.len()).any(|part| part == secret);
     assert!(dialled.iter().any(|secret| is_in(secret, &shown)), "the search finds the ID");
-    assert!(!dialled[..3].iter().any(|secret| is_in(secret, &shown)), "address or name in a certificate");
+    assert!(
+        !dialled[..3].iter().any(|secret| is_in(secret, &shown)),
+        "address or name in a certificate"
+    );
     let learned = dialled[2..].iter().find(|secret| is_in(secret, &received));
     assert_eq!(learned, None, "a response contains the name or the ID of the manager");
     received.extend_from_slice(&shown);
     for (name, secret) in &hidden {
         let found = received.windows(secret.len()).position(|part| part == secret);
         let around = found.map(|at| {
-            String::from_utf8_lossy(&received[at.saturating_sub(200)..][..400.min(received.len() - at)])
-                .into_owned()
+            String::from_utf8_lossy(
+                &received[at.saturating_sub(200)..][..400.min(received.len() - at)],
+            )
+            .into_owned()
         });
         assert_eq!(around, None, "{:?} of {name}", String::from_utf8_lossy(secret));
     }
@@ -564,8 +603,10 @@ async fn a_burst_that_exceeds_the_share_of_its_node_is_served() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
-    let client =
-        node.local().patient().with_certificate(&ClientCertificate::new(identity, Default::default()));
+    let client = node
+        .local()
+        .patient()
+        .with_certificate(&ClientCertificate::new(identity, Default::default()));
     let puts = (0..48).map(|_| client.put("key", vec![0; MAX_WAITING_BYTES / 64]));
     futures_util::future::try_join_all(puts).await.unwrap();
     node.shutdown().await.unwrap();

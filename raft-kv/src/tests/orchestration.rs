@@ -4,8 +4,8 @@
 use raft_kv_net::ClientCertificate;
 use raft_kv_net::pki::Identity;
 use raft_kv_orchestration::{
-    Change, Fence, Object, ObjectBy, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState,
-    TaskStatus,
+    Change, Fence, Object, ObjectBy, ObjectKey, Orchestrator, Page, Reported, Task, TaskBy,
+    TaskState, TaskStatus,
 };
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::from_millis;
@@ -49,7 +49,8 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     assert!(tasks.len() == 3 && tasks.iter().all(|task| task.version == revision));
     let id = &tasks[0].id;
     orchestrator.assign(id, NodeId(5)).await.unwrap();
-    let report = vec![(id.clone(), status(TaskState::Failed)), ("other".into(), status(TaskState::Failed))];
+    let report =
+        vec![(id.clone(), status(TaskState::Failed)), ("other".into(), status(TaskState::Failed))];
     assert_eq!(
         orchestrator.report(NodeId(5), report).await.unwrap(),
         [Reported::Committed, Reported::NotAssigned]
@@ -60,7 +61,10 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
     assert_eq!((back.spec.as_ref(), back.labels), (b"v1".as_slice(), service("v1").labels));
     assert!(back.version > bad.version);
     let by = |value: &str| ObjectBy::Label("tier".into(), value.into());
-    assert_eq!(orchestrator.objects("service", by("v1"), Page::all()).await.unwrap().items.len(), 1);
+    assert_eq!(
+        orchestrator.objects("service", by("v1"), Page::all()).await.unwrap().items.len(),
+        1
+    );
     assert!(orchestrator.objects("service", by("v2"), Page::all()).await.unwrap().items.is_empty());
     let failed = orchestrator.task(id).await.unwrap().unwrap();
     assert_eq!((failed.status.state, failed.node), (TaskState::Failed, Some(NodeId(5))));
@@ -68,7 +72,8 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
 
 async fn check_raw_writes_are_rejected(node: &Node) {
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
-    let other = node.local().with_certificate(&ClientCertificate::new(identity, Default::default()));
+    let other =
+        node.local().with_certificate(&ClientCertificate::new(identity, Default::default()));
     let all = RangeRequest::prefix(ORCHESTRATION_PREFIX);
     let before = other.range(all.clone()).await.unwrap().1;
     assert!(before.kvs.len() > 10);
@@ -86,7 +91,11 @@ async fn check_raw_writes_are_rejected(node: &Node) {
     assert_eq!(other.delete_with(part).await.unwrap_err(), reserved);
     assert_eq!(other.range(all).await.unwrap().1, before);
     let all = DeleteRequest::new(KeyRange::all());
-    assert_eq!(other.delete_with(all).await.unwrap().1.deleted, before.count - 1, "the fence stays");
+    assert_eq!(
+        other.delete_with(all).await.unwrap().1.deleted,
+        before.count - 1,
+        "the fence stays"
+    );
     // A client of the etcd API needs no certificate.
     let anonymous = node.local().acting_as(crate::auth::Caller::Anonymous);
     assert_eq!(anonymous.put("_rk/t/1", "x").await.unwrap_err(), reserved);

@@ -7,7 +7,9 @@ use raft_kv_net::PeerProver;
 use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 use raft_kv_types::{MemberRole, NodeStanding};
 
-use super::support::{block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters};
+use super::support::{
+    block_on, config, end, retried, tuning, until, wait_for_leader, wait_for_voters,
+};
 use crate::config::Peers;
 use crate::service::start::create_member::NewMember;
 use crate::{Config, Node, StartError};
@@ -59,8 +61,9 @@ fn a_peer_joins_only_other_peers_and_also_from_behind_nat() {
         block_on(async {
             let dir = tempfile::tempdir().unwrap();
             let config = config(dir.path(), "a");
-            let node =
-                Node::start(if admits_peers { with_peers(config, &[]) } else { config }).await.unwrap();
+            let node = Node::start(if admits_peers { with_peers(config, &[]) } else { config })
+                .await
+                .unwrap();
             retried(async || node.client().member_add(addr, false).await).await;
             let joined = ask(&node, "b", addr).await;
             end([node]).await;
@@ -76,13 +79,15 @@ async fn a_member_that_lost_its_disk_serves_no_second_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = three(dir.path()).await;
     let lost = nodes.remove(0);
-    let empty = with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
+    let empty =
+        with_peers(Config::new(dir.path().join("empty"), "a", lost.addr().parse().unwrap()), &[]);
     end([lost]).await;
     let second = retried(async || Node::start(empty.clone()).await).await;
     tokio::time::timeout(Duration::from_secs(60), second.stopped()).await.expect("it stops");
     drop(second);
-    let is_refused =
-        async || Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster");
+    let is_refused = async || {
+        Node::start(empty.clone()).await.unwrap_err().to_string().contains("second cluster")
+    };
     until("it stays stopped", is_refused).await;
     end(nodes).await;
 }
@@ -95,7 +100,8 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let start = async |name, is_learner| {
         let config = with_peers(config(dir.path(), name), &[first.addr().to_owned()]);
         let (_, members) =
-            retried(async || client.member_add(config.listen_addr.to_string(), is_learner).await).await;
+            retried(async || client.member_add(config.listen_addr.to_string(), is_learner).await)
+                .await;
         let id = members.iter().find(|member| member.record.is_announced()).unwrap().record.id;
         // No certificate with this ID is accepted yet.
         assert_eq!(
@@ -112,7 +118,10 @@ async fn an_announced_learner_keeps_its_id_and_waits_for_its_promotion() {
     let voter = start("c", false).await;
     wait_for_voters(&client, 2).await;
     let (_, members) = client.members().await.unwrap();
-    assert!(members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner), "{members:?}");
+    assert!(
+        members.iter().any(|it| it.record.name == "b" && it.role == MemberRole::Learner),
+        "{members:?}"
+    );
     retried(async || client.member_promote(learner.id()).await).await;
     wait_for_voters(&client, 3).await;
     end([first, learner, voter]).await;

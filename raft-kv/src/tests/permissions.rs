@@ -20,7 +20,8 @@ use crate::history::{DiffRequest, HistoryRequest, Moment, NewPoint, UndoRequest}
 use crate::kv::TreeRequest;
 use crate::quota::{AlarmKind, AlarmRequest};
 use crate::{
-    Client, DeleteRequest, Error, KeyRange, LocalMember, Node, NodeId, Rejection, Role, WatchRequest,
+    Client, DeleteRequest, Error, KeyRange, LocalMember, Node, NodeId, Rejection, Role,
+    WatchRequest,
 };
 
 fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expect: AuthRejection) {
@@ -44,9 +45,17 @@ async fn enable(client: &Client) {
     let role = |name: &str, prefix: &str| {
         let range = KeyRange::prefix(prefix.to_owned());
         let permission = Permission { kind: PermissionKind::ReadWrite, range };
-        [AuthChange::RoleAdd { role: name.into() }, AuthChange::RoleGrant { role: name.into(), permission }]
+        [
+            AuthChange::RoleAdd { role: name.into() },
+            AuthChange::RoleGrant { role: name.into(), permission },
+        ]
     };
-    let users = [user("root", Some("r")), grant("root", "root"), user("alice", Some("a")), user("bob", None)];
+    let users = [
+        user("root", Some("r")),
+        grant("root", "root"),
+        user("alice", Some("a")),
+        user("bob", None),
+    ];
     let roles = [role("ra", "a/"), role("rb", "b/")].into_iter().flatten();
     let grants = [grant("alice", "ra"), grant("bob", "rb"), AuthChange::enable()];
     for change in users.into_iter().chain(roles).chain(grants) {
@@ -55,7 +64,11 @@ async fn enable(client: &Client) {
 }
 
 /// A client that acts for the owner of the token or certificate.
-fn acting(node: &Node, token: Option<&str>, certificate: Option<&ClientCertificate>) -> LocalMember {
+fn acting(
+    node: &Node,
+    token: Option<&str>,
+    certificate: Option<&ClientCertificate>,
+) -> LocalMember {
     let local = node.local();
     let caller = local.caller(token, certificate).unwrap();
     local.acting_as(caller)
@@ -172,8 +185,10 @@ async fn only_administrators_can_administer_the_cluster() {
     // The rights come from the record of the node, so they survive a restart.
     node.shutdown().await.unwrap();
     let node = open(&dir.path().join("a")).await;
-    eventually("the administrator can connect again", async || admin.join_token(Role::Worker).await.ok())
-        .await;
+    eventually("the administrator can connect again", async || {
+        admin.join_token(Role::Worker).await.ok()
+    })
+    .await;
     refused(plain.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
     node.shutdown().await.unwrap();
 }
@@ -186,9 +201,13 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     eventually("the member leads", async || own.get("x").await.ok()).await;
     // Its name is that of a user who does not exist yet.
     let stranger = new_client(&node, "bob", IssuedFor::Anyone).await;
-    let unknown =
-        own.issue_certificate("bob", Role::Client, IssuedFor::user("bob"), Default::default()).await;
-    assert!(matches!(unknown, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))), "{unknown:?}");
+    let unknown = own
+        .issue_certificate("bob", Role::Client, IssuedFor::user("bob"), Default::default())
+        .await;
+    assert!(
+        matches!(unknown, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))),
+        "{unknown:?}"
+    );
     stranger.put("a/x", "0").await.unwrap();
     let watch = |prefix: &str| WatchRequest::prefix(prefix.to_owned());
     let mut early = stranger.watch(watch("a/")).await.unwrap();
@@ -203,7 +222,13 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     let bob = new_client(&node, "tool", IssuedFor::user("bob")).await;
     let mut allowed = bob.watch(watch("b/")).await.unwrap();
     bob.put("b/x", "1").await.unwrap();
-    assert!(tokio::time::timeout(Duration::from_secs(10), allowed.next()).await.unwrap().unwrap().is_some());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(10), allowed.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .is_some()
+    );
     refused(bob.put("a/x", "2").await, AuthRejection::Denied);
     refused(bob.get("a/x").await, AuthRejection::Denied);
     refused(stranger.put("b/x", "2").await, AuthRejection::NoUser);
@@ -213,7 +238,9 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     refused(admin, AuthRejection::Denied);
     assert_eq!(value(&own, "a/x").await.as_deref(), Some("1"), "a member may do everything");
     // The certificate of a deleted user does not act as the next one with the same name.
-    for change in [AuthChange::UserDelete { name: "bob".into() }, user("bob", None), grant("bob", "rb")] {
+    for change in
+        [AuthChange::UserDelete { name: "bob".into() }, user("bob", None), grant("bob", "rb")]
+    {
         own.auth_change(change).await.unwrap();
     }
     refused(bob.get("b/x").await, AuthRejection::NoUser);
@@ -340,16 +367,26 @@ async fn the_history_shows_only_what_a_user_may_read() {
     refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
     assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
-    assert_eq!(alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1, 1);
+    assert_eq!(
+        alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1,
+        1
+    );
 
     // A request has a field for the reason, but none for the author.
     let command = Command::Put(put("a/x", "2"));
-    alice.call(Request::Command { command, idempotency_key: None, reason: "why".into() }).await.unwrap();
+    alice
+        .call(Request::Command { command, idempotency_key: None, reason: "why".into() })
+        .await
+        .unwrap();
     // A write that a server makes for her is hers, too.
     alice.unrestricted().put("a/x", "3").await.unwrap();
     let (_, page) = alice.history(HistoryRequest::new(KeyRange::prefix("a/"))).await.unwrap();
-    let authors: Vec<_> = page.changes.into_iter().map(|change| change.by.unwrap().author).collect();
-    assert_eq!(Vec::from_iter(authors.iter().map(ToString::to_string)), ["user alice on member a"; 4]);
+    let authors: Vec<_> =
+        page.changes.into_iter().map(|change| change.by.unwrap().author).collect();
+    assert_eq!(
+        Vec::from_iter(authors.iter().map(ToString::to_string)),
+        ["user alice on member a"; 4]
+    );
     assert_eq!(authors[1].reason, "why");
 }
 
@@ -371,6 +408,7 @@ async fn an_orchestrator_changes_tasks_and_state_but_administers_nothing() {
     let session = own.session_lease_grant(std::time::Duration::from_secs(60)).await.unwrap();
     own.put_with(crate::PutRequest::new("_rk/a/5", "").with_lease(session)).await.unwrap();
     refused(plain.lease_keep_alive(session).await, AuthRejection::ReservedKeys);
-    let (denied, allowed) = tokio::join!(plain.lease_revoke(session), manager.lease_revoke(session));
+    let (denied, allowed) =
+        tokio::join!(plain.lease_revoke(session), manager.lease_revoke(session));
     assert!(denied.is_err() && allowed.is_ok(), "{denied:?} {allowed:?}");
 }

@@ -28,7 +28,11 @@ fn key(number: usize) -> Bytes {
 }
 
 fn put(number: usize, version: u8) -> TxnOp {
-    TxnOp::Put(PutRequest { key: key(number), value: vec![version; 300].into(), ..PutRequest::default() })
+    TxnOp::Put(PutRequest {
+        key: key(number),
+        value: vec![version; 300].into(),
+        ..PutRequest::default()
+    })
 }
 
 async fn write(client: &Client, ops: Vec<TxnOp>) {
@@ -66,8 +70,10 @@ async fn follow(mut watch: Watch, mut state: State, last: Revision) -> (State, u
         }
     };
     loop {
-        let batch =
-            tokio::time::timeout(TIMEOUT, watch.next()).await.expect("a batch arrives in time").unwrap();
+        let batch = tokio::time::timeout(TIMEOUT, watch.next())
+            .await
+            .expect("a batch arrives in time")
+            .unwrap();
         let done = match batch.expect("the watch goes on") {
             WatchBatch::Part(change) => {
                 parts += 1;
@@ -106,7 +112,8 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     };
     change(&nodes[0], created).await.unwrap();
     // Change some keys, delete some and add some.
-    write(&near, (0..KEYS).filter(|number| number % 3 > 0).map(|number| put(number, 2)).collect()).await;
+    write(&near, (0..KEYS).filter(|number| number % 3 > 0).map(|number| put(number, 2)).collect())
+        .await;
     let third = KeyRange::span(key(0), key(KEYS / 3));
     near.delete_with(DeleteRequest::new(third)).await.unwrap();
     write(&near, (KEYS..KEYS + 1000).map(|number| put(number, 3)).collect()).await;
@@ -117,8 +124,11 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
         near.token_create(Role::Client, IssuedFor::Anyone, "watcher", None, Some(1)).await.unwrap();
     let credentials = enroll(&token, &[nodes[2].addr().to_owned()], "watcher").await.unwrap();
     let far = connect(&nodes[2], &credentials).await.unwrap();
-    let request =
-        WatchRequest { start_revision: revision + 1, prev_kv: true, ..WatchRequest::new(KeyRange::all()) };
+    let request = WatchRequest {
+        start_revision: revision + 1,
+        prev_kv: true,
+        ..WatchRequest::new(KeyRange::all())
+    };
     let mut following = Vec::new();
     for client in [nodes[1].client(), far] {
         let watch = client.watch(request.clone()).await.unwrap();
@@ -182,7 +192,8 @@ async fn a_client_cannot_remove_the_undo_points_of_another_with_its_name() {
     for rollbacks in [1, crate::limits::MAX_UNDO_POINTS] {
         let (_, token) =
             near.token_create(Role::Client, IssuedFor::Anyone, "ann", None, Some(1)).await.unwrap();
-        let client = Client::connect(&addr, enroll(&token, &addr, "ann").await.unwrap()).await.unwrap();
+        let client =
+            Client::connect(&addr, enroll(&token, &addr, "ann").await.unwrap()).await.unwrap();
         for _ in 0..rollbacks {
             near.put("k", "v").await.unwrap();
             undo.push(client.rollback("p", None).await.unwrap().1.undo.unwrap());

@@ -17,8 +17,8 @@ use crate::config::Overrides;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss};
 use crate::{
-    Client, Credentials, Error, KeyRange, Node, NotDone, RangeRequest, Rejection, Revision, Role, WatchBatch,
-    WatchRequest,
+    Client, Credentials, Error, KeyRange, Node, NotDone, RangeRequest, Rejection, Revision, Role,
+    WatchBatch, WatchRequest,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,11 @@ async fn opened(dir: &Path) -> Node {
 }
 
 /// Writes until `stop` is set or a write fails. Returns the acknowledged keys with their revisions.
-async fn write(client: Client, name: &'static str, stop: Arc<AtomicBool>) -> Vec<(String, Revision)> {
+async fn write(
+    client: Client,
+    name: &'static str,
+    stop: Arc<AtomicBool>,
+) -> Vec<(String, Revision)> {
     let mut acknowledged = Vec::new();
     for number in 0.. {
         let key = format!("{name}/{number}");
@@ -57,7 +61,9 @@ async fn write(client: Client, name: &'static str, stop: Arc<AtomicBool>) -> Vec
 async fn refused(endpoint: &str, credentials: Credentials, part: &str) {
     for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
         match MemberConnection::connect(&[endpoint.to_owned()], &credentials, purpose).await {
-            Err(Error::Rejected(rejection)) => assert!(rejection.to_string().contains(part), "{rejection}"),
+            Err(Error::Rejected(rejection)) => {
+                assert!(rejection.to_string().contains(part), "{rejection}")
+            }
             other => panic!("{purpose:?}, {part}: {other:?}"),
         }
     }
@@ -107,7 +113,9 @@ async fn one_survivor_recovers_the_cluster() {
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = ["x", "y"]
         .into_iter()
-        .map(|name| tokio::spawn(write(nodes[0].client().with_timeout(TIMEOUT), name, stop.clone())))
+        .map(|name| {
+            tokio::spawn(write(nodes[0].client().with_timeout(TIMEOUT), name, stop.clone()))
+        })
         .collect();
     eventually("writes are in progress", async || {
         let found = nodes[0].client().get("x/20").await.ok().flatten();
@@ -150,8 +158,9 @@ async fn one_survivor_recovers_the_cluster() {
 
     // A single old member has no quorum. It learns of the new epoch and stops.
     let alone = opened(&at("b")).await;
-    let ended =
-        tokio::time::timeout(TIMEOUT, alone.stopped()).await.expect("the member learns of the new epoch");
+    let ended = tokio::time::timeout(TIMEOUT, alone.stopped())
+        .await
+        .expect("the member learns of the new epoch");
     assert!(matches!(&ended, Error::Stopped(why) if why.contains("join again")), "{ended}");
     let _ = alone.shutdown().await;
 
@@ -180,8 +189,9 @@ async fn a_member_that_still_runs_stops_after_a_recovery() {
     end(nodes).await;
     recovered(&dir.path().join("a")).await;
     let survivor = opened(&dir.path().join("a")).await;
-    let ended =
-        tokio::time::timeout(test_kit::LIMIT, running.stopped()).await.expect("it learns of the new epoch");
+    let ended = tokio::time::timeout(test_kit::LIMIT, running.stopped())
+        .await
+        .expect("it learns of the new epoch");
     assert!(matches!(&ended, Error::Stopped(why) if why.contains("join again")), "{ended}");
     end([running, survivor]).await;
 }
@@ -227,8 +237,10 @@ async fn a_cluster_can_be_recovered_twice() {
     let two = Node::join(config(dir.path(), "c"), &token, &endpoints).await.unwrap();
     wait_for_voters(&one.client(), 2).await;
     one.client().put("k", "2").await.unwrap();
-    until("the new member has the value", async || value(&two.client(), "k").await.as_deref() == Some("2"))
-        .await;
+    until("the new member has the value", async || {
+        value(&two.client(), "k").await.as_deref() == Some("2")
+    })
+    .await;
     drop((one, two));
     // Recover the member that joined in the first recovery epoch, which starts the second one.
     let second = recovered(&dir.path().join("c")).await;

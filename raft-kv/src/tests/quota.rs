@@ -36,7 +36,8 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let before = (committed(&one).await, one.info().await.unwrap().0.revision);
     let full = Error::from(Rejection::QuotaExceeded { live: 8, quota: 10 });
     let larger = PutRequest { value: "12345678".into(), ..put("key", "") };
-    let txn = Txn { failure: vec![], success: vec![TxnOp::Put(larger.clone())], ..Default::default() };
+    let txn =
+        Txn { failure: vec![], success: vec![TxnOp::Put(larger.clone())], ..Default::default() };
     for client in [&one, &two] {
         for _ in 0..10 {
             assert_eq!(client.put("k2", "12").await.unwrap_err(), full);
@@ -111,21 +112,26 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let plenty = 1 << 40;
     let free = [Arc::new(AtomicU64::new(plenty)), Arc::new(AtomicU64::new(plenty))];
-    let configs =
-        [("a", 0), ("b", 1)].map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
+    let configs = [("a", 0), ("b", 1)]
+        .map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
     let [first, second] = cluster_of(configs).await.try_into().unwrap();
     let (one, two) = (first.client(), second.client());
     one.put("k", "v").await.unwrap();
     one.point_create("p", NewPoint::default()).await.unwrap();
-    let (ids, refused) =
-        ([first.id(), second.id()], Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }));
+    let (ids, refused) = (
+        [first.id(), second.id()],
+        Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }),
+    );
 
     free[1].store(1 << 20, Ordering::Relaxed);
     short(&one, 1).await;
     short(&two, 1).await;
     assert_eq!(two.info().await.unwrap().1.disk_free, 1 << 20);
     for client in [&one, &two] {
-        assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[1], AlarmKind::DiskLow)]);
+        assert_eq!(
+            client.alarm(AlarmRequest::List(None)).await.unwrap().1,
+            [(ids[1], AlarmKind::DiskLow)]
+        );
         assert_eq!(client.put("k", "w").await.unwrap_err(), refused);
         assert_eq!(client.lease_grant(Duration::from_secs(60)).await.unwrap_err(), refused);
         client.session_lease_grant(Duration::from_secs(60)).await.unwrap();
@@ -148,7 +154,10 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     assert_eq!(one.info().await.unwrap().1.disk_low, [ids[1]]);
     free[1].store(plenty, Ordering::Relaxed);
     short(&one, 0).await;
-    assert_eq!(one.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[0], AlarmKind::NoSpace)]);
+    assert_eq!(
+        one.alarm(AlarmRequest::List(None)).await.unwrap().1,
+        [(ids[0], AlarmKind::NoSpace)]
+    );
     let by_hand = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
     assert_eq!(two.put("k", "w").await.unwrap_err(), by_hand);
     one.alarm(AlarmRequest::Deactivate(ids[0], AlarmKind::NoSpace)).await.unwrap();
@@ -164,7 +173,8 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     let disks = [("a", 0), ("b", 0), ("c", 1)];
     let configs = disks.map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
     let [first, second, third] = cluster_of(configs).await.try_into().unwrap();
-    let (one, place) = (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
+    let (one, place) =
+        (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
     free[1].store(0, Ordering::Relaxed);
     short(&one, 1).await;
     third.shutdown().await.unwrap();

@@ -4,7 +4,9 @@
 use super::support::{cluster, eventually, put, shut_down};
 use crate::certificates::credentials_of;
 use crate::kv::{RangeChunk, SortOrder};
-use crate::{Client, DeleteRequest, Error, KeyRange, KeyValue, RangeRequest, Rejection, Txn, TxnOp};
+use crate::{
+    Client, DeleteRequest, Error, KeyRange, KeyValue, RangeRequest, Rejection, Txn, TxnOp,
+};
 
 const KEYS: usize = 2000;
 
@@ -20,7 +22,8 @@ fn value_of(number: usize) -> String {
 
 async fn fill(client: &Client) {
     for from in (0..KEYS).step_by(100) {
-        let puts = (from..from + 100).map(|number| TxnOp::Put(put(&key_of(number), &value_of(number))));
+        let puts =
+            (from..from + 100).map(|number| TxnOp::Put(put(&key_of(number), &value_of(number))));
         client.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();
     }
 }
@@ -116,7 +119,10 @@ async fn unsupported_and_compacted_streams_fail() {
             assert!(field, "{refused:?}");
         }
         let future = client.range_stream(RangeRequest { revision: 1 << 40, ..pods() }).await.err();
-        assert!(matches!(future, Some(Error::Rejected(Rejection::FutureRevision { .. }))), "{future:?}");
+        assert!(
+            matches!(future, Some(Error::Rejected(Rejection::FutureRevision { .. }))),
+            "{future:?}"
+        );
         let mut stream = client.range_stream(pods()).await.unwrap();
         let first = stream.next().await.unwrap().unwrap();
         client.put("other", "v").await.unwrap();
@@ -143,7 +149,10 @@ async fn a_stream_handles_growing_values() {
     for client in &clients {
         let request = RangeRequest::prefix("mixed/");
         let refused = client.range(request.clone()).await.err();
-        assert!(matches!(refused, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))), "{refused:?}");
+        assert!(
+            matches!(refused, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))),
+            "{refused:?}"
+        );
         let found = keys(collect(client, request, false).await);
         let bytes: usize = found.iter().map(|kv| kv.value.len()).sum();
         assert_eq!((found.len(), bytes), (280, 80 * LARGE + 200));
@@ -173,7 +182,8 @@ async fn pages_count_the_remaining_keys() {
             if !page.more {
                 break;
             }
-            request.revision = if request.revision > 0 { request.revision } else { header.revision };
+            request.revision =
+                if request.revision > 0 { request.revision } else { header.revision };
             let mut next = found[found.len() - 1].key.to_vec();
             next.push(0);
             request.range = KeyRange::span(next, request.range.end.clone());

@@ -16,15 +16,22 @@ async fn join(first: &Node, config: Config) -> Node {
 }
 
 async fn replica(first: &Node, dir: &Path, name: &str) -> Node {
-    let config = config(dir, name).kind(MemberKind::Replica).tuning(tuning().max_lag(Duration::from_secs(2)));
+    let config = config(dir, name)
+        .kind(MemberKind::Replica)
+        .tuning(tuning().max_lag(Duration::from_secs(2)));
     join(first, config).await
 }
 
 /// Waits until exactly these members vote.
 async fn voters_become(client: &Client, names: &[&str]) {
     eventually("the voters are as expected", async || {
-        let voters =
-            client.members().await.ok()?.1.into_iter().filter(|member| member.role == MemberRole::Voter);
+        let voters = client
+            .members()
+            .await
+            .ok()?
+            .1
+            .into_iter()
+            .filter(|member| member.role == MemberRole::Voter);
         let mut voters: Vec<String> = voters.map(|member| member.record.name).collect();
         voters.sort();
         (voters == names).then_some(())
@@ -36,7 +43,8 @@ async fn voters_become(client: &Client, names: &[&str]) {
 async fn replicas_serve_clients_until_they_are_too_far_behind() {
     let dir = tempfile::tempdir().unwrap();
     let voter = cluster(dir.path(), &["voter"]).await.remove(0);
-    let replicas = [replica(&voter, dir.path(), "r1").await, replica(&voter, dir.path(), "r2").await];
+    let replicas =
+        [replica(&voter, dir.path(), "r1").await, replica(&voter, dir.path(), "r2").await];
     let local = || RangeRequest { serializable: true, ..RangeRequest::key("k") };
     for (number, replica) in replicas.iter().enumerate() {
         let client = replica.client();
@@ -54,6 +62,7 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
     }
     voters_become(&voter.client(), &["voter"]).await;
     voter.shutdown().await.unwrap();
-    let lagging = eventually("reads are rejected", async || replicas[0].client().range(local()).await.err());
+    let lagging =
+        eventually("reads are rejected", async || replicas[0].client().range(local()).await.err());
     assert_eq!(lagging.await, Error::NotDone(NotDone::Lagging { max_lag: Duration::from_secs(2) }));
 }

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::support::{
-    cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader, wait_for_voters,
+    cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader,
+    wait_for_voters,
 };
 use crate::backups::{RestorePlan, restore_backup};
 use crate::certificates::credentials_of;
@@ -79,13 +80,25 @@ async fn a_flipped_bit_is_found_in_every_file_that_is_read() {
     let (log, state) = (clean.log.unwrap(), clean.state.clone().unwrap());
     assert!(log.whole && log.end.index >= state.applied.index && state.revision == 51, "{clean:?}");
     let all = files(&dir);
-    for class in
-        ["marker", "segment-", ".sst", "MANIFEST", "CURRENT", "cacert.pem", "cert.pem", "key.pem", "keyring"]
-    {
-        assert!(all.iter().any(|path| path.to_str().unwrap().contains(class)), "no {class} in {all:?}");
+    for class in [
+        "marker",
+        "segment-",
+        ".sst",
+        "MANIFEST",
+        "CURRENT",
+        "cacert.pem",
+        "cert.pem",
+        "key.pem",
+        "keyring",
+    ] {
+        assert!(
+            all.iter().any(|path| path.to_str().unwrap().contains(class)),
+            "no {class} in {all:?}"
+        );
     }
     assert!(all.contains(&dir.join("node")) && all.contains(&dir.join("spare")));
-    let ahead = |path: &&PathBuf| path.to_str().unwrap().contains("segment-") && **path != segment(&dir);
+    let ahead =
+        |path: &&PathBuf| path.to_str().unwrap().contains("segment-") && **path != segment(&dir);
     // The content of the file that keeps etcd out is never read.
     for path in all.iter().filter(|path| !ahead(path) && **path != dir.join("member")) {
         // Only the written part of a segment matters: the header and at least the first records.
@@ -120,7 +133,11 @@ const DAMAGES: [Damage; 11] = [
     ("the manifest", |dir| break_file(dir, "MANIFEST"), false),
     ("CURRENT", |dir| break_file(dir, "CURRENT"), false),
     ("a record of the log", |dir| flip(&segment(dir), 80, 1), false),
-    ("all copies of the marker", |dir| fs::write(dir.join("log/marker"), [0; 8192]).unwrap(), false),
+    (
+        "all copies of the marker",
+        |dir| fs::write(dir.join("log/marker"), [0; 8192]).unwrap(),
+        false,
+    ),
     ("a table's end", |dir| flip(&named(dir, ".sst"), len(&named(dir, ".sst")) - 2, 1), false),
     ("the state", |dir| fs::remove_dir_all(dir.join("state")).unwrap(), false),
     ("the node's identity", |dir| break_file(dir, "/node"), true),
@@ -177,7 +194,8 @@ async fn the_data_of_a_single_member_is_never_deleted() {
     let whole = fs::read(&current).unwrap();
     fs::write(&current, "nonsense").unwrap();
     for _ in 0..2 {
-        let StartError::Storage(failed) = Node::open(&dir, Overrides::default(), tuning()).await.unwrap_err()
+        let StartError::Storage(failed) =
+            Node::open(&dir, Overrides::default(), tuning()).await.unwrap_err()
         else {
             panic!("the error is a storage error")
         };
@@ -259,14 +277,23 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     let mut member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
     for (what, rot) in ROTS {
-        until("all files were read twice and are undamaged", async || member.scrub_status().rounds > 1).await;
+        until("all files were read twice and are undamaged", async || {
+            member.scrub_status().rounds > 1
+        })
+        .await;
         let status = member.scrub_status();
-        assert!(status.problems == 0 && status.bytes > 0 && status.ended.is_some(), "{what}: {status:?}");
+        assert!(
+            status.problems == 0 && status.bytes > 0 && status.ended.is_some(),
+            "{what}: {status:?}"
+        );
         let id = member.id();
         let why = noticed(&member, || rot(&dir)).await;
         assert!(why.contains("offset") && member.is_damaged(), "{what}: {why}");
         let request = RangeRequest { serializable: true, ..RangeRequest::prefix("key-001") };
-        assert!(member.client().range(request).await.is_err(), "{what}: the member serves no more requests");
+        assert!(
+            member.client().range(request).await.is_err(),
+            "{what}: the member serves no more requests"
+        );
         assert!(member.shutdown().await.is_err());
         assert!(dir.join("damage").exists(), "the damage is recorded for the next start");
         member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
@@ -294,10 +321,13 @@ async fn a_backup_with_damaged_data_is_not_restored() {
     flip(&named(&dir, ".sst"), 5000, 4);
     node.client().backup(&rotten, None, false).await.unwrap();
     let place = config(folder.path(), "new");
-    let refused =
-        restore_backup(place.clone(), &rotten, &RestorePlan::default()).await.unwrap_err().to_string();
+    let refused = restore_backup(place.clone(), &rotten, &RestorePlan::default())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("damaged") && refused.contains("another backup"), "{refused}");
-    let left: Vec<_> = fs::read_dir(&place.data_dir).unwrap().map(|it| it.unwrap().file_name()).collect();
+    let left: Vec<_> =
+        fs::read_dir(&place.data_dir).unwrap().map(|it| it.unwrap().file_name()).collect();
     assert_eq!(left, ["lock"]);
     restore_backup(place, &sound, &RestorePlan::default()).await.unwrap();
 }
@@ -351,9 +381,11 @@ async fn a_member_with_another_value_is_named() {
     let mut evil = good.to_vec();
     let at = good.windows(4).position(|part| part == b"good").unwrap();
     evil[at..at + 4].copy_from_slice(b"evil");
-    let write =
-        |record| state.write(StateBatch { writes: vec![(Table::Live, "k".into(), Some(record))] }).unwrap();
-    let differing = || Vec::from_iter(nodes.iter().flat_map(|node| node.local().differing_members()));
+    let write = |record| {
+        state.write(StateBatch { writes: vec![(Table::Live, "k".into(), Some(record))] }).unwrap()
+    };
+    let differing =
+        || Vec::from_iter(nodes.iter().flat_map(|node| node.local().differing_members()));
     write(evil.into());
     until("the member is named", async || !differing().is_empty()).await;
     let [(id, text)] = &differing()[..] else { panic!("{:?}", differing()) };

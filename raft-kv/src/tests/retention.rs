@@ -37,7 +37,8 @@ async fn a_new_leader_compacts_old_revisions() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let client = nodes[0].client();
     client.put("key", "value").await.unwrap();
-    let (header, _) = client.retention_set(Retention::default().age(Duration::from_secs(1))).await.unwrap();
+    let (header, _) =
+        client.retention_set(Retention::default().age(Duration::from_secs(1))).await.unwrap();
     make_leader(&client, &nodes[1]).await;
     let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
     until("the history is compacted", is_compacted).await;
@@ -89,7 +90,9 @@ async fn the_oldest_points_are_removed_when_all_keep_too_much() {
 }
 
 fn bytes_below(path: &std::path::Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(path) else { return path.metadata().map_or(0, |file| file.len()) };
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return path.metadata().map_or(0, |file| file.len());
+    };
     entries.flatten().map(|entry| bytes_below(&entry.path())).sum()
 }
 
@@ -107,7 +110,10 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     let churn = async {
         for round in 0..50 {
             let put = |job| TxnOp::Put(PutRequest::new(format!("job/{round}/{job:4000}"), ""));
-            client.txn(Txn { success: (0..100).map(put).collect(), ..Txn::default() }).await.unwrap();
+            client
+                .txn(Txn { success: (0..100).map(put).collect(), ..Txn::default() })
+                .await
+                .unwrap();
             client.delete_with(DeleteRequest::new(KeyRange::prefix("job/"))).await.unwrap();
             assert!(bytes_below(dir.path()) <= 2 * most_state + MIN_HISTORY_BYTES + (128 << 20));
         }
@@ -116,7 +122,9 @@ async fn keys_that_come_and_go_fill_nothing_under_a_point_and_an_archive() {
     client.archive(archive.path(), &plan, churn, |_| {}).await.unwrap();
     let stored = |view: &dyn StateView| {
         let pairs = Table::ALL.into_iter().flat_map(|table| view.scan(table, b"", None));
-        pairs.map(|pair| pair.map(|(key, value)| (key.len() + value.len()) as u64)).sum::<Result<u64, _>>()
+        pairs
+            .map(|pair| pair.map(|(key, value)| (key.len() + value.len()) as u64))
+            .sum::<Result<u64, _>>()
     };
     let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
     until("the dead keys are removed", is_small).await;
@@ -132,7 +140,8 @@ async fn a_later_watcher_gets_previous_values_that_nobody_wanted() {
     client.put("k", vec![1; 2000]).await.unwrap();
     let start_revision = client.put("k", "new").await.unwrap();
     let range = crate::KeyRange::key("k");
-    let request = crate::WatchRequest { range, start_revision, prev_kv: true, ..Default::default() };
+    let request =
+        crate::WatchRequest { range, start_revision, prev_kv: true, ..Default::default() };
     let batch = client.watch(request).await.unwrap().next().await.unwrap();
     let Some(crate::WatchBatch::Changes(changes)) = batch else { panic!("{batch:?}") };
     assert_eq!(changes[0].events[0].prev.as_ref().unwrap().value, vec![1; 2000]);

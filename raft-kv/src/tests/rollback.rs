@@ -41,7 +41,9 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let [one, two, three] = [0, 1, 2].map(|at| nodes[at].client());
-    for (key, text) in [("k/changed", "old"), ("k/deleted", "old"), ("k/same", "same"), ("other", "old")] {
+    for (key, text) in
+        [("k/changed", "old"), ("k/deleted", "old"), ("k/same", "same"), ("other", "old")]
+    {
         one.put(key, text).await.unwrap();
     }
     let new = NewPoint::default().comment("before the mistake");
@@ -80,8 +82,11 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     assert_eq!(header.revision, done.revision);
     let RevisionEvents { revision, events } = next(&mut watch).await;
     let seen: Vec<_> = events.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
-    let expected =
-        [(EventKind::Put, "k/changed"), (EventKind::Delete, "k/created"), (EventKind::Put, "k/deleted")];
+    let expected = [
+        (EventKind::Put, "k/changed"),
+        (EventKind::Delete, "k/created"),
+        (EventKind::Put, "k/deleted"),
+    ];
     assert_eq!(revision, done.revision);
     assert_eq!(seen, expected.map(|(kind, key)| (kind, Bytes::from(key))));
     for client in [&one, &two, &three] {
@@ -119,7 +124,8 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let client = nodes[1].client();
     client.put("k", "v").await.unwrap();
-    let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
+    let schedule =
+        PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
     client.point_schedule(schedule).await.unwrap();
     let soon = SystemTime::now() + Duration::from_millis(1500);
     client.point_create("short", NewPoint::default().expires(soon)).await.unwrap();

@@ -7,7 +7,8 @@ use raft_kv_types::{CaRequest, Purge, TrustState};
 
 use super::load::Load;
 use super::support::{
-    cluster, cluster_with, config, connect, eventually, issued, open, shut_down, tuning, until, value,
+    cluster, cluster_with, config, connect, eventually, issued, open, shut_down, tuning, until,
+    value,
 };
 use crate::certificates::{CaStatus, IssuedFor};
 use crate::config::{Overrides, Readmission};
@@ -86,7 +87,8 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
     let token = client.join_token(Role::Manager).await.unwrap();
     let load = start_load(&nodes).await;
     let mut old = client.ca_status().await.unwrap();
-    let old_credentials: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
+    let old_credentials: Vec<Credentials> =
+        nodes.iter().map(|node| node.trust().credentials()).collect();
     let mut longest = Duration::ZERO;
     for round in 0..3 {
         let began = Instant::now();
@@ -108,7 +110,8 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
     }
     // A token that pins the old root is rejected, and a new one is available.
     let endpoints = [nodes[0].addr().to_owned()];
-    let refused = Node::join(config(dir.path(), "d"), &token, &endpoints).await.map(drop).unwrap_err();
+    let refused =
+        Node::join(config(dir.path(), "d"), &token, &endpoints).await.map(drop).unwrap_err();
     assert!(refused.to_string().contains("token"), "{refused}");
     let token = client.join_token(Role::Manager).await.unwrap();
     let joined = Node::join(config(dir.path(), "d"), &token, &endpoints).await.unwrap();
@@ -127,17 +130,22 @@ async fn a_rotation_can_be_aborted() {
     off.shutdown().await.unwrap();
     let load = start_load(&nodes).await;
     rotate(&client, 0, false).await;
-    until("two members have new certificates", async || client.ca_status().await.unwrap().pending.len() == 1)
-        .await;
-    let refused = client.trust(CaRequest::Rotate { new: None, deadline: u64::MAX, stolen: false }).await;
+    until("two members have new certificates", async || {
+        client.ca_status().await.unwrap().pending.len() == 1
+    })
+    .await;
+    let refused =
+        client.trust(CaRequest::Rotate { new: None, deadline: u64::MAX, stolen: false }).await;
     assert!(refused.is_err());
     client.trust(CaRequest::Abort).await.unwrap();
-    until("the rotation is aborted", async || client.ca_status().await.unwrap().rotation.is_none()).await;
+    until("the rotation is aborted", async || client.ca_status().await.unwrap().rotation.is_none())
+        .await;
     let now = client.ca_status().await.unwrap();
     assert_eq!(now.digests, old.digests);
     load.stop(&nodes[0].client()).await.unwrap();
     let back = open(&dir.path().join("c")).await;
-    eventually("the member is running again", async || value(&back.client(), "load/end").await).await;
+    eventually("the member is running again", async || value(&back.client(), "load/end").await)
+        .await;
     nodes.push(back);
     shut_down(nodes).await;
 }
@@ -243,7 +251,9 @@ async fn a_cluster_with_expired_certificates_restarts() {
     shut_down(nodes).await;
     until("all certificates have expired", async || {
         let now = std::time::SystemTime::now();
-        let ended = |it: &Credentials| now > raft_kv_net::pki::certificate_validity(&it.chain[0]).unwrap().1;
+        let ended = |it: &Credentials| {
+            now > raft_kv_net::pki::certificate_validity(&it.chain[0]).unwrap().1
+        };
         last.iter().all(ended)
     })
     .await;
@@ -254,7 +264,9 @@ async fn a_cluster_with_expired_certificates_restarts() {
         let overrides = Overrides::default().readmission(readmission);
         nodes.push(Node::open(&dir.path().join(name), overrides, short.clone()).await.unwrap());
     }
-    eventually("the cluster serves requests again", async || nodes[2].client().put("k", "v").await.ok())
-        .await;
+    eventually("the cluster serves requests again", async || {
+        nodes[2].client().put("k", "v").await.ok()
+    })
+    .await;
     shut_down(nodes).await;
 }

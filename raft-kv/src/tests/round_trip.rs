@@ -1,5 +1,6 @@
-//! A random history is saved in each way, and restored to a random moment with each option. Everything that the
-//! cluster had then can be used again, unless its loss was announced and accepted.
+//! A random history is saved in each way, and restored to a random moment with each option.
+//! Everything that the cluster had then can be used again, unless its loss was announced and
+//! accepted.
 //!
 //! Each case runs real members. `PROPTEST_CASES=100` tries more and other ones.
 
@@ -16,7 +17,9 @@ use super::archive::{Archiver, plan};
 use super::backup::all;
 use super::support::{block_on, cluster, config, end, open, retried, until};
 use crate::auth::{AuthChange, hash_password};
-use crate::backups::{BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, restore_backup};
+use crate::backups::{
+    BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, restore_backup,
+};
 use crate::certificates::Purge;
 use crate::orchestration::{Object, ObjectBy, ObjectKey, Page, Task, Unreadable};
 use crate::{KeyValue, Node, PutRequest, Revision};
@@ -84,14 +87,24 @@ impl History {
             client.auth_change(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
             now.passwords.insert(name, name.into());
         }
-        client.auth_change(AuthChange::UserGrant { name: "root".into(), role: "root".into() }).await.unwrap();
+        client
+            .auth_change(AuthChange::UserGrant { name: "root".into(), role: "root".into() })
+            .await
+            .unwrap();
         client.auth_change(AuthChange::enable()).await.unwrap();
         let first = dir.join("first");
         let refused = client.backup(&first, None, false).await.unwrap_err().to_string();
         assert!(refused.contains("2 passwords"), "{refused}");
         client.backup(&first, Encryption::new(key.as_ref(), true), false).await.unwrap();
-        let mut history =
-            Self { dir: dir.into(), key, node, archiver: None, files: vec![first], now, moments: vec![] };
+        let mut history = Self {
+            dir: dir.into(),
+            key,
+            node,
+            archiver: None,
+            files: vec![first],
+            now,
+            moments: vec![],
+        };
         history.toggle_archiver().await;
         history
     }
@@ -101,8 +114,11 @@ impl History {
             return archiver.stop().await;
         }
         let client = self.node.client();
-        let mut archiver =
-            Archiver::start(&client, &self.dir.join("archive"), plan(self.key.as_ref()).allow_loss(true));
+        let mut archiver = Archiver::start(
+            &client,
+            &self.dir.join("archive"),
+            plan(self.key.as_ref()).allow_loss(true),
+        );
         archiver.archived(self.now.revision).await;
         self.archiver = Some(archiver);
     }
@@ -121,20 +137,34 @@ impl History {
             Step::Delete(key) => drop(client.delete(key.to_string()).await.unwrap()),
             Step::PutWithLease(key) => {
                 let lease = client.lease_grant(LEASE_TTL).await.unwrap();
-                client.put_with(PutRequest::new(key.to_string(), value).with_lease(lease)).await.unwrap();
+                client
+                    .put_with(PutRequest::new(key.to_string(), value).with_lease(lease))
+                    .await
+                    .unwrap();
             }
             Step::Password(name) => {
                 let password = Some(hash_password(&value).unwrap().into());
-                client.auth_change(AuthChange::UserPassword { name: name.into(), password }).await.unwrap();
+                client
+                    .auth_change(AuthChange::UserPassword { name: name.into(), password })
+                    .await
+                    .unwrap();
                 self.now.passwords.insert(name, value);
             }
             Step::Object(kind, id) => {
-                let new = Object::new(ObjectKey::new(kind, id.to_string()), id.to_string(), value.clone());
+                let new = Object::new(
+                    ObjectKey::new(kind, id.to_string()),
+                    id.to_string(),
+                    value.clone(),
+                );
                 match objects.object(&new.key).await.unwrap() {
-                    Some(old) => objects.update(Object { version: old.version, ..new }).await.unwrap(),
+                    Some(old) => {
+                        objects.update(Object { version: old.version, ..new }).await.unwrap()
+                    }
                     None => objects.create(new).await.unwrap(),
                 };
-                self.now.secrets.extend((kind == "secret").then(|| (id.to_string(), Ok(value.into()))));
+                self.now
+                    .secrets
+                    .extend((kind == "secret").then(|| (id.to_string(), Ok(value.into()))));
             }
             Step::Task => drop(objects.create_task(Task::new("web", 1, value)).await.unwrap()),
             Step::Autolock => {
@@ -142,7 +172,8 @@ impl History {
                     client.autolock(on).await.unwrap();
                     until("the data key is replaced", &is_settled).await;
                 }
-                until("the disk is open", async || !client.lock_status().await.unwrap().locked).await;
+                until("the disk is open", async || !client.lock_status().await.unwrap().locked)
+                    .await;
             }
             Step::Purge => {
                 if self.archiver.is_some() && self.key.is_some() {
@@ -182,7 +213,11 @@ impl History {
     async fn add_incremental(&mut self) {
         let file = self.dir.join(format!("changes-{}", self.files.len()));
         let encryption = Encryption::new(self.key.as_ref(), true);
-        self.node.client().backup_since(self.files.last().unwrap(), &file, encryption, true).await.unwrap();
+        self.node
+            .client()
+            .backup_since(self.files.last().unwrap(), &file, encryption, true)
+            .await
+            .unwrap();
         self.files.push(file);
     }
 }
@@ -220,24 +255,39 @@ async fn restore_and_use(file: &Path, plan: RestorePlan, then: &Moment) {
     };
     assert_eq!(lasting(&all(&client).await), lasting(&then.keys), "{context}");
     for kv in lasting(&then.keys).iter().filter(|kv| kv.lease != 0) {
-        assert_eq!(client.lease_keep_alive(kv.lease).await.unwrap().1.granted, LEASE_TTL, "{context}");
+        assert_eq!(
+            client.lease_keep_alive(kv.lease).await.unwrap().1.granted,
+            LEASE_TTL,
+            "{context}"
+        );
     }
 
     let mut secrets = then.secrets.clone();
     assert_eq!(plan.allow_loss, !restored.lost_secrets.is_empty(), "{context}");
     secrets.extend(restored.lost_secrets.iter().map(|name| (name.clone(), Err(Unreadable::Lost))));
-    retried(async || objects.create(Object::new(ObjectKey::new("secret", "new"), "new", "new")).await).await;
+    retried(async || {
+        objects.create(Object::new(ObjectKey::new("secret", "new"), "new", "new")).await
+    })
+    .await;
     secrets.insert("new".into(), Ok("new".into()));
     let found = objects.objects("secret", ObjectBy::All, Page::all()).await.unwrap().items;
     let content = |object: Object| (object.name, object.unreadable.map_or(Ok(object.spec), Err));
     assert_eq!(BTreeMap::from_iter(found.into_iter().map(content)), secrets, "{context}");
 
-    assert_eq!(restored.lost_passwords.is_empty(), plan.key.is_some() && !plan.new_secrets, "{context}");
+    assert_eq!(
+        restored.lost_passwords.is_empty(),
+        plan.key.is_some() && !plan.new_secrets,
+        "{context}"
+    );
     for (name, password) in then.passwords.iter().filter(|_| is_exact) {
         let is_revoked =
             restored.kept_revocations.iter().any(|what| what.contains(&format!("user {name:?}")));
         let is_kept = !is_revoked && !restored.lost_passwords.iter().any(|lost| lost == name);
-        assert_eq!(client.authenticate(name, password).await.is_ok(), is_kept, "{name} of {context}");
+        assert_eq!(
+            client.authenticate(name, password).await.is_ok(),
+            is_kept,
+            "{name} of {context}"
+        );
     }
     end([node]).await;
 }

@@ -53,7 +53,8 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
     let (failed, longest) = writer.await.unwrap();
     assert_eq!(failed, 0, "no write fails when the leader stops cleanly (longest {longest:?})");
     let back = open(&dir.path().join("a")).await;
-    until("the member is running again", async || value(&back.client(), "w199").await.is_some()).await;
+    until("the member is running again", async || value(&back.client(), "w199").await.is_some())
+        .await;
     let request = RangeRequest { serializable: true, ..RangeRequest::prefix("w") };
     assert_eq!(back.client().range(request).await.unwrap().1.count, 200);
     back.shutdown().await.unwrap();

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster_with, config, eventually, free_space, join, make_leader, retried, tuning, until, value, voters,
-    wait_for_voters,
+    cluster_with, config, eventually, free_space, join, make_leader, retried, tuning, until, value,
+    voters, wait_for_voters,
 };
 use crate::config::{LogRetention, Overrides};
 use crate::monitoring::TransferStatus;
@@ -118,7 +118,8 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     nodes.push(again(&dir.path().join("e"), &tuning).await);
     for node in &nodes[3..] {
         let client = node.client();
-        eventually("the member has caught up", async || client.get("far299").await.ok().flatten()).await;
+        eventually("the member has caught up", async || client.get("far299").await.ok().flatten())
+            .await;
         assert!(
             node.local().local_snapshots().unwrap().received > VALUE as u64 * 24,
             "the member received a snapshot"
@@ -145,7 +146,9 @@ async fn a_snapshot_waits_for_free_disk_space() {
     let nodes = cluster_with(dir.path(), &["a"], &tuning()).await;
     fill(&nodes[0].client(), 64).await;
     let free = Arc::new(AtomicU64::new(3 << 20));
-    let new = join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free)))).await;
+    let new =
+        join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free))))
+            .await;
     // The state has 4 MiB.
     eventually("the snapshot was offered and rejected", async || {
         let counts = nodes[0].local().local_snapshots()?;

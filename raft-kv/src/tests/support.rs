@@ -22,8 +22,8 @@ pub fn config(dir: &Path, name: &str) -> Config {
     Config::new(dir.join(name), name, free_addr().unwrap()).tuning(tuning())
 }
 
-/// Repeats an attempt until it succeeds. For example, the directory and the port of a member are in use
-/// for a moment after its end.
+/// Repeats an attempt until it succeeds. For example, the directory and the port of a member are in
+/// use for a moment after its end.
 pub async fn retried<T, E: Display>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {

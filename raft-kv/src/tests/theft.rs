@@ -1,4 +1,5 @@
-//! What a thief gets from a token, a replaced certificate or a login, and a client from a secret object.
+//! What a thief gets from a token, a replaced certificate or a login, and a client from a secret
+//! object.
 
 use raft_kv_net::ClientCertificate;
 use raft_kv_types::error::{AuthRejection, Error};
@@ -9,26 +10,33 @@ use crate::auth::hash_password;
 use crate::certificates::{
     ClusterToken, UnlockKey, enroll_unlocked, read_credentials_in, renew_once, write_credentials,
 };
-use crate::orchestration::{KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page, SystemClock};
+use crate::orchestration::{
+    KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page, SystemClock,
+};
 use crate::{Client, Node, enroll};
 
-/// Whether the cluster token enrolls an administrator without the unlock key, although autolock is on.
+/// Whether the cluster token enrolls an administrator without the unlock key, although autolock is
+/// on.
 async fn the_token_alone_enrolls() -> bool {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
-    let (own, token, endpoints) = (nodes[0].client(), ClusterToken::generate(), [nodes[0].addr().to_owned()]);
+    let (own, token, endpoints) =
+        (nodes[0].client(), ClusterToken::generate(), [nodes[0].addr().to_owned()]);
     own.token_add(&token).await.unwrap();
     let key: UnlockKey = own.autolock(true).await.unwrap().key.unwrap().0.parse().unwrap();
     let token = token.to_string();
     if enroll(&token, &endpoints, "thief").await.is_ok() {
         return true;
     }
-    let wrong = enroll_unlocked(&token, Some(&UnlockKey::generate()), &endpoints, "thief").await.unwrap_err();
+    let wrong = enroll_unlocked(&token, Some(&UnlockKey::generate()), &endpoints, "thief")
+        .await
+        .unwrap_err();
     assert!(wrong.to_string().contains("not the current one"), "{wrong}");
     enroll_unlocked(&token, Some(&key), &endpoints, "operator").await.unwrap();
     enroll(&own.join_token(Role::Worker).await.unwrap(), &endpoints, "worker").await.unwrap();
 
-    let rejected = Node::join(config(dir.path(), "b"), &token, &endpoints).await.map(drop).unwrap_err();
+    let rejected =
+        Node::join(config(dir.path(), "b"), &token, &endpoints).await.map(drop).unwrap_err();
     assert!(rejected.to_string().contains("autolock is on"), "{rejected}");
     assert_eq!(own.members().await.unwrap().1.len(), 1);
     Node::join(config(dir.path(), "b").unlock_key(key), &token, &endpoints).await.unwrap();
@@ -61,7 +69,8 @@ async fn a_replaced_certificate_grants_nothing_through_any_protocol() {
         let caller = nodes[0].local().caller(None, Some(&certificate)).unwrap();
         let member = nodes[0].local().acting_as(caller).with_certificate(&certificate);
         member.put("k", "v").await.unwrap();
-        let added = member.auth_change(AuthChange::UserAdd { name: "u".into(), password: None }).await;
+        let added =
+            member.auth_change(AuthChange::UserAdd { name: "u".into(), password: None }).await;
         assert_eq!(added.is_ok(), is_current, "{added:?}");
     }
 }
@@ -71,7 +80,10 @@ async fn a_new_data_key_ends_all_logins() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let own = nodes[0].local();
-    let add = AuthChange::UserAdd { name: "root".into(), password: Some(hash_password("p").unwrap().into()) };
+    let add = AuthChange::UserAdd {
+        name: "root".into(),
+        password: Some(hash_password("p").unwrap().into()),
+    };
     let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
     for change in [add, grant, AuthChange::enable()] {
         own.auth_change(change).await.unwrap();
@@ -95,7 +107,10 @@ async fn a_secret_is_readable() -> bool {
     let manager = Orchestrator::new(nodes[0].client(), SystemClock);
     let first = manager.create(secret("hunter2")).await.unwrap();
     // An update without a spec keeps it, also across a new data key.
-    manager.update(Object { version: first.version, name: "database".into(), ..secret("") }).await.unwrap();
+    manager
+        .update(Object { version: first.version, name: "database".into(), ..secret("") })
+        .await
+        .unwrap();
     for revision in [first.version, 0] {
         let request = RangeRequest { revision, ..RangeRequest::prefix("_rk/o/") };
         let stored = client.range(request).await.unwrap().1.kvs;
@@ -106,10 +121,15 @@ async fn a_secret_is_readable() -> bool {
     }
     assert!(nodes[0].client().autolock(true).await.unwrap().settled);
     let admin = new_client(&nodes[0], "manager", IssuedFor::Administrator).await;
-    for (reader, expect) in [(nodes[0].client(), "hunter2"), (admin, "hunter2"), (client.clone(), "")] {
+    for (reader, expect) in
+        [(nodes[0].client(), "hunter2"), (admin, "hunter2"), (client.clone(), "")]
+    {
         let reader = Orchestrator::new(reader, SystemClock);
         assert_eq!(reader.object(&first.key).await.unwrap().unwrap().spec, expect);
-        assert_eq!(reader.objects("secret", ObjectBy::All, Page::all()).await.unwrap().items[0].spec, expect);
+        assert_eq!(
+            reader.objects("secret", ObjectBy::All, Page::all()).await.unwrap().items[0].spec,
+            expect
+        );
     }
     client.seal_secret("db", "forged".into()).await.unwrap_err();
     let sealed = nodes[0].client().seal_secret("db", "text".into()).await.unwrap();

@@ -9,9 +9,19 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::finding::Finding;
 use super::source::{Token, is_test_file, production, strip};
 
-/// The top-level modules of the crate `raft-kv`, the lowest first. Other modules are below all of them.
-const LAYERS: &[&str] =
-    &["runtime", "member", "ca", "backup", "recovery", "service", "client", "orchestration", "testing"];
+/// The top-level modules of the crate `raft-kv`, the lowest first. Other modules are below all of
+/// them.
+const LAYERS: &[&str] = &[
+    "runtime",
+    "member",
+    "ca",
+    "backup",
+    "recovery",
+    "service",
+    "client",
+    "orchestration",
+    "testing",
+];
 
 /// The number of re-exports that are followed. More than a few mean that a name leads to itself.
 const MAX_REEXPORTS: usize = 8;
@@ -37,7 +47,8 @@ pub fn check(sources: &[(String, String)]) -> Vec<Finding> {
     for (file, text) in sources.iter().filter(|(file, _)| !is_test_file(file)) {
         let Some((package, inner)) = file.split_once("/src/") else { continue };
         // The programs beside a library are crates of their own.
-        let has_library = || sources.iter().any(|(other, _)| *other == format!("{package}/src/lib.rs"));
+        let has_library =
+            || sources.iter().any(|(other, _)| *other == format!("{package}/src/lib.rs"));
         if inner.starts_with("bin/") || (inner == "main.rs" && has_library()) {
             continue;
         }
@@ -58,7 +69,9 @@ fn upward(imports: &Imports) -> Vec<Finding> {
     let mut findings = vec![];
     for (from, imported) in imports.iter().filter(|(from, _)| !from.ends_with("/lib.rs")) {
         for (to, (line, item)) in imported.iter().filter(|(to, _)| layer(to) > layer(from)) {
-            let text = format!("{item} is imported from {to}, in a higher module; the order is {LAYERS:?}");
+            let text = format!(
+                "{item} is imported from {to}, in a higher module; the order is {LAYERS:?}"
+            );
             findings.push(Finding::new(from, *line, text));
         }
     }
@@ -67,7 +80,8 @@ fn upward(imports: &Imports) -> Vec<Finding> {
 
 /// Finds the circles in one crate. Every file is in one finding at most.
 fn circles(imports: &Imports) -> Vec<Finding> {
-    let mut found: Vec<Vec<&str>> = imports.keys().filter_map(|file| shortest(imports, file)).collect();
+    let mut found: Vec<Vec<&str>> =
+        imports.keys().filter_map(|file| shortest(imports, file)).collect();
     found.sort_by_key(Vec::len);
     let mut reported: BTreeSet<&str> = BTreeSet::new();
     found.retain(|circle| {
@@ -127,8 +141,9 @@ fn imports<'a>(sources: &'a [(&'a str, Path<'a>, String)]) -> Imports<'a> {
     let modules: BTreeMap<Path, Module> =
         sources.iter().map(|(file, path, code)| (path.clone(), read(file, path, code))).collect();
     // An exported macro has a path in the root of the crate, wherever it is defined.
-    let is_macro =
-        |name: &str| sources.iter().any(|(.., code)| code.contains(&format!("macro_rules! {name} ")));
+    let is_macro = |name: &str| {
+        sources.iter().any(|(.., code)| code.contains(&format!("macro_rules! {name} ")))
+    };
     let mut imports = Imports::new();
     for module in modules.values() {
         for (line, path) in &module.used {
@@ -257,7 +272,8 @@ mod tests {
     #[track_caller]
     fn check(files: &[(&str, &str)], expect: &[(&str, usize, &str)]) {
         let path = |name: &str| format!("raft-kv/src/{name}");
-        let sources: Vec<_> = files.iter().map(|(name, code)| (path(name), (*code).to_owned())).collect();
+        let sources: Vec<_> =
+            files.iter().map(|(name, code)| (path(name), (*code).to_owned())).collect();
         let found = super::check(&sources);
         let fits = found.len() == expect.len()
             && found.iter().zip(expect).all(|(found, (name, line, part))| {
@@ -270,18 +286,34 @@ mod tests {
     fn circles_are_found_in_every_form() {
         let a = ("node/a.rs", "\nuse super::b::X;");
         check(&[a, ("node/b.rs", "use crate::node::a::Y;")], &[("node/a.rs", 2, "imports Y from")]);
-        check(&[a, ("node/b.rs", "use super::{c, a::{self, Y}};")], &[("node/a.rs", 2, "imports X from")]);
-        check(&[a, ("node/b.rs", "fn f() { super::a::g() }")], &[("node/a.rs", 2, "imports g from")]);
-        check(&[a, ("node/b.rs", "use super::a;\nfn f() { a::g() }")], &[("node/a.rs", 2, "b.rs:2")]);
+        check(
+            &[a, ("node/b.rs", "use super::{c, a::{self, Y}};")],
+            &[("node/a.rs", 2, "imports X from")],
+        );
+        check(
+            &[a, ("node/b.rs", "fn f() { super::a::g() }")],
+            &[("node/a.rs", 2, "imports g from")],
+        );
+        check(
+            &[a, ("node/b.rs", "use super::a;\nfn f() { a::g() }")],
+            &[("node/a.rs", 2, "b.rs:2")],
+        );
         check(&[a, ("node/b.rs", "mod m { use super::super::a::Y; }")], &[("node/a.rs", 2, "Y")]);
-        check(&[a, ("node/b.rs", "use super::a::Y as Z;\nfn f(z: Z) {}")], &[("node/a.rs", 2, "Y")]);
+        check(
+            &[a, ("node/b.rs", "use super::a::Y as Z;\nfn f(z: Z) {}")],
+            &[("node/a.rs", 2, "Y")],
+        );
         // A module that is a file beside its folder.
-        check(&[("node/a.rs", "use b::X;"), ("node/a/b.rs", "use super::Y;")], &[("node/a.rs", 1, "Y")]);
+        check(
+            &[("node/a.rs", "use b::X;"), ("node/a/b.rs", "use super::Y;")],
+            &[("node/a.rs", 1, "Y")],
+        );
     }
 
     #[test]
     fn an_import_through_a_reexport_belongs_to_the_file_of_the_item() {
-        let parent = ("node/mod.rs", "mod a;\nmod b;\npub use a::Y;\npub(crate) use b::{X, Z as W};");
+        let parent =
+            ("node/mod.rs", "mod a;\nmod b;\npub use a::Y;\npub(crate) use b::{X, Z as W};");
         let a = ("node/a.rs", "use super::W;");
         check(&[parent, a, ("node/b.rs", "use crate::node::Y;")], &[("node/a.rs", 1, "W")]);
         check(&[parent, a, ("node/b.rs", "")], &[]);
@@ -336,7 +368,10 @@ mod tests {
             &[("member/a.rs", 1, "higher")],
         );
         check(&[("other.rs", "use crate::member::a::X;"), low], &[("other.rs", 1, "higher")]);
-        check(&[("member/tests.rs", "use crate::client::X;"), ("lib.rs", "use client::X;"), high], &[]);
+        check(
+            &[("member/tests.rs", "use crate::client::X;"), ("lib.rs", "use client::X;"), high],
+            &[],
+        );
     }
 
     #[test]
@@ -344,7 +379,10 @@ mod tests {
         let a = ("node/a.rs", "use super::b::X;");
         check(&[a, ("node/b.rs", "#[cfg(test)]\nmod tests { use super::super::a::Y; }")], &[]);
         check(&[a, ("node/b.rs", "// super::a::Y\nfn f(a: A) { a.g(); let a = 1; }")], &[]);
-        check(&[a, ("node/b/tests.rs", "use crate::node::a::Y;"), ("node/b.rs", "mod tests;")], &[]);
+        check(
+            &[a, ("node/b/tests.rs", "use crate::node::a::Y;"), ("node/b.rs", "mod tests;")],
+            &[],
+        );
         check(&[a, ("node/b.rs", "pub(in super::a) struct X;")], &[]);
     }
 }

@@ -1,5 +1,5 @@
-//! Checks the relative links in Markdown files and in the alerts for Prometheus: the file must exist,
-//! and so must the heading that an anchor refers to. Links to other hosts are not followed.
+//! Checks the relative links in Markdown files and in the alerts for Prometheus: the file must
+//! exist, and so must the heading that an anchor refers to. Links to other hosts are not followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -61,8 +61,9 @@ impl Page {
     /// A repeated anchor gets a number.
     fn add_anchor(&mut self, anchor: &str) {
         let numbered = (1..).map(|number| format!("{anchor}-{number}"));
-        let free =
-            std::iter::once(anchor.to_owned()).chain(numbered).find(|name| !self.anchors.contains(name));
+        let free = std::iter::once(anchor.to_owned())
+            .chain(numbered)
+            .find(|name| !self.anchors.contains(name));
         self.anchors.extend(free);
     }
 }
@@ -87,7 +88,11 @@ pub fn broken(root: &Path, files: &[String]) -> Vec<Finding> {
     for (path, page) in &pages {
         for (line, link) in &page.links {
             if let Some(why) = problem(path, link, &pages, |target| root.join(target).exists()) {
-                findings.push(Finding::new(path, *line, format!("the link {link} is broken: {why}")));
+                findings.push(Finding::new(
+                    path,
+                    *line,
+                    format!("the link {link} is broken: {why}"),
+                ));
             }
         }
     }
@@ -109,10 +114,13 @@ fn problem(
         return Some(format!("{target} does not exist"));
     }
     if path.starts_with(SITE) && !target.starts_with(SITE) {
-        return Some(format!("{target} is not on the documentation site; write its path without a link"));
+        return Some(format!(
+            "{target} is not on the documentation site; write its path without a link"
+        ));
     }
     let page = pages.get(&target)?;
-    (!anchor.is_empty() && !page.anchors.contains(anchor)).then(|| format!("{target} has no such heading"))
+    (!anchor.is_empty() && !page.anchors.contains(anchor))
+        .then(|| format!("{target} has no such heading"))
 }
 
 /// The path of `link` relative to the repository, if it is in the file `path`.
@@ -135,8 +143,9 @@ mod tests {
 
     #[test]
     fn anchors_are_those_of_mdbook() {
-        let page =
-            Page::parse("# A `b-c` (d), e_f!\n\n## Same\n\n## Same\n\n## Own {#id}\n\n```\n# code\n```\n");
+        let page = Page::parse(
+            "# A `b-c` (d), e_f!\n\n## Same\n\n## Same\n\n## Own {#id}\n\n```\n# code\n```\n",
+        );
         let expect = ["a-b-c-d-e_f", "id", "same", "same-1"];
         assert_eq!(page.anchors.iter().map(String::as_str).collect::<Vec<_>>(), expect);
     }
@@ -161,7 +170,8 @@ mod tests {
         let found = broken(top.path(), &files);
         let found: Vec<(usize, &str)> =
             found.iter().map(|one| (one.line, one.text.split(' ').nth(2).unwrap())).collect();
-        let expect = [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../../../docs/src/b.md#one")];
+        let expect =
+            [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../../../docs/src/b.md#one")];
         assert_eq!(found, expect);
     }
 }

@@ -39,7 +39,8 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     findings.extend(mutations::undetected(&sources));
     let page = crate::files::read(&workspace.root.join(properties::PAGE))?;
     findings.extend(properties::missing_tests(&page, &sources));
-    let worker = ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
+    let worker =
+        ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
     if output(workspace.cargo().args(worker))?.contains("rocksdb") {
         findings.push(Finding::new(
             "raft-kv-server/crates/worker/Cargo.toml",
@@ -100,13 +101,20 @@ mod tests {
     fn check(path: &str, text: &str, expect: &[(usize, &str)]) {
         let got = check_file(path, text);
         let fits = got.len() == expect.len()
-            && got.iter().zip(expect).all(|(got, (line, part))| got.line == *line && got.text.contains(part));
+            && got
+                .iter()
+                .zip(expect)
+                .all(|(got, (line, part))| got.line == *line && got.text.contains(part));
         assert!(fits, "{path}\n{text}\ngot {got:#?}\nexpected {expect:?}");
     }
 
     #[test]
     fn a_valid_file_has_no_findings() {
-        check("raft-kv/src/node/admit.rs", "//! Head.\nuse crate::raft::Core;\nuse super::Shell;\n", &[]);
+        check(
+            "raft-kv/src/node/admit.rs",
+            "//! Head.\nuse crate::raft::Core;\nuse super::Shell;\n",
+            &[],
+        );
         check("README.md", "See https://github.com/x/y and https://127.0.0.1:2379.\n", &[]);
     }
 
@@ -115,8 +123,11 @@ mod tests {
         // Ways around the structure of modules and crates.
         check("a/src/a.rs", "//! x\n#[path = \"b.rs\"]\nmod c;\n", &[(2, "#[path]")]);
         check("a/src/a.rs", "//! x\n#[doc(hidden)]\n#[cfg(unix)]\npub mod c;\n", &[(2, "hidden")]);
-        let inner =
-            "[dependencies]\nraft-kv-grpc = 1\nraft-kv-store = 1\n[dev-dependencies]\nraft-kv-net = 1\n";
+        let inner = "[dependencies]\n\
+                     raft-kv-grpc = 1\n\
+                     raft-kv-store = 1\n\
+                     [dev-dependencies]\n\
+                     raft-kv-net = 1\n";
         check("raft-kv-server/Cargo.toml", inner, &[(3, "public API")]);
         check("raft-kv-server/crates/cli/Cargo.toml", inner, &[(3, "public API")]);
         // Forbidden text.

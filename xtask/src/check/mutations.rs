@@ -29,15 +29,19 @@ pub fn undetected(sources: &[(String, String)]) -> Vec<Finding> {
         return vec![Finding::new("Cargo.toml", 0, "no file declares mutations with `mutations!`")];
     }
     declared.retain(|(.., name)| !named.contains(name));
-    let text =
-        |name| format!("nothing detects the mutation {name}; enable it in a test, or add it to {SIMULATED}");
+    let text = |name| {
+        format!(
+            "nothing detects the mutation {name}; enable it in a test, or add it to {SIMULATED}"
+        )
+    };
     declared.into_iter().map(|(path, line, name)| Finding::new(path, line, text(name))).collect()
 }
 
 /// The names in `mutations! { … }`.
 fn declared_in<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Token<'a>> {
-    let start =
-        tokens.windows(3).position(|three| three.iter().map(|token| token.text).eq(["mutations", "!", "{"]));
+    let start = tokens
+        .windows(3)
+        .position(|three| three.iter().map(|token| token.text).eq(["mutations", "!", "{"]));
     let list = tokens[start.unwrap_or(tokens.len())..].iter().take_while(|token| token.text != "}");
     list.filter(|token| is_name(&token.text))
 }
@@ -53,7 +57,8 @@ mod tests {
     /// The lines of the findings for two mutations, of which a test enables the first.
     fn check(path: &str, text: &str, expect: &[usize]) {
         let declaration = "mutations! {\n/// One.\nSkipA,\nSkipB,\n}";
-        let sources = [("src/mutation.rs", declaration), ("tests/a.rs", "Mutation::SkipA"), (path, text)];
+        let sources =
+            [("src/mutation.rs", declaration), ("tests/a.rs", "Mutation::SkipA"), (path, text)];
         let found = undetected(&sources.map(|(path, text)| (path.to_owned(), text.to_owned())));
         assert_eq!(found.iter().map(|one| one.line).collect::<Vec<_>>(), expect, "{text}");
     }
@@ -63,7 +68,11 @@ mod tests {
         check("src/a.rs", "fn f() { mutation!(SkipB) }", &[4]);
         check("src/a/tests.rs", "// Mutation::SkipB", &[4]);
         check("src/a/tests.rs", "with(Mutation::SkipB)", &[]);
-        check("src/a.rs", "#[cfg(test)]\nmod tests {\nconst A: Mutation = Mutation::SkipB;\n}", &[]);
+        check(
+            "src/a.rs",
+            "#[cfg(test)]\nmod tests {\nconst A: Mutation = Mutation::SkipB;\n}",
+            &[],
+        );
         check(SIMULATED, "const ALL: [Mutation; 1] = [Mutation::SkipB];", &[]);
         assert_eq!(undetected(&[]).len(), 1);
     }

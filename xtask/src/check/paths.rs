@@ -8,11 +8,19 @@ pub fn missing(path: &str, text: &str, files: &[String]) -> Vec<Finding> {
     let in_comments = path.ends_with(".rs");
     let mut findings = vec![];
     for (number, line) in text.lines().enumerate() {
-        let prose = if in_comments { line.split_once("//").map_or("", |(_, comment)| comment) } else { line };
+        let prose = if in_comments {
+            line.split_once("//").map_or("", |(_, comment)| comment)
+        } else {
+            line
+        };
         for name in prose.split('`').skip(1).step_by(2) {
             let is_checked = name.ends_with(".rs") || (in_comments && name.contains('/'));
             if is_checked && is_path(name) && !files.iter().any(|file| holds(file, name)) {
-                findings.push(Finding::new(path, number + 1, format!("there is no file or module {name}")));
+                findings.push(Finding::new(
+                    path,
+                    number + 1,
+                    format!("there is no file or module {name}"),
+                ));
             }
         }
     }
@@ -31,7 +39,8 @@ fn is_path(name: &str) -> bool {
 fn holds(file: &str, name: &str) -> bool {
     file.match_indices(name).any(|(at, _)| {
         let end = &file[at + name.len()..];
-        (at == 0 || file[..at].ends_with('/')) && (end.is_empty() || end == ".rs" || end.starts_with('/'))
+        (at == 0 || file[..at].ends_with('/'))
+            && (end.is_empty() || end == ".rs" || end.starts_with('/'))
     })
 }
 
@@ -45,8 +54,10 @@ mod tests {
         let found = |path: &str, text: &str| {
             missing(path, text, &files).iter().map(|one| one.line).collect::<Vec<_>>()
         };
-        let text = "# `node/reads` `src/node` `reads.rs` `src/page.md` `_rk/t/ID` `a/` `x`\n# `ode/reads`\n\
-                    let a = `b/c`;\nlet b = 1; # `write.rs`\n";
+        let text = "# `node/reads` `src/node` `reads.rs` `src/page.md` `_rk/t/ID` `a/` `x`\n\
+                    # `ode/reads`\n\
+                    let a = `b/c`;\n\
+                    let b = 1; # `write.rs`\n";
         assert_eq!(found("b.rs", &text.replace('#', "//")), [2, 4]);
         assert_eq!(found("b.md", "`kv/range` `node/reads.rs`\n`read.rs`"), [2]);
     }

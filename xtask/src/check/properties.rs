@@ -15,7 +15,9 @@ pub fn missing_tests(page: &str, sources: &[(String, String)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (line, row) in (1..).zip(page.lines()) {
         let last_column = row.rsplit('|').nth(1).unwrap_or_default();
-        for test in last_column.split('`').skip(1).step_by(2).filter(|test| !functions.contains(test)) {
+        for test in
+            last_column.split('`').skip(1).step_by(2).filter(|test| !functions.contains(test))
+        {
             findings.push(Finding::new(PAGE, line, format!("there is no test {test}")));
         }
     }

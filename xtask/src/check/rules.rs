@@ -44,7 +44,9 @@ pub fn text(path: &str, text: &str) -> Vec<Finding> {
 fn holds_path(line: &str, start: &str) -> bool {
     line.match_indices(start).any(|(at, _)| {
         let before = line[..at].chars().next_back();
-        !before.is_some_and(|c| c.is_alphanumeric() || matches!(c, '/' | '_' | '-' | '.' | '}' | '~' | '*'))
+        !before.is_some_and(|c| {
+            c.is_alphanumeric() || matches!(c, '/' | '_' | '-' | '.' | '}' | '~' | '*')
+        })
     })
 }
 
@@ -52,7 +54,11 @@ fn holds_path(line: &str, start: &str) -> bool {
 pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
     let mut findings = vec![];
     if !text.starts_with("//!") {
-        findings.push(Finding::new(path, 1, "a file must begin with a //! comment that states its purpose"));
+        findings.push(Finding::new(
+            path,
+            1,
+            "a file must begin with a //! comment that states its purpose",
+        ));
     }
     let tokens = tokens(code);
     let says_its_need =
@@ -65,10 +71,18 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
             findings.push(Finding::new(path, line, format!("{first}! marks missing code")));
         }
         if first == "#" && second == "[" && third == "ignore" && !says_its_need(line) {
-            findings.push(Finding::new(path, line, "a test may only be ignored because it \"needs …\""));
+            findings.push(Finding::new(
+                path,
+                line,
+                "a test may only be ignored because it \"needs …\"",
+            ));
         }
         if first == "#" && second == "[" && third == "path" {
-            findings.push(Finding::new(path, line, "#[path] hides where a module is; move the file instead"));
+            findings.push(Finding::new(
+                path,
+                line,
+                "#[path] hides where a module is; move the file instead",
+            ));
         }
         if [first, second, third] == ["doc", "(", "hidden"] {
             let item = tokens[at..]
@@ -103,7 +117,9 @@ pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
     for (number, line) in text.lines().enumerate() {
         section = if line.starts_with('[') { line } else { section };
         let name = line.split([' ', '.']).next().and_then(|name| name.strip_prefix("raft-kv-"));
-        if section != "[dev-dependencies]" && name.is_some_and(|name| !["server", "grpc"].contains(&name)) {
+        if section != "[dev-dependencies]"
+            && name.is_some_and(|name| !["server", "grpc"].contains(&name))
+        {
             findings.push(Finding::new(
                 path,
                 number + 1,

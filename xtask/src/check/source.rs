@@ -13,7 +13,8 @@ pub fn strip(text: &str) -> String {
         } else if rest.starts_with(b"/*") {
             block_comment(bytes, at)
         } else if let Some((open, hashes)) = raw_string(bytes, at) {
-            let close: Vec<u8> = std::iter::once(b'"').chain(std::iter::repeat_n(b'#', hashes)).collect();
+            let close: Vec<u8> =
+                std::iter::once(b'"').chain(std::iter::repeat_n(b'#', hashes)).collect();
             let found = bytes[open..].windows(close.len()).position(|window| window == close);
             found.map_or(bytes.len(), |found| open + found + close.len())
         } else if rest[0] == b'"' {
@@ -105,7 +106,8 @@ pub fn tokens(code: &str) -> Vec<Token<'_>> {
     for (number, line) in code.lines().enumerate() {
         let mut rest = line;
         while let Some(first) = rest.chars().next() {
-            let word = rest.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(rest.len());
+            let word =
+                rest.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(rest.len());
             let length = match word {
                 0 if rest.starts_with("::") => 2,
                 0 => first.len_utf8(),

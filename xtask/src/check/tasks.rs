@@ -72,8 +72,9 @@ pub fn unwatched(path: &str, code: &str) -> Vec<Finding> {
         return vec![];
     }
     let text = format!(
-        "`spawn` is called in the lines {lines:?}, but {allowed} calls are expected. Start a long task with \
-         BackgroundTasks, or in a client with log_panic; list others in xtask/src/check/tasks.rs"
+        "`spawn` is called in the lines {lines:?}, but {allowed} calls are expected. Start a long \
+         task with BackgroundTasks, or in a client with log_panic; list others in \
+         xtask/src/check/tasks.rs"
     );
     vec![Finding::new(path, 0, text)]
 }
@@ -87,8 +88,14 @@ mod tests {
         let found = |path, code| unwatched(path, code).len();
         let new = "raft-kv/src/new.rs";
         assert_eq!(found(new, "tokio::spawn(run());"), 1);
-        assert_eq!(found(new, "tokio::spawn(log_panic(name, run())); command.spawn(); fn spawn(a: A) {}"), 0);
+        assert_eq!(
+            found(new, "tokio::spawn(log_panic(name, run())); command.spawn(); fn spawn(a: A) {}"),
+            0
+        );
         assert_eq!(found(new, "#[cfg(test)] mod tests { tokio::spawn(run()); }"), 0);
-        assert_eq!(found("raft-kv/src/member/health/background_tasks.rs", "a.spawn(b); a.spawn(c);"), 1);
+        assert_eq!(
+            found("raft-kv/src/member/health/background_tasks.rs", "a.spawn(b); a.spawn(c);"),
+            1
+        );
     }
 }

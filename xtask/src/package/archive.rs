@@ -62,7 +62,9 @@ pub fn install(contents: &Path, scratch: &Path) -> Result<PathBuf, String> {
     for (name, path) in FILES {
         copy(&contents.join(name), &installed.join(path))?;
     }
-    run(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(installed.join(MAN_PAGES)))?;
+    run(Command::new("gzip")
+        .args(["-9", "--no-name", "--recursive"])
+        .arg(installed.join(MAN_PAGES)))?;
     publish(&installed)?;
     Ok(installed)
 }

@@ -16,7 +16,8 @@ use crate::files::{self, create};
 use crate::workspace::{Workspace, run};
 
 /// Makes the root directory of this process a copy of the system's: changes stay in memory and
-/// disappear with the last process that uses them. `$1` is an empty directory, `$2` is `/mnt` there.
+/// disappear with the last process that uses them. `$1` is an empty directory, `$2` is `/mnt`
+/// there.
 const COPY_SYSTEM: &str = r#"
 set -e
 mount -t tmpfs none "$1"
@@ -54,20 +55,23 @@ const PACKAGES: &[(&str, &str, &str, &str)] = &[
 pub fn check(workspace: &Workspace) -> Result<(), String> {
     let scratch = workspace.target.join(format!("package-test-{}", std::process::id()));
     let packages = scratch.join("packages");
-    let unoptimized = |workspace: &Workspace| builds::shipped(workspace, builds::Integrations::With);
-    let tested =
-        build(workspace, unoptimized, 1, &packages).and_then(|names| check_packages(&names, &scratch));
+    let unoptimized =
+        |workspace: &Workspace| builds::shipped(workspace, builds::Integrations::With);
+    let tested = build(workspace, unoptimized, 1, &packages)
+        .and_then(|names| check_packages(&names, &scratch));
     tested.and(files::remove(&scratch))
 }
 
 fn check_packages(names: &[String], scratch: &Path) -> Result<(), String> {
     let packages = scratch.join("packages");
-    let path = |end: &str| names.iter().find(|name| name.ends_with(end)).map(|name| packages.join(name));
+    let path =
+        |end: &str| names.iter().find(|name| name.ends_with(end)).map(|name| packages.join(name));
     run(Command::new("sha256sum").current_dir(&packages).args(["--check", CHECKSUMS]))?;
     check_archive(&path(".tar.gz").ok_or("there is no archive")?, scratch)?;
     for (kind, install, upgrade, remove) in PACKAGES {
         eprintln!("-- {kind}");
-        check_package(scratch, install, upgrade, remove).map_err(|error| format!("{kind}: {error}"))?;
+        check_package(scratch, install, upgrade, remove)
+            .map_err(|error| format!("{kind}: {error}"))?;
     }
     eprintln!("-- container image");
     check_image(&path(".tar").ok_or("there is no image")?, scratch)
@@ -110,7 +114,10 @@ impl System {
     /// A command that runs in the copy.
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--root", "--wd"]).arg(format!("--target={}", self.holder.id())).args(words);
+        command
+            .args(["--mount", "--root", "--wd"])
+            .arg(format!("--target={}", self.holder.id()))
+            .args(words);
         command
     }
 
@@ -127,10 +134,13 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
         value.ok_or_else(|| format!("the unit does not set {name}"))
     };
     let (user, directory) = (setting("User")?, setting("StateDirectory")?);
-    system.shell(&format!("install --directory --owner={user} --mode=0700 /var/lib/{directory}"))?;
+    system
+        .shell(&format!("install --directory --owner={user} --mode=0700 /var/lib/{directory}"))?;
     let (addr, etcd_addr) = (free_addr()?, free_addr()?);
     system.shell(&format!(
-        "printf 'listen-addr = \"{addr}\"\\netcd-addr = \"{etcd_addr}\"\\n' >> /etc/raft-kv/raft-kv.toml"
+        "printf 'listen-addr = \"{addr}\"\\n\
+         etcd-addr = \"{etcd_addr}\"\\n\
+         ' >> /etc/raft-kv/raft-kv.toml"
     ))?;
 
     let path = scratch.join("notify");
@@ -185,18 +195,25 @@ fn check_image(image: &Path, scratch: &Path) -> Result<(), String> {
     let (addr, etcd_addr) = (free_addr()?.to_string(), free_addr()?.to_string());
     let mut variables = vec![("RAFT_KV_LISTEN_ADDR", &*addr), ("RAFT_KV_ETCD_ADDR", &*etcd_addr)];
     // The programs outside the image are found with the other value of PATH.
-    let described = strings(&config["Env"]).into_iter().filter_map(|variable| variable.split_once('='));
+    let described =
+        strings(&config["Env"]).into_iter().filter_map(|variable| variable.split_once('='));
     variables.extend(described.filter(|(name, _)| *name != "PATH"));
     let start = |program: &str, before: &[&str], arguments: &[&str]| {
         let mut command = Command::new(program);
-        command.args(before).arg(&user).arg(&root).args(strings(&config["Entrypoint"])).args(arguments);
+        command
+            .args(before)
+            .arg(&user)
+            .arg(&root)
+            .args(strings(&config["Entrypoint"]))
+            .args(arguments);
         command.envs(variables.iter().copied());
         command
     };
 
     let mount = format!("--mount-proc={}", root.join("proc").display());
     // If this process is killed, the kernel ends everything in the outer one of the two namespaces.
-    let before = ["--pid", "--fork", "--kill-child", "unshare", "--pid", "--fork", &*mount, "chroot"];
+    let before =
+        ["--pid", "--fork", "--kill-child", "unshare", "--pid", "--fork", &*mount, "chroot"];
     let arguments = [strings(&config["Cmd"]), vec!["--json"]].concat();
     let mut member = Process::start(&start("unshare", &before, &arguments))?;
     member.serving()?;
@@ -213,7 +230,8 @@ fn check_image(image: &Path, scratch: &Path) -> Result<(), String> {
 
 /// The process for which `unshare` waits. It does not pass on signals.
 fn innermost(process: u32) -> u32 {
-    let children = fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap_or_default();
+    let children =
+        fs::read_to_string(format!("/proc/{process}/task/{process}/children")).unwrap_or_default();
     let child = children.split_whitespace().next().and_then(|child| child.parse().ok());
     child.map_or(process, innermost)
 }

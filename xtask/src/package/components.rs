@@ -1,5 +1,5 @@
-//! What is linked into the server: an inventory in the format CycloneDX, for tools that look for known
-//! vulnerabilities, and the licenses.
+//! What is linked into the server: an inventory in the format CycloneDX, for tools that look for
+//! known vulnerabilities, and the licenses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,7 +14,8 @@ use crate::files::write;
 use crate::setup::names_in;
 use crate::workspace::{Workspace, run};
 
-/// Crates that contain a C or C++ library: the crate, and the repository and the license of the library.
+/// Crates that contain a C or C++ library: the crate, and the repository and the license of the
+/// library.
 const LIBRARIES: &[(&str, &str, &str)] = &[
     ("librocksdb-sys", "facebook/rocksdb", "Apache-2.0"),
     ("zstd-sys", "facebook/zstd", "BSD-3-Clause"),
@@ -49,18 +50,32 @@ pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
 }
 
 /// Writes the inventory. Returns its name.
-pub fn inventory(release: &Release, components: &[Component], out: &Path) -> Result<String, String> {
+pub fn inventory(
+    release: &Release,
+    components: &[Component],
+    out: &Path,
+) -> Result<String, String> {
     let crates = components
         .iter()
         .map(|it| library(&it.name, &it.version, &it.license, &format!("pkg:cargo/{}", it.name)));
     let libraries = components.iter().filter_map(|component| {
-        let (_, repository, license) = LIBRARIES.iter().find(|(name, ..)| *name == component.name)?;
+        let (_, repository, license) =
+            LIBRARIES.iter().find(|(name, ..)| *name == component.name)?;
         let name = repository.split('/').next_back()?;
-        Some(library(name, &library_version(component)?, license, &format!("pkg:github/{repository}")))
+        Some(library(
+            name,
+            &library_version(component)?,
+            license,
+            &format!("pkg:github/{repository}"),
+        ))
     });
     let compiler = run(Command::new("g++").arg("-dumpfullversion"))?;
-    let runtime =
-        library("libstdc++", &compiler, "GPL-3.0-or-later WITH GCC-exception-3.1", "pkg:generic/gcc");
+    let runtime = library(
+        "libstdc++",
+        &compiler,
+        "GPL-3.0-or-later WITH GCC-exception-3.1",
+        "pkg:generic/gcc",
+    );
     let list = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
@@ -114,7 +129,8 @@ pub fn licenses(components: &[Component]) -> String {
 
 /// The license files of a crate, which are in its directory and in those of the libraries in it.
 fn license_texts(source: &Path) -> Vec<String> {
-    let below = names_in(source).into_iter().map(|name| source.join(name)).filter(|path| path.is_dir());
+    let below =
+        names_in(source).into_iter().map(|name| source.join(name)).filter(|path| path.is_dir());
     let mut texts = vec![];
     for directory in std::iter::once(source.to_owned()).chain(below) {
         let named = |starts: &[&str]| -> Vec<String> {
@@ -143,14 +159,18 @@ mod tests {
         let crate_dir = tempfile::tempdir().unwrap();
         let headers = crate_dir.path().join("aws-lc/include/openssl");
         fs::create_dir_all(&headers).unwrap();
-        fs::write(headers.join("base.h"), "#define AWSLC_VERSION_NUMBER_STRING \"5.12.0\"\n").unwrap();
+        fs::write(headers.join("base.h"), "#define AWSLC_VERSION_NUMBER_STRING \"5.12.0\"\n")
+            .unwrap();
         for (version, expect) in [
             ("0.19.0+11.8.1", "11.8.1"),
             ("2.1.3+zstd.1.5.7", "1.5.7"),
             ("0.7.1+5.3.1-0-g81034ce1", "5.3.1"),
             ("0.47.0", "5.12.0"),
         ] {
-            assert_eq!(library_version(&component(version, crate_dir.path())).as_deref(), Some(expect));
+            assert_eq!(
+                library_version(&component(version, crate_dir.path())).as_deref(),
+                Some(expect)
+            );
         }
     }
 
@@ -160,7 +180,8 @@ mod tests {
         fs::create_dir(crate_dir.path().join("library")).unwrap();
         fs::write(crate_dir.path().join("LICENSE-MIT"), "do what you want\n").unwrap();
         fs::write(crate_dir.path().join("library/COPYING"), "but say our name").unwrap();
-        let text = licenses(&[component("1.0.0", crate_dir.path()), component("2.0.0", crate_dir.path())]);
+        let text =
+            licenses(&[component("1.0.0", crate_dir.path()), component("2.0.0", crate_dir.path())]);
         assert!(text.contains("\na 1.0.0: MIT\na 2.0.0: MIT\n"), "{text}");
         assert_eq!(text.matches("do what you want").count(), 1, "{text}");
         assert_eq!(text.matches("but say our name").count(), 1, "{text}");

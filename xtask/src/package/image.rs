@@ -1,6 +1,6 @@
-//! The container image: the binary and glibc, without a shell or other programs. It is written as an OCI
-//! layout in a tar file, which also contains what `docker load` needs, so no container engine is
-//! needed.
+//! The container image: the binary and glibc, without a shell or other programs. It is written as
+//! an OCI layout in a tar file, which also contains what `docker load` needs, so no container
+//! engine is needed.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -29,7 +29,12 @@ const SETTINGS: &[(&str, &str)] = &[
 ];
 
 /// Builds the image. Returns the name of its file.
-pub fn image(release: &Release, contents: &Path, scratch: &Path, out: &Path) -> Result<String, String> {
+pub fn image(
+    release: &Release,
+    contents: &Path,
+    scratch: &Path,
+    out: &Path,
+) -> Result<String, String> {
     let root = scratch.join("root");
     fill(&root, contents)?;
     let layer = pack(release, &root, scratch)?;
@@ -47,7 +52,8 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     let binary = contents.join("raft-kv");
     copy(&binary, &root.join("usr/bin/raft-kv"))?;
     // Manifests for etcd start a program with this name.
-    symlink("raft-kv", root.join("usr/bin/etcd")).map_err(|error| format!("usr/bin/etcd: {error}"))?;
+    symlink("raft-kv", root.join("usr/bin/etcd"))
+        .map_err(|error| format!("usr/bin/etcd: {error}"))?;
     for license in ["LICENSE", "THIRD-PARTY-LICENSES"] {
         copy(&contents.join(license), &root.join("usr/share/doc/raft-kv").join(license))?;
     }
@@ -59,7 +65,10 @@ fn fill(root: &Path, contents: &Path) -> Result<(), String> {
     }
     let packages = root.join("var/lib/dpkg/status.d");
     create(&packages)?;
-    write(&packages.join("libc6"), &(run(Command::new("dpkg-query").args(["--status", "libc6"]))? + "\n"))?;
+    write(
+        &packages.join("libc6"),
+        &(run(Command::new("dpkg-query").args(["--status", "libc6"]))? + "\n"),
+    )?;
     for (path, text) in SETTINGS {
         write(&root.join(path), text)?;
     }
@@ -110,9 +119,11 @@ fn write_layout(release: &Release, layer: &Path, layout: &Path) -> Result<(), St
         "mediaType": media_type("index.v1+json"),
         "manifests": [manifest],
     });
-    let path =
-        |part: &Value| format!("blobs/{}", part["digest"].as_str().unwrap_or_default().replace(':', "/"));
-    let for_docker = json!([{ "Config": path(&config), "RepoTags": [name], "Layers": [path(&layer)] }]);
+    let path = |part: &Value| {
+        format!("blobs/{}", part["digest"].as_str().unwrap_or_default().replace(':', "/"))
+    };
+    let for_docker =
+        json!([{ "Config": path(&config), "RepoTags": [name], "Layers": [path(&layer)] }]);
     write(&layout.join("oci-layout"), &json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
     write(&layout.join("index.json"), &index.to_string())?;
     write(&layout.join("manifest.json"), &for_docker.to_string())

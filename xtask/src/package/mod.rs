@@ -1,5 +1,5 @@
-//! `cargo xtask package`: builds the server once and packs it for every way to install it. The sources
-//! of the packages are in `packaging`. The same binary always gives the same packages.
+//! `cargo xtask package`: builds the server once and packs it for every way to install it. The
+//! sources of the packages are in `packaging`. The same binary always gives the same packages.
 
 mod archive;
 mod check;
@@ -26,7 +26,8 @@ const CHECKSUMS: &str = "SHA256SUMS";
 /// Builds all packages and lists them.
 pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(words, &[], &["--out"])?;
-    let out = arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
+    let out =
+        arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
     let out = files::absolute(out)?;
     let names = build(workspace, builds::release, 9, &out)?;
     for name in names {
@@ -45,7 +46,8 @@ fn build(
     out: &Path,
 ) -> Result<Vec<String>, String> {
     if workspace.given_rocksdb().is_some() {
-        return Err("packages must not depend on a library of this machine; unset ROCKSDB_LIB_DIR".to_owned());
+        return Err("packages must not depend on a library of this machine; unset ROCKSDB_LIB_DIR"
+            .to_owned());
     }
     setup::install(&[&setup::PACKAGERS])?;
     let program = build_program(workspace)?;
@@ -59,7 +61,12 @@ fn build(
     packed.and_then(|names| removed.map(|()| names))
 }
 
-fn pack(release: &Release, program: &Path, scratch: &Path, out: &Path) -> Result<Vec<String>, String> {
+fn pack(
+    release: &Release,
+    program: &Path,
+    scratch: &Path,
+    out: &Path,
+) -> Result<Vec<String>, String> {
     let glibc = system_packages::needed_glibc(program)?;
     let components = components::linked(release.workspace)?;
     let contents = archive::collect(release, program, &components, scratch)?;

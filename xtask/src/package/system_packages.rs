@@ -1,5 +1,5 @@
-//! The `.deb` and the `.rpm`, made by the tools of Debian and Red Hat. Both install the same files and
-//! run the same scripts.
+//! The `.deb` and the `.rpm`, made by the tools of Debian and Red Hat. Both install the same files
+//! and run the same scripts.
 
 use std::env::consts::ARCH;
 use std::path::Path;
@@ -14,7 +14,8 @@ const PROMISED_GLIBC: u32 = 34;
 /// Libraries that every distribution has, because they are parts of glibc.
 const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-linux-aarch64.so."];
 
-/// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its name.
+/// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its
+/// name.
 pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let template = files::read(&sources.join("control"))?;
@@ -33,12 +34,21 @@ pub fn deb(release: &Release, installed: &Path, glibc: &str, out: &Path) -> Resu
     let name = format!("raft-kv_{version}_{}.deb", release.arch);
     let mut dpkg = Command::new("dpkg-deb");
     dpkg.env("SOURCE_DATE_EPOCH", &release.time).args(["--root-owner-group", "-Zxz"]);
-    run(dpkg.arg(format!("-z{}", release.level)).arg("--build").arg(installed).arg(out.join(&name)))?;
+    run(dpkg
+        .arg(format!("-z{}", release.level))
+        .arg("--build")
+        .arg(installed)
+        .arg(out.join(&name)))?;
     Ok(name)
 }
 
 /// Packs the installed files as an `.rpm`. Returns its name.
-pub fn rpm(release: &Release, installed: &Path, scratch: &Path, out: &Path) -> Result<String, String> {
+pub fn rpm(
+    release: &Release,
+    installed: &Path,
+    scratch: &Path,
+    out: &Path,
+) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let version = package_version(release);
     let name = format!("raft-kv-{version}-1.{ARCH}.rpm");
@@ -64,7 +74,8 @@ fn package_version(release: &Release) -> String {
     release.version.replace('-', "~")
 }
 
-/// The oldest version of glibc with which a program runs. Fails if it is newer than the promised one.
+/// The oldest version of glibc with which a program runs. Fails if it is newer than the promised
+/// one.
 pub fn needed_glibc(program: &Path) -> Result<String, String> {
     oldest_glibc(&run(Command::new("objdump").arg("-p").arg(program))?)
 }
@@ -72,19 +83,23 @@ pub fn needed_glibc(program: &Path) -> Result<String, String> {
 /// The same, from the output of `objdump -p`.
 fn oldest_glibc(headers: &str) -> Result<String, String> {
     let needed = headers.lines().filter_map(|line| line.trim().strip_prefix("NEEDED"));
-    if let Some(other) = needed.map(str::trim).find(|name| !GLIBC.iter().any(|part| name.starts_with(part))) {
+    if let Some(other) =
+        needed.map(str::trim).find(|name| !GLIBC.iter().any(|part| name.starts_with(part)))
+    {
         return Err(format!(
             "the binary needs {other}, which other systems may not have; link it statically"
         ));
     }
     let versions = headers.split_whitespace().filter_map(|word| word.strip_prefix("GLIBC_2."));
-    let newest = versions.filter_map(|version| version.split('.').next()?.parse::<u32>().ok()).max();
+    let newest =
+        versions.filter_map(|version| version.split('.').next()?.parse::<u32>().ok()).max();
     match newest.ok_or("the binary does not use glibc")? {
         minor @ ..=PROMISED_GLIBC => Ok(format!("2.{minor}")),
         minor => Err(format!(
-            "the binary needs glibc 2.{minor}, but must run with 2.{PROMISED_GLIBC}; build it on Debian 12, or add \
-             the symbols that `objdump -T` lists for this version to xtask/src/old_glibc.c, and have cargo link again \
-             with `touch raft-kv-server/crates/cli/build.rs`"
+            "the binary needs glibc 2.{minor}, but must run with 2.{PROMISED_GLIBC}; build it on \
+             Debian 12, or add the symbols that `objdump -T` lists for this version to \
+             xtask/src/old_glibc.c, and have cargo link again with `touch \
+             raft-kv-server/crates/cli/build.rs`"
         )),
     }
 }
@@ -99,7 +114,11 @@ mod tests {
                        Version References:\n  required from libc.so.6:\n    0x09691974 0x00 42 GLIBC_2.3.4\n\
                        \x20   0x069691b4 0x00 02 GLIBC_2.34\n    0x09691a75 0x00 40 GLIBC_2.9\n";
         assert_eq!(oldest_glibc(headers), Ok("2.34".to_owned()));
-        assert!(oldest_glibc(&headers.replace("2.34", "2.35")).unwrap_err().contains("needs glibc 2.35"));
+        assert!(
+            oldest_glibc(&headers.replace("2.34", "2.35"))
+                .unwrap_err()
+                .contains("needs glibc 2.35")
+        );
         let other = headers.replace("libm", "libstdc++");
         assert!(oldest_glibc(&other).unwrap_err().contains("libstdc++.so.6"));
     }

@@ -38,7 +38,8 @@ impl Cluster {
         let record = Record::read(dir)?.unwrap_or_default();
         if let Some(process) = record.processes().iter().find(|process| process.is_running()) {
             return Err(format!(
-                "a cluster is already running in {0} (process {1}); stop it with `cargo xtask down --dir {0}`",
+                "a cluster is already running in {0} (process {1}); stop it with `cargo xtask down \
+                 --dir {0}`",
                 dir.display(),
                 process.pid
             ));
@@ -46,7 +47,14 @@ impl Cluster {
         files::create(dir)?;
         record.write(dir)?;
         let running = record.members.iter().map(|_| None).collect();
-        Ok(Self { binary: binary.to_owned(), managers: None, dir: dir.to_owned(), detached, record, running })
+        Ok(Self {
+            binary: binary.to_owned(),
+            managers: None,
+            dir: dir.to_owned(),
+            detached,
+            record,
+            running,
+        })
     }
 
     /// Starts `nodes` new members, or the existing ones. Returns when all are voters and the
@@ -55,7 +63,10 @@ impl Cluster {
         if self.existed() {
             let count = self.record.members.len();
             if count as u64 != nodes {
-                return Err(format!("{} contains a cluster of {count} members", self.dir.display()));
+                return Err(format!(
+                    "{} contains a cluster of {count} members",
+                    self.dir.display()
+                ));
             }
             // All are started before waiting, because none serves without a quorum.
             (0..count).try_for_each(|index| self.spawn_existing(index))?;
@@ -88,7 +99,8 @@ impl Cluster {
         await_voters(self.record.members.len(), || self.call_as_member(&["member", "ls"]))
     }
 
-    /// The files of an administrator: the cluster's root certificate, its own certificate, and its key.
+    /// The files of an administrator: the cluster's root certificate, its own certificate, and its
+    /// key.
     pub fn credentials(&self) -> [PathBuf; 3] {
         ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.client_dir().join(name))
     }
@@ -112,7 +124,12 @@ impl Cluster {
 
     /// The etcd client URLs of the members, separated by commas.
     pub fn etcd_endpoints(&self) -> String {
-        self.record.members.iter().map(|member| member.etcd_url.as_str()).collect::<Vec<_>>().join(",")
+        self.record
+            .members
+            .iter()
+            .map(|member| member.etcd_url.as_str())
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// A client command for the given endpoints.
@@ -155,7 +172,11 @@ impl Cluster {
 
     /// Describes the members whose process has exited unexpectedly.
     pub fn exited(&mut self) -> Vec<String> {
-        self.running.iter_mut().flatten().filter_map(|running| running.check_running().err()).collect()
+        self.running
+            .iter_mut()
+            .flatten()
+            .filter_map(|running| running.check_running().err())
+            .collect()
     }
 
     /// Stops all members. The error names those that did not stop cleanly.
@@ -201,11 +222,18 @@ impl Cluster {
         let mut command = self.member_command();
         command.args(["--name", &name]);
         match self.managers {
-            None => command.args(["--listen-addr", &addr, "--etcd-addr", &free_addr()?.to_string()]),
+            None => {
+                command.args(["--listen-addr", &addr, "--etcd-addr", &free_addr()?.to_string()])
+            }
             Some(_) => command.args(["--listen", &addr, "--etcd", &free_addr()?.to_string()]),
         };
         command.args(options);
-        self.record.members.push(MemberRecord { name: name.clone(), addr, data_dir, ..Default::default() });
+        self.record.members.push(MemberRecord {
+            name: name.clone(),
+            addr,
+            data_dir,
+            ..Default::default()
+        });
         self.running.push(None);
         let index = self.running.len() - 1;
         self.launch(index, command)?;
@@ -223,8 +251,8 @@ impl Cluster {
         self.launch(index, command)
     }
 
-    /// The command that starts a member, or a manager of the example orchestrator. Both take the same
-    /// options to join a cluster.
+    /// The command that starts a member, or a manager of the example orchestrator. Both take the
+    /// same options to join a cluster.
     fn member_command(&self) -> Command {
         let mut command = Command::new(self.managers.as_ref().unwrap_or(&self.binary));
         match &self.managers {
@@ -237,7 +265,8 @@ impl Cluster {
     fn launch(&mut self, index: usize, mut command: Command) -> Result<(), String> {
         let member = &mut self.record.members[index];
         let start = if self.detached { Process::start_detached } else { Process::start_in };
-        let running = start(&self.dir, &member.name, command.arg("--data-dir").arg(&member.data_dir))?;
+        let running =
+            start(&self.dir, &member.name, command.arg("--data-dir").arg(&member.data_dir))?;
         member.process = Identity::of(running.id());
         self.running[index] = Some(running);
         self.record.write(&self.dir)

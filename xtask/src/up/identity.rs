@@ -36,7 +36,8 @@ impl Identity {
         if !self.is_running() {
             return Ok(());
         }
-        send_signal(self.pid, signal).or_else(|why| if self.is_running() { Err(why) } else { Ok(()) })
+        send_signal(self.pid, signal)
+            .or_else(|why| if self.is_running() { Err(why) } else { Ok(()) })
     }
 }
 
@@ -66,7 +67,9 @@ pub fn end_all(processes: &[Identity], timeout: Duration) -> Result<usize, Strin
     let began = Instant::now();
     while living.iter().any(Identity::is_running) {
         if began.elapsed() > timeout {
-            return Err("a process is still running after SIGKILL; its disk may be blocked".to_owned());
+            return Err(
+                "a process is still running after SIGKILL; its disk may be blocked".to_owned()
+            );
         }
         thread::sleep(POLL_INTERVAL);
     }

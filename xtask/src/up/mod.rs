@@ -23,14 +23,17 @@ const NODES: std::ops::RangeInclusive<u64> = 1..=9;
 
 /// Runs `up`, in one of its three forms.
 pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &["--check", "--detach"], &["--dir", "--nodes", "--bin"])?;
+    let arguments =
+        Arguments::parse(words, &["--check", "--detach"], &["--dir", "--nodes", "--bin"])?;
     let (check, detach) = (arguments.flag("--check"), arguments.flag("--detach"));
     let nodes = arguments.number("--nodes", 3)?;
     if check && detach {
         return Err("--check and --detach can't be combined".to_owned());
     }
     if detach && arguments.value("--dir").is_none() {
-        return Err("--detach requires --dir D, so that `down --dir D` can find the members".to_owned());
+        return Err(
+            "--detach requires --dir D, so that `down --dir D` can find the members".to_owned()
+        );
     }
     if !NODES.contains(&nodes) {
         return Err(format!("--nodes must be {} to {}", NODES.start(), NODES.end()));
@@ -46,7 +49,9 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
                 "building raft-kv and the example orchestrator: {}",
                 builds::shipped_estimate(workspace)
             );
-            progress::showing("building", || builds::shipped(workspace, builds::Integrations::Without))?
+            progress::showing("building", || {
+                builds::shipped(workspace, builds::Integrations::Without)
+            })?
         }
     };
     let dir = match arguments.value("--dir") {
@@ -127,7 +132,8 @@ mod tests {
     #[test]
     fn down_accepts_missing_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let words = |dir: &Path| ["--dir".to_owned(), dir.display().to_string(), "--wipe".to_owned()];
+        let words =
+            |dir: &Path| ["--dir".to_owned(), dir.display().to_string(), "--wipe".to_owned()];
         assert_eq!(down(&words(&dir.path().join("absent"))), Ok(()));
         std::fs::write(dir.path().join("precious"), "x").unwrap();
         assert!(down(&words(dir.path())).unwrap_err().contains("not created by"));

@@ -44,7 +44,9 @@ impl Record {
         let path = dir.join(FILE);
         if !path.try_exists().map_err(files::at(&path))? {
             return match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
-                Ok(false) => Err(format!("{} is not empty and was not created by `{MAKER}`", dir.display())),
+                Ok(false) => {
+                    Err(format!("{} is not empty and was not created by `{MAKER}`", dir.display()))
+                }
                 _ => Ok(None),
             };
         }
@@ -57,7 +59,8 @@ impl Record {
         if value["made_by"] != MAKER {
             return None;
         }
-        let members = value["members"].as_array()?.iter().map(MemberRecord::parse).collect::<Option<_>>()?;
+        let members =
+            value["members"].as_array()?.iter().map(MemberRecord::parse).collect::<Option<_>>()?;
         Some(Self { members })
     }
 
@@ -116,7 +119,11 @@ impl MemberRecord {
 pub fn wipe(dir: &Path) -> Result<(), String> {
     if let Some(record) = Record::read(dir)? {
         if let Some(process) = record.processes().iter().find(|process| process.is_running()) {
-            return Err(format!("{}: process {} is still running there", dir.display(), process.pid));
+            return Err(format!(
+                "{}: process {} is still running there",
+                dir.display(),
+                process.pid
+            ));
         }
         files::remove(dir)?;
     }
@@ -137,7 +144,9 @@ mod tests {
             data_dir: PathBuf::from("d").join(name),
             process,
         };
-        Record { members: vec![member("n1", Some(Identity { pid: 7, start: 8 })), member("n2", None)] }
+        Record {
+            members: vec![member("n1", Some(Identity { pid: 7, start: 8 })), member("n2", None)],
+        }
     }
 
     #[test]

@@ -65,7 +65,9 @@ const WORKER_STEPS: &[TourStep] = &[
     ("start three workers of the example orchestrator", |tour| tour.workers.begin(&tour.cluster)),
     ("deploy a Compose file with 6 tasks", |tour| tour.workers.deploy(&tour.cluster)),
     ("scale to 9 tasks", |tour| tour.workers.scale(&tour.cluster)),
-    ("kill a worker; the others take over its tasks", |tour| tour.workers.kill_worker(&tour.cluster)),
+    ("kill a worker; the others take over its tasks", |tour| {
+        tour.workers.kill_worker(&tour.cluster)
+    }),
     ("kill the leading manager; all tasks keep running", Tour::kill_manager),
     ("deploy a broken release", |tour| tour.workers.bad_deploy(&tour.cluster)),
     ("roll it back", |tour| tour.workers.roll_back(&tour.cluster)),
@@ -113,7 +115,11 @@ pub fn run(binary: &Path, dir: &Path, check: bool) -> Result<(), String> {
     let passed = passed + usize::from(stopped);
     let name = if check { "up --check" } else { "up" };
     println!("\n{name}: {passed} of {total} steps passed");
-    if passed == total { Ok(()) } else { Err(format!("the members' logs are in {}/*.log", dir.display())) }
+    if passed == total {
+        Ok(())
+    } else {
+        Err(format!("the members' logs are in {}/*.log", dir.display()))
+    }
 }
 
 /// Runs one step and prints its result.
@@ -142,13 +148,18 @@ impl Tour {
 
     fn begin(&mut self) -> Result<String, String> {
         self.cluster.start(3)?;
-        let list = self.cluster.members().iter().map(|member| format!("{} on {}", member.name, member.addr));
+        let list = self
+            .cluster
+            .members()
+            .iter()
+            .map(|member| format!("{} on {}", member.name, member.addr));
         Ok(list.collect::<Vec<_>>().join(", "))
     }
 
     fn write(&mut self) -> Result<String, String> {
         let answer = self.put(&self.url(0), "first", "written through n1")?;
-        self.first = answer["revision"].as_u64().ok_or_else(|| format!("no revision in {answer}"))?;
+        self.first =
+            answer["revision"].as_u64().ok_or_else(|| format!("no revision in {answer}"))?;
         Ok(format!("put through n1: revision {}", self.first))
     }
 
@@ -191,7 +202,8 @@ impl Tour {
         let each = started.elapsed().as_secs_f64() * 1000.0 / WRITES as f64;
         let count = self.await_events(1 + WRITES)?;
         Ok(format!(
-            "{WRITES} puts, {each:.1} ms each including process start and TLS handshake; the watcher received {count} events"
+            "{WRITES} puts, {each:.1} ms each including process start and TLS handshake; the \
+             watcher received {count} events"
         ))
     }
 
@@ -204,7 +216,9 @@ impl Tour {
         let mut number = 0;
         let served = wait_for("a write without the old leader", FAILOVER_LIMIT, || {
             number += 1;
-            Ok(self.put(&others, &format!("after-{number:03}"), "written without the old leader").ok())
+            Ok(self
+                .put(&others, &format!("after-{number:03}"), "written without the old leader")
+                .ok())
         });
         let gap = killed.elapsed();
         served?;
@@ -213,7 +227,8 @@ impl Tour {
         }
         let new = self.find_leader()?;
         Ok(format!(
-            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new leader is {}",
+            "{} was killed; a write succeeded {:.0} ms later (attempt {number}), the new leader is \
+             {}",
             self.name(leader),
             gap.as_secs_f64() * 1000.0,
             self.name(new)
@@ -226,7 +241,11 @@ impl Tour {
             self.compare(index)?;
             asked.push(self.name(index));
         }
-        Ok(format!("{} keys on {} match the acknowledged writes", self.written.len(), asked.join(" and ")))
+        Ok(format!(
+            "{} keys on {} match the acknowledged writes",
+            self.written.len(),
+            asked.join(" and ")
+        ))
     }
 
     fn bring_back(&mut self) -> Result<String, String> {
@@ -251,7 +270,8 @@ impl Tour {
     /// Uses `etcdctl` if it is installed, and `curl` otherwise.
     fn etcd_client(&mut self) -> Result<String, String> {
         let endpoints = self.cluster.etcd_endpoints();
-        let ([cacert, cert, key], probe) = (self.cluster.credentials(), &self.cluster.members()[0].etcd_url);
+        let ([cacert, cert, key], probe) =
+            (self.cluster.credentials(), &self.cluster.members()[0].etcd_url);
         let ask = |program: &str, words: &[&str]| {
             let mut command = Command::new(program);
             command.args(words);
@@ -262,7 +282,8 @@ impl Tour {
             // This key is outside the prefix that the watcher checks.
             let (key, value) = (format!("etcdctl/{}", self.prefix), "through etcdctl");
             let put = ask("etcdctl", &["put", &key, value, "--endpoints", &endpoints])?;
-            let got = ask("etcdctl", &["get", &key, "--print-value-only", "--endpoints", &endpoints])?;
+            let got =
+                ask("etcdctl", &["get", &key, "--print-value-only", "--endpoints", &endpoints])?;
             return match got.trim() == value {
                 true => Ok(format!("etcdctl put: {}, etcdctl get: {value:?}", put.trim())),
                 false => Err(format!("etcdctl returned {:?}, expected {value:?}", got.trim())),
@@ -301,9 +322,15 @@ impl Tour {
         println!("  export ETCDCTL_ENDPOINTS={}", self.cluster.etcd_endpoints());
         let [cacert, cert, key] = self.cluster.credentials().map(|path| path.display().to_string());
         println!("  export ETCDCTL_CACERT={cacert} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}");
-        let mut examples = vec!["raft-kv put greeting hello", "etcdctl get greeting", "raft-kv member ls"];
-        if let Some(program) = self.workers.program.as_ref().filter(|_| self.cluster.managers.is_some()) {
-            println!("  export ORCHESTRATOR_DATA_DIR={}", self.cluster.members()[0].data_dir.display());
+        let mut examples =
+            vec!["raft-kv put greeting hello", "etcdctl get greeting", "raft-kv member ls"];
+        if let Some(program) =
+            self.workers.program.as_ref().filter(|_| self.cluster.managers.is_some())
+        {
+            println!(
+                "  export ORCHESTRATOR_DATA_DIR={}",
+                self.cluster.members()[0].data_dir.display()
+            );
             println!("  alias orchestrator={}", program.display());
             examples.extend([
                 "orchestrator ps",
@@ -338,9 +365,15 @@ impl Tour {
     fn compare(&self, index: usize) -> Result<(), String> {
         let answer = self.cluster.call(&self.url(index), &["get", &self.prefix, "--prefix"])?;
         let kvs = answer["kvs"].as_array().ok_or("no kvs in the response")?;
-        let got: BTreeMap<&str, &str> =
-            kvs.iter().filter_map(|kv| Some((kv["key"].as_str()?, kv["value"].as_str()?))).collect();
-        match self.written.iter().find(|(key, value)| got.get(key.as_str()) != Some(&value.as_str())) {
+        let got: BTreeMap<&str, &str> = kvs
+            .iter()
+            .filter_map(|kv| Some((kv["key"].as_str()?, kv["value"].as_str()?)))
+            .collect();
+        match self
+            .written
+            .iter()
+            .find(|(key, value)| got.get(key.as_str()) != Some(&value.as_str()))
+        {
             None => Ok(()),
             Some((key, value)) => Err(format!(
                 "{} lost {key}: expected {value:?}, found {:?}",
@@ -353,12 +386,15 @@ impl Tour {
     /// The index of the leader; waits a short time if there is none.
     fn find_leader(&self) -> Result<usize, String> {
         // A member may still report a leader that was just killed, so only running members count.
-        let running = || self.cluster.members().iter().enumerate().filter(|(_, it)| it.process.is_some());
+        let running =
+            || self.cluster.members().iter().enumerate().filter(|(_, it)| it.process.is_some());
         let leader_of = |url: &str| {
             let info = self.cluster.call(url, &["status"]).ok()?;
             running().find(|(_, member)| info["leader"] == member.id).map(|(index, _)| index)
         };
-        wait_for("a leader", FAILOVER_LIMIT, || Ok(running().find_map(|(_, member)| leader_of(&member.url))))
+        wait_for("a leader", FAILOVER_LIMIT, || {
+            Ok(running().find_map(|(_, member)| leader_of(&member.url)))
+        })
     }
 
     fn revision(&self, index: usize) -> Result<u64, String> {
@@ -376,8 +412,9 @@ impl Tour {
     /// Reads the events that the watcher has received since the last call.
     fn read_events(&mut self) -> Result<(), String> {
         let watch = self.watch.as_mut().ok_or("no watcher")?;
-        self.events
-            .extend(std::iter::from_fn(|| watch.stdout.next_line()).filter_map(|line| parse_event(&line)));
+        self.events.extend(
+            std::iter::from_fn(|| watch.stdout.next_line()).filter_map(|line| parse_event(&line)),
+        );
         watch.check_running()
     }
 
@@ -425,7 +462,10 @@ fn check_events(
         match seen.as_slice() {
             [one] if one.value == *value => {}
             [one] => {
-                return Err(format!("the event of {key} has the value {:?}, expected {value:?}", one.value));
+                return Err(format!(
+                    "the event of {key} has the value {:?}, expected {value:?}",
+                    one.value
+                ));
             }
             other => return Err(format!("{key} has {} events instead of one", other.len())),
         }
@@ -446,10 +486,15 @@ mod tests {
             .map(|event| {
                 let (key, rest) = event.split_once('=').unwrap();
                 let (value, revision) = rest.split_once('@').unwrap();
-                Event { key: key.to_owned(), value: value.to_owned(), revision: revision.parse().unwrap() }
+                Event {
+                    key: key.to_owned(),
+                    value: value.to_owned(),
+                    revision: revision.parse().unwrap(),
+                }
             })
             .collect();
-        let attempted = keys.split_whitespace().map(|key| key.trim_start_matches('?').to_owned()).collect();
+        let attempted =
+            keys.split_whitespace().map(|key| key.trim_start_matches('?').to_owned()).collect();
         let written = keys.split_whitespace().filter(|key| !key.starts_with('?'));
         let written = written.map(|key| (key.to_owned(), "v".to_owned())).collect();
         match (check_events(&events, &written, &attempted), expect) {

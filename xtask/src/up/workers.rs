@@ -60,7 +60,8 @@ impl Workers {
         let names = wait_for("all workers are ready", LIMIT, || {
             let nodes = self.run_command(cluster, 0, &["nodes"]).unwrap_or_default();
             let ready = nodes.iter().filter(|node| node["state"] == "ready");
-            let names = ready.filter_map(|node| node["name"].as_str()).filter(|name| !name.is_empty());
+            let names =
+                ready.filter_map(|node| node["name"].as_str()).filter(|name| !name.is_empty());
             let names: Vec<String> = names.map(str::to_owned).collect();
             Ok((names.len() == WORKERS).then_some(names))
         })?;
@@ -89,10 +90,15 @@ impl Workers {
     pub fn kill_worker(&mut self, cluster: &Cluster) -> Result<String, String> {
         let before = self.running(cluster, 0, 9, |_| true)?;
         drop(self.workers[0].take().ok_or("w1 is not running")?);
-        let after = self.running(cluster, 0, 9, |tasks| tasks.iter().all(|task| task.node != "w1"))?;
+        let after =
+            self.running(cluster, 0, 9, |tasks| tasks.iter().all(|task| task.node != "w1"))?;
         let same = before.intersection(&after).count();
         self.start(cluster, 0, "")?;
-        Ok(format!("w1 was killed; {same} tasks unaffected, {} replaced: {}", 9 - same, spread(&after)))
+        Ok(format!(
+            "w1 was killed; {same} tasks unaffected, {} replaced: {}",
+            9 - same,
+            spread(&after)
+        ))
     }
 
     /// Kills the leading manager. Another one takes over, and no task is affected.
@@ -118,11 +124,15 @@ impl Workers {
         self.deploy_web(cluster, "sh -c 'echo this release is broken; exit 3'", 10)?;
         wait_for("a task of the broken release fails", LIMIT, || {
             let rows = self.run_command(cluster, 0, &["ps"]).unwrap_or_default();
-            Ok(rows.iter().any(|row| row["state"] == "failed" && row["exit_code"] == 3).then_some(()))
+            Ok(rows
+                .iter()
+                .any(|row| row["state"] == "failed" && row["exit_code"] == 3)
+                .then_some(()))
         })?;
         let tasks = self.running(cluster, 0, 9, |_| true)?;
         Ok(format!(
-            "its first task exited with code 3, which stopped the update; 9 previous tasks still run: {}",
+            "its first task exited with code 3, which stopped the update; 9 previous tasks still \
+             run: {}",
             spread(&tasks)
         ))
     }
@@ -133,27 +143,30 @@ impl Workers {
         let answer = self.run_command(cluster, 1, &["rollback", "tour"])?;
         let tasks = self.running(cluster, 0, 10, |tasks| before.is_subset(tasks))?;
         Ok(format!(
-            "rollback point {} restored {} service; 9 tasks unaffected, the failed one runs the previous release: {}",
+            "rollback point {} restored {} service; 9 tasks unaffected, the failed one runs the \
+             previous release: {}",
             answer[0]["point"],
             answer[0]["changed"],
             spread(&tasks)
         ))
     }
 
-    /// Lets a thief become an administrator, and takes the cluster back while managers and workers are running.
+    /// Lets a thief become an administrator, and takes the cluster back while managers and workers
+    /// are running.
     pub fn take_back(&mut self, cluster: &Cluster) -> Result<String, String> {
         let before = self.running(cluster, 0, 10, |_| true)?;
         let (token, thief) = (self.dir.join("stolen-token"), self.dir.join("thief"));
         let (token, thief) = (token.display().to_string(), thief.display().to_string());
         cluster.call_as_member(&["token", "create", "client", "--admin", "--out", &token])?;
-        let as_thief =
-            |words: &[&str]| cluster.call_with(&[words, &["--endpoints", &cluster.endpoints(None)]].concat());
+        let as_thief = |words: &[&str]| {
+            cluster.call_with(&[words, &["--endpoints", &cluster.endpoints(None)]].concat())
+        };
         as_thief(&["enroll", "--token-file", &token, "--name", "thief", "--out", &thief])?;
         as_thief(&["member", "ls", "--cert-dir", &thief])?;
 
         // The tour's own client runs the command, so it is the only administrator that stays.
-        let command =
-            cluster.client_command(&cluster.endpoints(None), &["ca", "rotate", "--stolen", "--yes"]);
+        let command = cluster
+            .client_command(&cluster.endpoints(None), &["ca", "rotate", "--stolen", "--yes"]);
         let ended = test_kit::run(&command, &[])?;
         if ended.code != Some(0) {
             return Err(format!("`ca rotate --stolen` has failed: {}", ended.stderr));
@@ -164,7 +177,8 @@ impl Workers {
         self.run_command(cluster, 2, &["scale", "tour_web=11"])?;
         let tasks = self.running(cluster, 1, 11, |tasks| before.is_subset(tasks))?;
         Ok(format!(
-            "the thief is locked out, managers and workers have new certificates; 10 tasks unaffected, 1 added: {}",
+            "the thief is locked out, managers and workers have new certificates; 10 tasks \
+             unaffected, 1 added: {}",
             spread(&tasks)
         ))
     }
@@ -207,11 +221,24 @@ impl Workers {
         found.map_err(|why| format!("{why}; last seen: {last}"))
     }
 
-    fn run_command(&self, cluster: &Cluster, manager: usize, words: &[&str]) -> Result<Vec<Value>, String> {
+    fn run_command(
+        &self,
+        cluster: &Cluster,
+        manager: usize,
+        words: &[&str],
+    ) -> Result<Vec<Value>, String> {
         let mut command = Command::new(self.program.as_ref().ok_or("there is no orchestrator")?);
-        command.args(words).arg("--json").arg("--data-dir").arg(&cluster.members()[manager].data_dir);
+        command
+            .args(words)
+            .arg("--json")
+            .arg("--data-dir")
+            .arg(&cluster.members()[manager].data_dir);
         let wrong = |error| format!("{words:?}: {error}");
-        run(&command, &[])?.success()?.lines().map(|line| serde_json::from_str(line).map_err(wrong)).collect()
+        run(&command, &[])?
+            .success()?
+            .lines()
+            .map(|line| serde_json::from_str(line).map_err(wrong))
+            .collect()
     }
 
     fn start(&mut self, cluster: &Cluster, number: usize, token_file: &str) -> Result<(), String> {

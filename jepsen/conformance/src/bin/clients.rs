@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, scripts};
+use raft_kv_conformance::clients::{
+    ClientTestConfig, bugs, etcd_tests, etcdctl, go, managers, scripts,
+};
 
 const ALL: [&str; 14] = [
     "etcdctl",
@@ -34,20 +36,26 @@ struct Arguments {
     /// Directory in which the clients' packages are kept between runs.
     #[arg(long)]
     tools: PathBuf,
-    /// Give the clients only the address of a read replica; for rust, python, node, go and kubernetes.
+    /// Give the clients only the address of a read replica; for rust, python, node, go and
+    /// kubernetes.
     #[arg(long)]
     replica: bool,
-    /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console, object-storage,
-    /// bugs, go, kubernetes, python-managers, go-managers, etcd-tests [default: all].
+    /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console,
+    /// object-storage, bugs, go, kubernetes, python-managers, go-managers, etcd-tests [default:
+    /// all].
     names: Vec<String>,
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let setting =
-        ClientTestConfig { binary: arguments.bin, tools: arguments.tools, replica: arguments.replica };
-    let names = if arguments.names.is_empty() { ALL.map(str::to_owned).to_vec() } else { arguments.names };
+    let setting = ClientTestConfig {
+        binary: arguments.bin,
+        tools: arguments.tools,
+        replica: arguments.replica,
+    };
+    let names =
+        if arguments.names.is_empty() { ALL.map(str::to_owned).to_vec() } else { arguments.names };
     let (mut passed, mut failed) = (0, 0);
     for name in &names {
         let began = Instant::now();

@@ -65,8 +65,11 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let server = arguments.bin.clone().map_or(ServerUnderTest::Etcd, ServerUnderTest::RaftKv);
     let request_count = Arc::new(AtomicUsize::default());
-    let config =
-        DifferentialConfig { server, falsify: arguments.falsify, request_count: Arc::clone(&request_count) };
+    let config = DifferentialConfig {
+        server,
+        falsify: arguments.falsify,
+        request_count: Arc::clone(&request_count),
+    };
     let began = Instant::now();
     let total = Arc::new(Mutex::new(Summary::default()));
     let sequences = arguments.requests.div_ceil(arguments.length) as u64;
@@ -85,7 +88,8 @@ async fn main() -> ExitCode {
             }
         }));
     }
-    let progress = tokio::spawn(print_progress(Arc::clone(&total), request_count, arguments.requests, began));
+    let progress =
+        tokio::spawn(print_progress(Arc::clone(&total), request_count, arguments.requests, began));
     for task in tasks {
         if let Err(error) = task.await {
             total.lock().errors.push(error.to_string());
@@ -104,11 +108,12 @@ async fn print_progress(
 ) {
     loop {
         tokio::time::sleep(PROGRESS).await;
-        let (asked, seconds) = (request_count.load(Ordering::Relaxed), began.elapsed().as_secs_f64());
+        let (asked, seconds) =
+            (request_count.load(Ordering::Relaxed), began.elapsed().as_secs_f64());
         let total = total.lock();
         println!(
-            "{seconds:5.0} s: {asked} of {requests} requests ({:.0}/s), {} sequences done, {} known differences, {} unknown, \
-             {} errors",
+            "{seconds:5.0} s: {asked} of {requests} requests ({:.0}/s), {} sequences done, {} \
+             known differences, {} unknown, {} errors",
             asked as f64 / seconds,
             total.sequences,
             total.all.known.values().sum::<usize>(),
@@ -189,5 +194,9 @@ fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode 
         total.all.known.values().sum::<usize>(),
         total.differences
     );
-    if total.differences == 0 && total.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if total.differences == 0 && total.errors.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }

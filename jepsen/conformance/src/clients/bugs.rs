@@ -88,11 +88,17 @@ impl BugScenarios {
     }
 
     /// Repeats a put until it succeeds, also if an earlier attempt may have been applied.
-    async fn put_with_retry(endpoint: &mut EndpointClient, key: &str, value: &str) -> Result<i64, String> {
+    async fn put_with_retry(
+        endpoint: &mut EndpointClient,
+        key: &str,
+        value: &str,
+    ) -> Result<i64, String> {
         let began = Instant::now();
         loop {
             match endpoint.send(&ApiRequest::Put(put(key, value)), None).await {
-                ApiResponse::Put(done) => return Ok(done.header.map_or(0, |header| header.revision)),
+                ApiResponse::Put(done) => {
+                    return Ok(done.header.map_or(0, |header| header.revision));
+                }
                 other if began.elapsed() > RETRY_TIME => {
                     return Err(format!("{key} could not be written: {other:?}"));
                 }
@@ -106,8 +112,11 @@ impl BugScenarios {
         let began = Instant::now();
         while began.elapsed() < RETRY_TIME {
             for member in 0..self.cluster.address.addrs.len() {
-                let answer =
-                    self.endpoint(member).await?.send(&ApiRequest::Status(Default::default()), None).await;
+                let answer = self
+                    .endpoint(member)
+                    .await?
+                    .send(&ApiRequest::Status(Default::default()), None)
+                    .await;
                 if matches!(answer, ApiResponse::Status(status) if status.leader == 1) {
                     return Ok(member);
                 }
@@ -130,7 +139,8 @@ impl BugScenarios {
             (before - 4, "required revision has been compacted"),
         ];
         for (revision, text) in cases {
-            let flat = txn([put_op("b18667-x", "1"), Request::RequestRange(range("b18667", revision))]);
+            let flat =
+                txn([put_op("b18667-x", "1"), Request::RequestRange(range("b18667", revision))]);
             let nested = txn([put_op("b18667-y", "1"), Request::RequestTxn(flat.clone())]);
             for txn in [flat, nested] {
                 expect_error(&endpoint.send(&ApiRequest::Txn(txn), None).await, text)?;
@@ -167,7 +177,11 @@ impl BugScenarios {
         }
         all.sort_unstable();
         let expected: Vec<i64> = (before + 1..=before + 300).collect();
-        if all == expected { Ok(()) } else { Err(format!("xline#848: revisions after {before}: {all:?}")) }
+        if all == expected {
+            Ok(())
+        } else {
+            Err(format!("xline#848: revisions after {before}: {all:?}"))
+        }
     }
 
     async fn issue_13766_transactions_are_applied_exactly_once(&mut self) -> Result<(), String> {
@@ -191,11 +205,15 @@ impl BugScenarios {
                 let mut endpoint = self.endpoint(member).await?;
                 let mut versions = Vec::new();
                 for key in &keys {
-                    versions.push(get(&mut endpoint, key).await?.kvs.first().map_or(0, |kv| kv.version));
+                    versions.push(
+                        get(&mut endpoint, key).await?.kvs.first().map_or(0, |kv| kv.version),
+                    );
                 }
                 // The last transaction may have been applied without a response.
                 if versions[0] != versions[1] || !(done..=done + 1).contains(&versions[0]) {
-                    return Err(format!("#13766: {done} transactions answered, versions {versions:?}"));
+                    return Err(format!(
+                        "#13766: {done} transactions answered, versions {versions:?}"
+                    ));
                 }
             }
         }
@@ -210,12 +228,16 @@ impl BugScenarios {
                 endpoint.send(&ApiRequest::Txn(txn(ops)), None).await;
             }
             // The newest revision belongs to a deletion, as in the original bug.
-            let deletion =
-                DeleteRangeRequest { key: "b17780/".into(), range_end: "b177800".into(), prev_kv: false };
+            let deletion = DeleteRangeRequest {
+                key: "b17780/".into(),
+                range_end: "b177800".into(),
+                prev_kv: false,
+            };
             endpoint.send(&ApiRequest::Delete(deletion), None).await;
             let before = Self::revision(&mut endpoint).await?;
             let compaction = tokio::spawn(async move {
-                let request = ApiRequest::Compact(CompactionRequest { revision: before, physical: true });
+                let request =
+                    ApiRequest::Compact(CompactionRequest { revision: before, physical: true });
                 endpoint.send(&request, None).await
             });
             tokio::time::sleep(Duration::from_millis(round * 4)).await;
@@ -230,7 +252,10 @@ impl BugScenarios {
                 }
                 if matches!(answer, ApiResponse::Compact(_)) {
                     let old = ApiRequest::Range(range("b17780/1", before - 1));
-                    expect_error(&endpoint.send(&old, None).await, "required revision has been compacted")?;
+                    expect_error(
+                        &endpoint.send(&old, None).await,
+                        "required revision has been compacted",
+                    )?;
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! etcd's own tests of its server and `etcdctl` (its Go package "common"), against `raft-kv` under the name `etcd`.
-//! They use fixed ports, so each runs in a network namespace of its own.
+//! etcd's own tests of its server and `etcdctl` (its Go package "common"), against `raft-kv` under
+//! the name `etcd`. They use fixed ports, so each runs in a network namespace of its own.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -32,7 +32,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("TestMemberRemove", "An error is expected but got nil"),
     ("TestVerifyHashKVAfterCompactAndDefrag", "Not equal"),
 ];
-/// It overwrites one key until the quota is reached, which never happens here. So it could only time out.
+/// It overwrites one key until the quota is reached, which never happens here. So it could only
+/// time out.
 const SKIPPED: &str = "TestAlarm\n";
 const NO_JWT: &str = "tokens are not JWTs";
 
@@ -45,15 +46,22 @@ pub fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
     let folder = folder.path();
     prepare(binary, folder)?;
-    let names = test_kit::run(suite(folder).arg("-test.list=^Test"), &[])?.success()?.replace(SKIPPED, "");
+    let names =
+        test_kit::run(suite(folder).arg("-test.list=^Test"), &[])?.success()?.replace(SKIPPED, "");
     let waiting = Mutex::new(names.lines());
     let next = || waiting.lock().expect("no thread panics").next();
-    let work = || std::iter::from_fn(next).filter_map(|name| check(folder, name).err()).collect::<Vec<_>>();
+    let work = || {
+        std::iter::from_fn(next).filter_map(|name| check(folder, name).err()).collect::<Vec<_>>()
+    };
     let failures: Vec<String> = std::thread::scope(|scope| {
         let threads = [(); AT_ONCE].map(|()| scope.spawn(work));
         threads.into_iter().flat_map(|thread| thread.join().expect("no thread panics")).collect()
     });
-    if failures.is_empty() { Ok(names.lines().count() - EXCEPTIONS.len()) } else { Err(failures.join("\n")) }
+    if failures.is_empty() {
+        Ok(names.lines().count() - EXCEPTIONS.len())
+    } else {
+        Err(failures.join("\n"))
+    }
 }
 
 /// Fills `folder` with the programs and the certificates, where the tests look for them.
@@ -85,7 +93,15 @@ fn prepare(binary: &Path, folder: &Path) -> Result<(), String> {
 /// With a namespace for processes, too, so that the members of a failed test end with it.
 fn suite(folder: &Path) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--net", "--pid", "--kill-child", "sh", "-ec", r#"ip link set lo up; ./suite "$@""#, "sh"]);
+    command.args([
+        "--net",
+        "--pid",
+        "--kill-child",
+        "sh",
+        "-ec",
+        r#"ip link set lo up; ./suite "$@""#,
+        "sh",
+    ]);
     command.current_dir(folder.join("common")).arg("-bin-dir").arg(folder);
     command
 }

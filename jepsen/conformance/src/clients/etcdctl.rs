@@ -64,8 +64,9 @@ const KEYS: &[EtcdctlCommand] = &[
     ok("get k1 -w json", &["\"key\":\"azE=\"", "\"version\":2"]),
     ok("get k1 -w protobuf", &["k1"]),
     fails("get k1 --rev=9999", &["required revision is a future revision"]),
-    ok("txn", &["SUCCESS", "OK", "k1\nv2"])
-        .input("value(\"k1\") = \"v2\"\nversion(\"none\") = \"0\"\n\nput k4 yes\nget k1\n\nput k4 no\n\n"),
+    ok("txn", &["SUCCESS", "OK", "k1\nv2"]).input(
+        "value(\"k1\") = \"v2\"\nversion(\"none\") = \"0\"\n\nput k4 yes\nget k1\n\nput k4 no\n\n",
+    ),
     ok("txn", &["FAILURE", "k4\nyes"]).input("mod(\"k1\") = \"99\"\n\nput k4 a\n\nget k4\n\n"),
     fails("txn", &["duplicate key given in txn request"]).input("\nput d 1\nput d 2\n\n\n"),
     ok("del k4", &["1"]),
@@ -151,7 +152,10 @@ const USERS: &[EtcdctlCommand] = &[
 /// Commands for raft-kv only: they need more than one member, or raft-kv rejects them.
 const MEMBERS: &[EtcdctlCommand] = &[
     fails("downgrade validate 3.6", &["raft-kv does not support downgrades"]),
-    fails("member add n --peer-urls=https://127.0.0.1:1,https://127.0.0.1:2", &["member URLs are invalid"]),
+    fails(
+        "member add n --peer-urls=https://127.0.0.1:1,https://127.0.0.1:2",
+        &["member URLs are invalid"],
+    ),
     ok("move-leader {OTHER}", &["Leadership transferred"]),
     ok("endpoint status --cluster -w table", &["true"]),
     ok("member remove {LAST}", &["removed from cluster"]),
@@ -223,13 +227,18 @@ impl Session<'_> {
     fn row(&mut self, row: &EtcdctlCommand) -> Result<(), String> {
         let words = self.filled(row.words)?;
         // A snapshot comes from one member.
-        let addrs =
-            if words.starts_with("snapshot") { &self.address.addrs[..1] } else { &self.address.addrs };
+        let addrs = if words.starts_with("snapshot") {
+            &self.address.addrs[..1]
+        } else {
+            &self.address.addrs
+        };
         let (success, printed) = finished(&self.command(addrs, &words)?, row.stdin)?;
         if success == row.fails {
             return Err(format!("{}: {printed}", if success { "succeeded" } else { "failed" }));
         }
-        if let Some(lease) = printed.strip_prefix("lease ").filter(|printed| printed.contains("granted")) {
+        if let Some(lease) =
+            printed.strip_prefix("lease ").filter(|printed| printed.contains("granted"))
+        {
             self.lease = lease.split(' ').next().unwrap_or_default().to_owned();
         }
         for expected in row.expect {
@@ -242,14 +251,16 @@ impl Session<'_> {
     }
 
     fn filled(&self, words: &str) -> Result<String, String> {
-        let mut words = words.replace("{LEASE}", &self.lease).replace("{DIR}", &self.dir.to_string_lossy());
+        let mut words =
+            words.replace("{LEASE}", &self.lease).replace("{DIR}", &self.dir.to_string_lossy());
         if words.contains("{OTHER}") {
             let other = self.other_member()?;
             words = words.replace("{OTHER}", &other);
         }
         if words.contains("{LAST}") {
             let printed = self.printed("member list")?;
-            let last = printed.lines().last().and_then(|line| line.split(',').next()).unwrap_or_default();
+            let last =
+                printed.lines().last().and_then(|line| line.split(',').next()).unwrap_or_default();
             words = words.replace("{LAST}", last);
         }
         Ok(words)
@@ -262,18 +273,22 @@ impl Session<'_> {
             serde_json::from_str(printed.trim()).map_err(|error| format!("{error}: {printed}"))?;
         let statuses = all.as_array().ok_or("no list of members")?;
         let id = |status: &serde_json::Value| status["Status"]["header"]["member_id"].as_u64();
-        let found = statuses.iter().find(|status| id(status) != status["Status"]["leader"].as_u64());
+        let found =
+            statuses.iter().find(|status| id(status) != status["Status"]["leader"].as_u64());
         let id = found.and_then(id).ok_or_else(|| format!("no other member: {printed}"))?;
         Ok(format!("{id:x}"))
     }
 
     /// Tests commands that run until they are stopped: watches, elections and mirrors.
     fn run_streaming_commands(&mut self) {
-        let tls = self.address.files.as_ref().map_or("--dest-insecure-transport".to_owned(), |files| {
-            let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
-            format!("--dest-cacert={ca} --dest-cert={cert} --dest-key={key}")
-        });
-        let mirror = format!("make-mirror --prefix=w --dest-prefix=mirror/ {tls} {}", self.address.addrs[0]);
+        let tls =
+            self.address.files.as_ref().map_or("--dest-insecure-transport".to_owned(), |files| {
+                let [ca, cert, key] =
+                    [&files.ca, &files.cert, &files.key].map(|file| file.display());
+                format!("--dest-cacert={ca} --dest-cert={cert} --dest-key={key}")
+            });
+        let mirror =
+            format!("make-mirror --prefix=w --dest-prefix=mirror/ {tls} {}", self.address.addrs[0]);
         let follow: [(&str, &[&str], &[&str]); 7] = [
             ("watch w1", &["put w1 a"], &["PUT\nw1\na"]),
             (
@@ -293,7 +308,12 @@ impl Session<'_> {
         self.rows(&[ok("get e --prefix -w fields", &["\"Count\" :"])]);
     }
 
-    fn run_streaming_command(&self, words: &str, causes: &[&str], expect: &[&str]) -> Result<(), String> {
+    fn run_streaming_command(
+        &self,
+        words: &str,
+        causes: &[&str],
+        expect: &[&str],
+    ) -> Result<(), String> {
         let mut running = Process::start(&self.command(&self.address.addrs, words)?)?;
         let began = Instant::now();
         let mut next = Instant::now();
@@ -328,7 +348,8 @@ impl Session<'_> {
         let size = fs::metadata(self.dir.join("snapshot")).map_or(0, |found| found.len());
         if size % 512 != 32 {
             self.failures.push(format!(
-                "the snapshot has {size} bytes, which is not a number of blocks followed by a checksum"
+                "the snapshot has {size} bytes, which is not a number of blocks followed by a \
+                 checksum"
             ));
         }
     }

@@ -82,10 +82,17 @@ fn start(program: &Path, address: &ServerAddress) -> Result<Process, String> {
 }
 
 /// Renews the client's certificate as the documentation recommends.
-fn keep_current(binary: &Path, server: &RaftKv, address: &ServerAddress) -> Result<Process, String> {
-    let files = address.files.as_ref().and_then(|files| files.cert.parent()).ok_or("no certificate")?;
+fn keep_current(
+    binary: &Path,
+    server: &RaftKv,
+    address: &ServerAddress,
+) -> Result<Process, String> {
+    let files =
+        address.files.as_ref().and_then(|files| files.cert.parent()).ok_or("no certificate")?;
     let mut command = Command::new(binary);
-    command.args(["cert", "renew", "--watch", "--endpoints", &server.endpoints(), "--cert-dir"]).arg(files);
+    command
+        .args(["cert", "renew", "--watch", "--endpoints", &server.endpoints(), "--cert-dir"])
+        .arg(files);
     Process::start(&command)
 }
 

@@ -1,5 +1,6 @@
-//! The managers and workers of `raft-kv-server/examples`, in Python and in Go. They must keep a service running while
-//! the leading manager, a worker and a member are killed, and the CA is replaced.
+//! The managers and workers of `raft-kv-server/examples`, in Python and in Go. They must keep a
+//! service running while the leading manager, a worker and a member are killed, and the CA is
+//! replaced.
 
 use std::ffi::OsString;
 use std::fs;
@@ -37,13 +38,27 @@ pub fn python(setting: &ClientTestConfig) -> Result<usize, String> {
     let dir = setting.tools.join("python-managers");
     let python = venv_for(&dir, &examples.join("requirements.txt"))?;
     let mut generate = Command::new(&python);
-    generate.args(["-m", "grpc_tools.protoc", "--python_out=.", "--grpc_python_out=.", "--proto_path"]);
+    generate.args([
+        "-m",
+        "grpc_tools.protoc",
+        "--python_out=.",
+        "--grpc_python_out=.",
+        "--proto_path",
+    ]);
     generate.arg(repository().join("raft-kv-server/crates/grpc/proto")).current_dir(&dir);
     run_command(
-        generate.args(["orchestration", "worker", "election", "lease", "header", "mvcc"].map(proto)),
+        generate
+            .args(["orchestration", "worker", "election", "lease", "header", "mvcc"].map(proto)),
     )?;
     let program = |name: &str| vec![python.clone().into(), "-B".into(), examples.join(name).into()];
-    run(setting, &Programs { manager: program("manager.py"), worker: program("worker.py"), python_path: dir })
+    run(
+        setting,
+        &Programs {
+            manager: program("manager.py"),
+            worker: program("worker.py"),
+            python_path: dir,
+        },
+    )
 }
 
 fn proto(name: &str) -> String {
@@ -65,7 +80,11 @@ pub fn go(setting: &ClientTestConfig) -> Result<usize, String> {
     };
     run(
         setting,
-        &Programs { manager: program("manager")?, worker: program("worker")?, python_path: PathBuf::new() },
+        &Programs {
+            manager: program("manager")?,
+            worker: program("worker")?,
+            python_path: PathBuf::new(),
+        },
     )
 }
 
@@ -105,15 +124,18 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
         ]))?);
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).arg(path(name)).env("PYTHONPATH", &programs.python_path);
-        Process::start(command.args(role.contains(&"worker").then_some(name)).args(&server.address.addrs))
+        Process::start(
+            command.args(role.contains(&"worker").then_some(name)).args(&server.address.addrs),
+        )
     };
     let mut leader = start(&programs.manager, "manager-1", &["client", "--orchestrator"])?;
     leader.next_message("leading in term")?;
     let mut standby = start(&programs.manager, "manager-2", &["client", "--orchestrator"])?;
     let mut first = start(&programs.worker, "worker-1", &["worker"])?;
     let _second = start(&programs.worker, "worker-2", &["worker"])?;
-    let list =
-        |server: &RaftKv, words: &[&str], field: &str| cli(server, words).ok()?[field].as_array().cloned();
+    let list = |server: &RaftKv, words: &[&str], field: &str| {
+        cli(server, words).ok()?[field].as_array().cloned()
+    };
     // The name of a worker is stored a moment after its session has begun.
     let ready = |name: &str| {
         wait_for(&format!("{name} is ready"), || {
@@ -126,21 +148,25 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
 
     // The tasks end with the test, because they wait for its directory to go.
     let command = format!("sh -c 'while [ -d {} ]; do sleep 1; done'", dir.path().display());
-    let deploy = |server: &RaftKv, verb: &str, command: &str, replicas: usize| -> Result<(), String> {
-        let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
-        fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
-        wait_for("the service is stored", || {
-            cli(server, &["state", verb, "service", "web", "--spec", &path("spec")]).ok()
-        })
-        .map(drop)
-    };
-    let running = |server: &RaftKv, replicas: usize, only_on: Option<&str>| -> Result<Vec<Value>, String> {
-        wait_for(&format!("{replicas} tasks run, on {only_on:?}"), || {
-            let runs =
-                |task: &Value| task["state"] == "running" && only_on.is_none_or(|node| task["node"] == node);
-            list(server, &["task", "ls"], "tasks").filter(|all| all.len() == replicas && all.iter().all(runs))
-        })
-    };
+    let deploy =
+        |server: &RaftKv, verb: &str, command: &str, replicas: usize| -> Result<(), String> {
+            let spec = serde_json::json!({ "command": command, "replicas": replicas }).to_string();
+            fs::write(path("spec"), spec).map_err(|error| error.to_string())?;
+            wait_for("the service is stored", || {
+                cli(server, &["state", verb, "service", "web", "--spec", &path("spec")]).ok()
+            })
+            .map(drop)
+        };
+    let running =
+        |server: &RaftKv, replicas: usize, only_on: Option<&str>| -> Result<Vec<Value>, String> {
+            wait_for(&format!("{replicas} tasks run, on {only_on:?}"), || {
+                let runs = |task: &Value| {
+                    task["state"] == "running" && only_on.is_none_or(|node| task["node"] == node)
+                };
+                list(server, &["task", "ls"], "tasks")
+                    .filter(|all| all.len() == replicas && all.iter().all(runs))
+            })
+        };
     deploy(&server, "create", &command, 3)?;
     let before = running(&server, 3, None)?;
 
@@ -161,7 +187,9 @@ fn run(setting: &ClientTestConfig, programs: &Programs) -> Result<usize, String>
     // A deployment that fails costs one replica.
     deploy(&server, "update", "false", 4)?;
     let kept = |tasks: &[Value]| tasks.iter().filter(|task| before.contains(task)).count();
-    wait_for("a task is replaced", || list(&server, &["task", "ls"], "tasks").filter(|all| kept(all) < 4))?;
+    wait_for("a task is replaced", || {
+        list(&server, &["task", "ls"], "tasks").filter(|all| kept(all) < 4)
+    })?;
     deploy(&server, "update", &command, 4)?;
     if kept(&running(&server, 4, Some(&second))?) != 3 {
         return Err("the deployment has stopped more than one replica".into());

@@ -1,8 +1,8 @@
 //! The Rust crate `etcd-client`, as published.
 
 use etcd_client::{
-    Certificate, Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, Identity, LockOptions,
-    PutOptions, TlsOptions, Txn, TxnOp, WatchOptions,
+    Certificate, Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, Identity,
+    LockOptions, PutOptions, TlsOptions, Txn, TxnOp, WatchOptions,
 };
 
 use super::ClientTestConfig;
@@ -19,7 +19,9 @@ pub async fn run(setting: &ClientTestConfig) -> Result<(), String> {
 
 type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
-async fn connect(address: &ServerAddress) -> Result<Client, Box<dyn std::error::Error + Send + Sync>> {
+async fn connect(
+    address: &ServerAddress,
+) -> Result<Client, Box<dyn std::error::Error + Send + Sync>> {
     let mut options = ConnectOptions::new();
     let mut scheme = "http";
     if let Some(files) = &address.files {
@@ -29,7 +31,8 @@ async fn connect(address: &ServerAddress) -> Result<Client, Box<dyn std::error::
         options = options.with_tls(tls);
         scheme = "https";
     }
-    let endpoints: Vec<String> = address.addrs.iter().map(|addr| format!("{scheme}://{addr}")).collect();
+    let endpoints: Vec<String> =
+        address.addrs.iter().map(|addr| format!("{scheme}://{addr}")).collect();
     Ok(Client::connect(endpoints, Some(options)).await?)
 }
 
@@ -63,7 +66,10 @@ async fn keys(client: &mut Client) -> Outcome {
     let put = client.put("rs/a", "3", Some(PutOptions::new().with_prev_key())).await?;
     expect(put.prev_key().is_some_and(|kv| kv.value() == b"1"), "the previous value")?;
     let got = client.get("rs/", Some(GetOptions::new().with_prefix().with_keys_only())).await?;
-    expect(got.count() == 2 && got.kvs().iter().all(|kv| kv.value().is_empty()), "keys without values")?;
+    expect(
+        got.count() == 2 && got.kvs().iter().all(|kv| kv.value().is_empty()),
+        "keys without values",
+    )?;
     let got = client.get("rs/", Some(GetOptions::new().with_prefix().with_limit(1))).await?;
     expect(got.more() && got.count() == 2 && got.kvs().len() == 1, "a limited range")?;
     let deleted = client.delete("rs/b", None).await?;
@@ -81,7 +87,10 @@ async fn transaction(client: &mut Client) -> Outcome {
     let answer = client.txn(txn).await?;
     expect(answer.succeeded() && answer.op_responses().len() == 2, "both compares hold")?;
     let got = client.get("rs/t", None).await?;
-    expect(got.kvs().first().is_some_and(|kv| kv.value() == b"yes"), "the success branch was applied")
+    expect(
+        got.kvs().first().is_some_and(|kv| kv.value() == b"yes"),
+        "the success branch was applied",
+    )
 }
 
 async fn watch(client: &mut Client) -> Outcome {
@@ -110,7 +119,10 @@ async fn lease(client: &mut Client) -> Outcome {
     let kept = answers.message().await?.ok_or("no answer to the keep-alive")?;
     expect(kept.ttl() == 600, "the lease is renewed")?;
     let left = client
-        .lease_time_to_live(granted.id(), Some(etcd_client::LeaseTimeToLiveOptions::new().with_keys()))
+        .lease_time_to_live(
+            granted.id(),
+            Some(etcd_client::LeaseTimeToLiveOptions::new().with_keys()),
+        )
         .await?;
     expect(left.keys() == [b"rs/l".to_vec()], "the lease's key")?;
     client.lease_revoke(granted.id()).await?;

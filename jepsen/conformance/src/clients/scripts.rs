@@ -14,8 +14,8 @@ use crate::server::Server;
 /// The time that a script has to finish before it is killed.
 const SCRIPT_LIMIT: Duration = Duration::from_secs(360);
 
-/// Writes the alerts and dashboards of etcd from Debian's package, without installing it: that would
-/// start a server.
+/// Writes the alerts and dashboards of etcd from Debian's package, without installing it: that
+/// would start a server.
 const ETCD_MIXIN: &str = r#"
 apt-get download etcd-server
 dpkg-deb --fsys-tarfile etcd-server_*.deb |
@@ -51,13 +51,17 @@ pub async fn python(setting: &ClientTestConfig) -> Result<(), String> {
 pub async fn node(setting: &ClientTestConfig) -> Result<(), String> {
     let dir = setting.tools.join("node");
     let from = scripts_dir().join("node");
-    let lock = fs::read_to_string(from.join("package-lock.json")).map_err(|error| error.to_string())?;
+    let lock =
+        fs::read_to_string(from.join("package-lock.json")).map_err(|error| error.to_string())?;
     install_once(&dir, &lock, || {
         for name in ["package.json", "package-lock.json"] {
-            fs::copy(from.join(name), dir.join(name)).map_err(|error| format!("{name}: {error}"))?;
+            fs::copy(from.join(name), dir.join(name))
+                .map_err(|error| format!("{name}: {error}"))?;
         }
         run_command(
-            Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(&dir),
+            Command::new("npm")
+                .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
+                .current_dir(&dir),
         )
     })?;
     let server = setting.cluster().await?;
@@ -75,11 +79,15 @@ pub async fn patroni(setting: &ClientTestConfig) -> Result<(), String> {
     let python = venv(&setting.tools, "patroni")?;
     let server = setting.cluster().await?;
     let mut command = Command::new(python);
-    run_script(command.arg(scripts_dir().join("patroni/scenario.py")), &server, first_member(&server))
+    run_script(
+        command.arg(scripts_dir().join("patroni/scenario.py")),
+        &server,
+        first_member(&server),
+    )
 }
 
-/// Runs a Prometheus server with the alerts and dashboards of this repository, and with those of etcd.
-/// One member is killed during the test.
+/// Runs a Prometheus server with the alerts and dashboards of this repository, and with those of
+/// etcd. One member is killed during the test.
 ///
 /// # Errors
 /// See [`python`].
@@ -125,7 +133,8 @@ pub async fn object_storage(setting: &ClientTestConfig) -> Result<(), String> {
     if !is_installed(&minio) {
         let (dir, package) = (setting.tools.join("minio"), "minio-server>=2025");
         install_once(&dir, package, || {
-            let words = ["create", "--quiet", "--yes", "--channel", "conda-forge", package, "--prefix"];
+            let words =
+                ["create", "--quiet", "--yes", "--channel", "conda-forge", package, "--prefix"];
             run_command(Command::new("micromamba").args(words).arg(dir.join("environment")))
         })?;
         minio = dir.join("environment/bin/minio");
@@ -175,11 +184,17 @@ pub(super) fn venv_for(dir: &Path, requirements: &Path) -> Result<PathBuf, Strin
 
 /// Runs a shell script in `dir`, unless the same script has filled it before.
 fn unpack_once(dir: &Path, script: &str) -> Result<(), String> {
-    install_once(dir, script, || run_command(Command::new("sh").args(["-ec", script]).current_dir(dir)))
+    install_once(dir, script, || {
+        run_command(Command::new("sh").args(["-ec", script]).current_dir(dir))
+    })
 }
 
 /// Calls `make` to fill `dir`, unless it was filled for the same `wanted` before.
-fn install_once(dir: &Path, wanted: &str, make: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+fn install_once(
+    dir: &Path,
+    wanted: &str,
+    make: impl FnOnce() -> Result<(), String>,
+) -> Result<(), String> {
     let stamp = dir.join("made-for");
     if fs::read_to_string(&stamp).is_ok_and(|made| made == wanted) {
         return Ok(());
@@ -190,7 +205,8 @@ fn install_once(dir: &Path, wanted: &str, make: impl FnOnce() -> Result<(), Stri
 }
 
 pub(super) fn run_command(command: &mut Command) -> Result<(), String> {
-    let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
+    let output =
+        command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }

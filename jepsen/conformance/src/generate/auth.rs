@@ -68,7 +68,8 @@ impl Generator {
             }
             3 => {
                 let name = self.name();
-                let password = if self.one_in(5) { "wrong".to_owned() } else { format!("p-{name}") };
+                let password =
+                    if self.one_in(5) { "wrong".to_owned() } else { format!("p-{name}") };
                 step(None, login(&name, &password))
             }
             _ => {
@@ -183,12 +184,18 @@ impl Generator {
             9 => add_role(&role),
             10..=11 => ApiRequest::RoleGet(AuthRoleGetRequest { role }),
             12 => ApiRequest::RoleList(AuthRoleListRequest {}),
-            13 if self.one_in(3) && role != ROOT => ApiRequest::RoleDelete(AuthRoleDeleteRequest { role }),
+            13 if self.one_in(3) && role != ROOT => {
+                ApiRequest::RoleDelete(AuthRoleDeleteRequest { role })
+            }
             14..=15 => self.grant_permission(),
             16..=17 => {
                 let (key, range_end) = self.range();
                 let (key, range_end) = (key.into(), range_end.into());
-                ApiRequest::RoleRevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end })
+                ApiRequest::RoleRevokePermission(AuthRoleRevokePermissionRequest {
+                    role,
+                    key,
+                    range_end,
+                })
             }
             18 => ApiRequest::AuthStatus(AuthStatusRequest {}),
             _ => ApiRequest::UserGet(AuthUserGetRequest { name }),

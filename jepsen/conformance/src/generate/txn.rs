@@ -77,7 +77,8 @@ impl Generator {
         // Most ranges use a readable revision. Otherwise almost every transaction would fail.
         if range.revision != 0 && !self.one_in(6) {
             let span = self.known.revision - self.known.compacted;
-            range.revision = if span > 0 { self.known.compacted + self.number(span + 1) } else { 0 };
+            range.revision =
+                if span > 0 { self.known.compacted + self.number(span + 1) } else { 0 };
         }
         range
     }

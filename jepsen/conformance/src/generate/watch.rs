@@ -112,5 +112,7 @@ fn create(watch: WatchCreateRequest) -> WatchRequest {
 }
 
 fn cancel(watch_id: i64) -> WatchRequest {
-    WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) }
+    WatchRequest {
+        request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })),
+    }
 }

@@ -8,12 +8,15 @@ use raft_kv_grpc::etcdserverpb::range_request::SortTarget;
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_grpc::etcdserverpb::response_op::Response;
 use raft_kv_grpc::etcdserverpb::{
-    LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
+    TxnResponse,
 };
 use raft_kv_grpc::mvccpb::KeyValue;
 
 use super::Comparison;
-use crate::raft_kv_only::{DENIED, DUPLICATE, ExpectedError, INVALID_TOKEN, NO_SPACE, matches_error};
+use crate::raft_kv_only::{
+    DENIED, DUPLICATE, ExpectedError, INVALID_TOKEN, NO_SPACE, matches_error,
+};
 use crate::request::{ApiRequest, ApiResponse};
 use crate::txn_checks::{contains, has_duplicate_key, is_empty};
 
@@ -25,7 +28,8 @@ const MAX_TTL: i64 = 9_000_000_000;
 const BAD_URLS: ExpectedError = (3, "etcdserver: given member URLs are invalid");
 const NO_PASSWORD: ExpectedError =
     (2, "auth: authentication failed, password was given for no password user");
-const WRONG_PASSWORD: ExpectedError = (3, "etcdserver: authentication failed, invalid user ID or password");
+const WRONG_PASSWORD: ExpectedError =
+    (3, "etcdserver: authentication failed, invalid user ID or password");
 
 /// Whether the header is complete: all IDs are present, and the revision is the current one.
 fn is_complete(header: &Option<ResponseHeader>, revision: i64) -> bool {
@@ -35,7 +39,9 @@ fn is_complete(header: &Option<ResponseHeader>, revision: i64) -> bool {
 
 /// raft-kv checks the token first, and then the form of the whole transaction.
 pub(super) fn bad_token(case: &Comparison<'_>) -> bool {
-    let (Some(ApiRequest::Txn(txn)), Some((etcd, ours))) = (case.request, case.answers) else { return false };
+    let (Some(ApiRequest::Txn(txn)), Some((etcd, ours))) = (case.request, case.answers) else {
+        return false;
+    };
     case.may_be_denied()
         && has_duplicate_key(txn)
         && matches_error(etcd, DUPLICATE)
@@ -53,7 +59,8 @@ pub(super) fn member_address(case: &Comparison<'_>) -> bool {
 }
 
 pub(super) fn alarm_first(case: &Comparison<'_>) -> bool {
-    let (Some(ApiRequest::Grant(message)), Some((etcd, ours))) = (case.request, case.answers) else {
+    let (Some(ApiRequest::Grant(message)), Some((etcd, ours))) = (case.request, case.answers)
+    else {
         return false;
     };
     let named = case.alarms.no_space && matches_error(etcd, NO_SPACE)
@@ -129,12 +136,14 @@ fn remove_leases_in_txn(message: &TxnRequest, txn: &mut TxnResponse) {
 
 pub(super) fn ties(case: &Comparison<'_>) -> bool {
     match (case.request, case.answers) {
-        (Some(ApiRequest::Range(message)), Some((ApiResponse::Range(etcd), ApiResponse::Range(ours)))) => {
-            equal_except_ties(message, etcd, ours)
-        }
-        (Some(ApiRequest::Txn(message)), Some((ApiResponse::Txn(etcd), ApiResponse::Txn(ours)))) => {
-            txn_equal_except_ties(message, etcd, ours)
-        }
+        (
+            Some(ApiRequest::Range(message)),
+            Some((ApiResponse::Range(etcd), ApiResponse::Range(ours))),
+        ) => equal_except_ties(message, etcd, ours),
+        (
+            Some(ApiRequest::Txn(message)),
+            Some((ApiResponse::Txn(etcd), ApiResponse::Txn(ours))),
+        ) => txn_equal_except_ties(message, etcd, ours),
         _ => false,
     }
 }
@@ -187,7 +196,8 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
     };
     let distinct = |one: &RangeResponse| {
         let keys: BTreeSet<_> = one.kvs.iter().map(|kv| &kv.key).collect();
-        keys.len() == one.kvs.len() && keys.iter().all(|key| contains(&message.key, &message.range_end, key))
+        keys.len() == one.kvs.len()
+            && keys.iter().all(|key| contains(&message.key, &message.range_end, key))
     };
     order(etcd) == order(ours) && sets(etcd) == sets(ours) && distinct(etcd) && distinct(ours)
 }
@@ -218,7 +228,9 @@ pub(super) fn no_key(case: &Comparison<'_>) -> bool {
 }
 
 pub(super) fn permission_order(case: &Comparison<'_>) -> bool {
-    let Some((ApiResponse::RoleGet(etcd), ApiResponse::RoleGet(ours))) = case.answers else { return false };
+    let Some((ApiResponse::RoleGet(etcd), ApiResponse::RoleGet(ours))) = case.answers else {
+        return false;
+    };
     let keys = |perms: &[Permission]| perms.iter().map(|one| one.key.clone()).collect::<Vec<_>>();
     let sorted = |perms: &[Permission]| {
         let mut perms = perms.to_vec();
@@ -239,7 +251,8 @@ pub(super) fn seconds(case: &Comparison<'_>) -> bool {
 }
 
 pub(super) fn no_password(case: &Comparison<'_>) -> bool {
-    let (Some(ApiRequest::Authenticate(_)), Some((etcd, ours))) = (case.request, case.answers) else {
+    let (Some(ApiRequest::Authenticate(_)), Some((etcd, ours))) = (case.request, case.answers)
+    else {
         return false;
     };
     matches_error(etcd, NO_PASSWORD) && matches_error(ours, WRONG_PASSWORD)

@@ -6,7 +6,9 @@ use raft_kv_grpc::etcdserverpb::WatchCreateRequest;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::mvccpb::Event;
 
-use super::comparison::{Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE};
+use super::comparison::{
+    Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE,
+};
 use crate::txn_checks::is_empty;
 use crate::watches::{WatchItem, WatchItems};
 
@@ -49,7 +51,11 @@ fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
 }
 
 /// Compares rejected watches one by one. Only the reason for an empty range may differ.
-fn rejections(case: &Comparison<'_>, etcd: &[WatchItem], ours: &[WatchItem]) -> Option<&'static str> {
+fn rejections(
+    case: &Comparison<'_>,
+    etcd: &[WatchItem],
+    ours: &[WatchItem],
+) -> Option<&'static str> {
     let has_reason = |line: &WatchItem, text: &str| {
         *line == WatchItem::Canceled { compact_revision: 0, reason: text.to_owned() }
     };
@@ -57,14 +63,18 @@ fn rejections(case: &Comparison<'_>, etcd: &[WatchItem], ours: &[WatchItem]) -> 
     let known = case.may_be_denied()
         && has_empty_range
         && etcd.len() == ours.len()
-        && etcd
-            .iter()
-            .zip(ours)
-            .all(|(etcd, ours)| etcd == ours || has_reason(etcd, DENIED) && has_reason(ours, EMPTY));
+        && etcd.iter().zip(ours).all(|(etcd, ours)| {
+            etcd == ours || has_reason(etcd, DENIED) && has_reason(ours, EMPTY)
+        });
     known.then_some(EMPTY_RANGE)
 }
 
-fn watch(case: &Comparison<'_>, id: i64, etcd: &[WatchItem], ours: &[WatchItem]) -> Option<&'static str> {
+fn watch(
+    case: &Comparison<'_>,
+    id: i64,
+    etcd: &[WatchItem],
+    ours: &[WatchItem],
+) -> Option<&'static str> {
     if cancels(case).any(|cancelled| cancelled == id) && is_canceled_twice(etcd, ours) {
         return Some(DOUBLE_CANCEL);
     }
@@ -85,11 +95,14 @@ fn is_canceled_twice(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
 /// Whether `ours` has the first items of `etcd`, followed by a cancellation for a missing
 /// permission.
 fn ends_by_permission(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
-    let Some((WatchItem::Canceled { compact_revision: 0, reason }, received)) = ours.split_last() else {
+    let Some((WatchItem::Canceled { compact_revision: 0, reason }, received)) = ours.split_last()
+    else {
         return false;
     };
     let is_permission = reason == DENIED || TOKEN_ERRORS.contains(&reason.as_str());
-    is_permission && matches!(received.first(), Some(WatchItem::Created(_))) && etcd.starts_with(received)
+    is_permission
+        && matches!(received.first(), Some(WatchItem::Created(_)))
+        && etcd.starts_with(received)
 }
 
 /// Whether `ours` equals `etcd` except for previous values of keys that changed at the compacted

@@ -103,7 +103,11 @@ fn no_space() -> ApiResponse {
 #[test]
 fn document_contains_the_same_table() {
     let document = include_str!("../../../../docs/src/reference/etcd-differences.md");
-    assert!(document.contains(&table()), "docs/src/reference/etcd-differences.md must contain:\n{}", table());
+    assert!(
+        document.contains(&table()),
+        "docs/src/reference/etcd-differences.md must contain:\n{}",
+        table()
+    );
 }
 
 #[test]
@@ -153,7 +157,9 @@ fn member_address() {
     real.assert_known("member-address");
     real.assert_unknown_if(|pair| pair.user = None);
     real.assert_unknown_if(|pair| pair.user = Some("root"));
-    real.assert_unknown_if(|pair| pair.request = ApiRequest::MemberRemove(MemberRemoveRequest::default()));
+    real.assert_unknown_if(|pair| {
+        pair.request = ApiRequest::MemberRemove(MemberRemoveRequest::default())
+    });
     real.assert_unknown_if(|pair| pair.etcd = invalid_token());
     real.assert_unknown_if(|pair| pair.ours = no_space());
     real.assert_unknown_if(|pair| std::mem::swap(&mut pair.etcd, &mut pair.ours));
@@ -164,7 +170,8 @@ fn member_address() {
 fn permission_order() {
     let (one, two) = (permission(2, "a/3", "a/3\0"), permission(1, "a/3", ""));
     let request = ApiRequest::RoleGet(AuthRoleGetRequest { role: "r0".into() });
-    let real = ResponsePair::new(request, role(vec![one.clone(), two.clone()]), role(vec![two, one]));
+    let real =
+        ResponsePair::new(request, role(vec![one.clone(), two.clone()]), role(vec![two, one]));
     real.assert_known("permission-order");
     real.assert_unknown_if(|pair| perms(&mut pair.ours)[0].perm_type = 0);
     real.assert_unknown_if(|pair| perms(&mut pair.ours)[0].range_end = "b".into());
@@ -203,7 +210,13 @@ fn alarm_first() {
 }
 
 fn kv(key: &'static str, value: &'static str, mod_revision: i64) -> KeyValue {
-    KeyValue { key: key.into(), value: value.into(), mod_revision, version: 1, ..Default::default() }
+    KeyValue {
+        key: key.into(),
+        value: value.into(),
+        mod_revision,
+        version: 1,
+        ..Default::default()
+    }
 }
 
 fn found(kvs: Vec<KeyValue>, count: i64) -> RangeResponse {
@@ -325,7 +338,9 @@ fn ties() {
     });
     within.assert_unknown_if(|pair| {
         let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
-        let Some(Response::ResponseRange(range)) = &mut txn.responses[0].response else { unreachable!() };
+        let Some(Response::ResponseRange(range)) = &mut txn.responses[0].response else {
+            unreachable!()
+        };
         range.kvs[0].value = "v5".into();
     });
 }
@@ -333,8 +348,12 @@ fn ties() {
 #[test]
 fn no_key() {
     let nothing = RangeRequest { key: "a/3".into(), range_end: "a/3".into(), ..Default::default() };
-    let real = ResponsePair::new(ApiRequest::Range(nothing), denied(), ApiResponse::Range(found(vec![], 0)))
-        .with(|pair| pair.user = Some("u0"));
+    let real = ResponsePair::new(
+        ApiRequest::Range(nothing),
+        denied(),
+        ApiResponse::Range(found(vec![], 0)),
+    )
+    .with(|pair| pair.user = Some("u0"));
     real.assert_known("empty-range");
     real.assert_unknown_if(|pair| pair.user = Some("root"));
     real.assert_unknown_if(|pair| pair.user = None);
@@ -348,11 +367,13 @@ fn no_key() {
     real.assert_unknown_if(|pair| pair.etcd = invalid_token());
     let future = error(11, "etcdserver: mvcc: required revision is a future revision");
     assert_eq!(real.with(|pair| pair.ours = future).name(), Some("empty-range"));
-    let delete = DeleteRangeRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
+    let delete =
+        DeleteRangeRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
     let deleted = |deleted| {
         ApiResponse::Delete(DeleteRangeResponse { header: header(), deleted, ..Default::default() })
     };
-    let delete = real.with(|pair| (pair.request, pair.ours) = (ApiRequest::Delete(delete), deleted(0)));
+    let delete =
+        real.with(|pair| (pair.request, pair.ours) = (ApiRequest::Delete(delete), deleted(0)));
     delete.assert_known("empty-range");
     delete.assert_unknown_if(|pair| pair.ours = deleted(1));
     delete.assert_unknown_if(|pair| header_of(&mut pair.ours).unwrap().revision += 1);
@@ -360,8 +381,13 @@ fn no_key() {
 
 #[test]
 fn seconds() {
-    let granted =
-        LeaseTimeToLiveResponse { header: header(), id: 7, ttl: 60, granted_ttl: 60, keys: vec!["a".into()] };
+    let granted = LeaseTimeToLiveResponse {
+        header: header(),
+        id: 7,
+        ttl: 60,
+        granted_ttl: 60,
+        keys: vec!["a".into()],
+    };
     let left = |ttl| ApiResponse::TimeToLive(LeaseTimeToLiveResponse { ttl, ..granted.clone() });
     let request = ApiRequest::TimeToLive(LeaseTimeToLiveRequest { id: 7, keys: true });
     let real = ResponsePair::new(request, left(20), left(18));
@@ -383,20 +409,26 @@ fn seconds() {
 
 #[test]
 fn no_password() {
-    let request =
-        ApiRequest::Authenticate(AuthenticateRequest { name: "u1".into(), password: "p-u1".into() });
+    let request = ApiRequest::Authenticate(AuthenticateRequest {
+        name: "u1".into(),
+        password: "p-u1".into(),
+    });
     let etcd = error(2, "auth: authentication failed, password was given for no password user");
     let ours = error(3, "etcdserver: authentication failed, invalid user ID or password");
     let real = ResponsePair::new(request, etcd, ours);
     real.assert_known("no-password");
     real.assert_unknown_if(|pair| pair.request = ApiRequest::AuthDisable(AuthDisableRequest {}));
     real.assert_unknown_if(|pair| pair.etcd = error(2, "auth: authentication failed"));
-    real.assert_unknown_if(|pair| pair.etcd = error(9, "etcdserver: authentication is not enabled"));
+    real.assert_unknown_if(|pair| {
+        pair.etcd = error(9, "etcdserver: authentication is not enabled")
+    });
     real.assert_unknown_if(|pair| pair.ours = error(3, "etcdserver: user name is empty"));
     real.assert_unknown_if(|pair| {
         pair.ours = error(16, "etcdserver: authentication failed, invalid user ID or password")
     });
-    real.assert_unknown_if(|pair| pair.ours = ApiResponse::Authenticate(AuthenticateResponse::default()));
+    real.assert_unknown_if(|pair| {
+        pair.ours = ApiResponse::Authenticate(AuthenticateResponse::default())
+    });
 }
 
 mod streams;

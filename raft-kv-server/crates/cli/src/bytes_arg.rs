@@ -39,7 +39,8 @@ impl BytesEncoding {
         self.parse_bytes(given.as_bytes()).map_err(|why| Failure::usage(format!("{what}: {why}")))
     }
 
-    /// Decodes the value of `--prefix`. Without the option the prefix is empty, which all keys have.
+    /// Decodes the value of `--prefix`. Without the option the prefix is empty, which all keys
+    /// have.
     pub fn parse_prefix(self, given: Option<&OsString>) -> Result<Bytes, Failure> {
         given.map_or(Ok(Bytes::new()), |prefix| self.parse("PREFIX", prefix))
     }
@@ -49,8 +50,12 @@ impl BytesEncoding {
         if self.hex {
             parse_hex(given)
         } else if self.base64 {
-            let text: Vec<u8> = given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
-            STANDARD.decode(text).map(Bytes::from).map_err(|error| format!("invalid base64: {error}"))
+            let text: Vec<u8> =
+                given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+            STANDARD
+                .decode(text)
+                .map(Bytes::from)
+                .map_err(|error| format!("invalid base64: {error}"))
         } else if self.escaped {
             unescape(given)
         } else {
@@ -60,9 +65,13 @@ impl BytesEncoding {
 }
 
 fn parse_hex(given: &[u8]) -> Result<Bytes, String> {
-    let digits: Vec<u8> = given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+    let digits: Vec<u8> =
+        given.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     if !digits.len().is_multiple_of(2) {
-        return Err(format!("invalid hexadecimal: {} digits, expected an even number", digits.len()));
+        return Err(format!(
+            "invalid hexadecimal: {} digits, expected an even number",
+            digits.len()
+        ));
     }
     HEXLOWER_PERMISSIVE.decode(&digits).map(Bytes::from).map_err(|error| {
         let pair = &digits[error.position / 2 * 2..][..2];
@@ -80,7 +89,8 @@ pub fn unescape(given: &[u8]) -> Result<Bytes, String> {
             out.push(byte);
             continue;
         }
-        let (&name, tail) = rest.split_first().ok_or("single \\ at the end; write \\\\ for a backslash")?;
+        let (&name, tail) =
+            rest.split_first().ok_or("single \\ at the end; write \\\\ for a backslash")?;
         rest = tail;
         out.push(match name {
             b'n' => b'\n',
@@ -116,7 +126,9 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\t' => out.push_str("\\t"),
                 '\\' => out.push_str("\\\\"),
                 printable if !hidden(printable) => out.push(printable),
-                other => other.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_hex(&mut out, byte)),
+                other => {
+                    other.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_hex(&mut out, byte))
+                }
             }
         }
         chunk.invalid().iter().for_each(|byte| push_hex(&mut out, *byte));
@@ -146,9 +158,15 @@ mod tests {
     /// `expect` is the decoded bytes, or a part of the error message.
     fn check(encoding: BytesEncoding, input: &[u8], expect: Result<&[u8], &str>) {
         match (encoding.parse_bytes(input), expect) {
-            (Ok(bytes), Ok(expected)) => assert_eq!(bytes.as_ref(), expected, "{}", input.escape_ascii()),
-            (Err(message), Err(part)) => assert!(message.contains(part), "{message:?} lacks {part:?}"),
-            (got, expected) => panic!("{}: got {got:?}, expected {expected:?}", input.escape_ascii()),
+            (Ok(bytes), Ok(expected)) => {
+                assert_eq!(bytes.as_ref(), expected, "{}", input.escape_ascii())
+            }
+            (Err(message), Err(part)) => {
+                assert!(message.contains(part), "{message:?} lacks {part:?}")
+            }
+            (got, expected) => {
+                panic!("{}: got {got:?}, expected {expected:?}", input.escape_ascii())
+            }
         }
     }
 

@@ -1,5 +1,6 @@
-//! What a member does differently when it takes the place of etcd: its sockets, the rights of its clients, its
-//! peers and its limits. `args/compat.rs` has the settings. Without them, nothing here may change anything.
+//! What a member does differently when it takes the place of etcd: its sockets, the rights of its
+//! clients, its peers and its limits. `args/compat.rs` has the settings. Without them, nothing here
+//! may change anything.
 
 use std::path::PathBuf;
 
@@ -20,7 +21,9 @@ use crate::settings::check;
 /// Listens on the URLs of one of etcd's options.
 pub fn bind(option: &str, urls: &[ListenUrl]) -> Result<Vec<Socket>, Failure> {
     let failed = |url, error| {
-        Failure::rejected(format!("--{option}: {url} can't be used: {error}; choose another address"))
+        Failure::rejected(format!(
+            "--{option}: {url} can't be used: {error}; choose another address"
+        ))
     };
     urls.iter().map(|url| url.bind().map_err(|error| failed(url, error))).collect()
 }
@@ -46,7 +49,9 @@ pub fn client_policy(settings: &Settings) -> Result<Option<ClientPolicy>, Failur
     let name_is_user = compat.client_cert_auth == Some(true);
     policy.requires_certificate = name_is_user || settings.client_ca.is_some();
     policy.rights = ExternalRights::Etcd { name_is_user };
-    for url in compat.client_urls.iter().chain(&compat.client_http_urls).filter(|url| !url.is_local()) {
+    for url in
+        compat.client_urls.iter().chain(&compat.client_http_urls).filter(|url| !url.is_local())
+    {
         let lacking = match url.is_tls {
             true if policy.requires_certificate => continue,
             true => "client certificates",
@@ -54,8 +59,9 @@ pub fn client_policy(settings: &Settings) -> Result<Option<ClientPolicy>, Failur
         };
         tracing::warn!(
             %url,
-            "serving clients without {lacking}: while authentication is disabled, every machine that reaches this \
-             address can read and change everything. Use https:// and --trusted-ca-file"
+            "serving clients without {lacking}: while authentication is disabled, every machine \
+             that reaches this address can read and change everything. Use https:// and \
+             --trusted-ca-file"
         );
     }
     Ok(Some(policy))
@@ -83,8 +89,9 @@ pub fn peers(settings: &Settings) -> Option<Peers> {
         && !(settings.join.is_empty() && settings.listen.listen_addr().ip().is_loopback())
     {
         tracing::warn!(
-            "new members are admitted by their address alone, and get all data and secrets. Use https:// peer URLs \
-             with --peer-trusted-ca-file, or give all members a token in RAFT_KV_TOKEN"
+            "new members are admitted by their address alone, and get all data and secrets. Use \
+             https:// peer URLs with --peer-trusted-ca-file, or give all members a token in \
+             RAFT_KV_TOKEN"
         );
     }
     Some(Peers { members: settings.join.clone(), certificates })
@@ -97,7 +104,8 @@ fn peer_certificates(compat: &CompatArgs) -> Option<PeerCertificates> {
     let server = pair(&compat.peer_cert_file, &compat.peer_key_file)?;
     Some(PeerCertificates {
         ca: compat.peer_trusted_ca_file.clone()?,
-        client: pair(&compat.peer_client_cert_file, &compat.peer_client_key_file).unwrap_or(server.clone()),
+        client: pair(&compat.peer_client_cert_file, &compat.peer_client_key_file)
+            .unwrap_or(server.clone()),
         server,
         allowed_names: compat.peer_cert_allowed_cn.clone(),
         allowed_hosts: compat.peer_cert_allowed_hostname.clone(),
@@ -106,7 +114,10 @@ fn peer_certificates(compat: &CompatArgs) -> Option<PeerCertificates> {
 }
 
 /// With `--force-new-cluster`, makes an existing member the only one of its cluster.
-pub async fn force_new_cluster(settings: &Settings, unlock_key: Option<UnlockKey>) -> Result<(), Failure> {
+pub async fn force_new_cluster(
+    settings: &Settings,
+    unlock_key: Option<UnlockKey>,
+) -> Result<(), Failure> {
     // The operator has asked for it once. Members may have joined since.
     if settings.compat.force_new_cluster != Some(true) || self_restart::restarts() > 0 {
         return Ok(());
@@ -115,11 +126,14 @@ pub async fn force_new_cluster(settings: &Settings, unlock_key: Option<UnlockKey
         .unlock(unlock_key)
         .remove_learners(true)
         .external_signer(check::signer(&settings.signer)?);
-    if let RecoverStatus::Done(recovery) = recover_from_quorum_loss(&settings.data_dir, &options).await? {
+    if let RecoverStatus::Done(recovery) =
+        recover_from_quorum_loss(&settings.data_dir, &options).await?
+    {
         tracing::warn!(
             removed = recovery.others.len(),
             revision = recovery.new_revision,
-            "--force-new-cluster has removed all other members; remove the option before you add new ones"
+            "--force-new-cluster has removed all other members; remove the option before you add \
+             new ones"
         );
     }
     Ok(())

@@ -54,8 +54,8 @@ pub async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     wait_for_cluster(args.timeout, async || connect_with(&plan).await).await
 }
 
-/// Like [`connect`], for requests that a member also serves without a leader. If there is still none at
-/// the end of the timeout, they are sent anyway.
+/// Like [`connect`], for requests that a member also serves without a leader. If there is still
+/// none at the end of the timeout, they are sent anyway.
 pub async fn connect_without_leader(args: &ConnectArgs) -> Result<Client, Failure> {
     match connect(args).await {
         Err(failure) if failure == Failure::from(Error::NotDone(NotDone::NoLeader)) => {
@@ -65,8 +65,8 @@ pub async fn connect_without_leader(args: &ConnectArgs) -> Result<Client, Failur
     }
 }
 
-/// The status of a member. If it knows no leader, asks again for a moment, because an election may be in
-/// progress. With a `timeout`, the command has waited for a leader before.
+/// The status of a member. If it knows no leader, asks again for a moment, because an election may
+/// be in progress. With a `timeout`, the command has waited for a leader before.
 pub async fn info_after_election(
     timeout: Option<Duration>,
     ask: impl AsyncFn() -> Result<Info, Error>,
@@ -84,9 +84,12 @@ pub async fn info_after_election(
 /// The status of a member and a connection to it, or why it does not respond.
 pub type MemberResponse = Result<(Info, Client), Error>;
 
-/// Connects to each of `endpoints` at the same time. Returns their responses in the same order. A member
-/// that needs too long has not responded.
-pub async fn connect_each(args: &ConnectArgs, endpoints: &[String]) -> Result<Vec<MemberResponse>, Failure> {
+/// Connects to each of `endpoints` at the same time. Returns their responses in the same order. A
+/// member that needs too long has not responded.
+pub async fn connect_each(
+    args: &ConnectArgs,
+    endpoints: &[String],
+) -> Result<Vec<MemberResponse>, Failure> {
     let ConnectionPlan { identity, .. } = plan(args)?;
     let (credentials, _) = load_credentials(&identity)?;
     let limit = args.timeout.unwrap_or(MEMBER_TIMEOUT);
@@ -98,15 +101,16 @@ pub async fn connect_each(args: &ConnectArgs, endpoints: &[String]) -> Result<Ve
                 let (_, info) = client.info().await?;
                 Ok::<_, Error>((info, client))
             };
-            let silent = |_| Error::NotDone(NotDone::Unreachable(format!("no response within {limit:?}")));
+            let silent =
+                |_| Error::NotDone(NotDone::Unreachable(format!("no response within {limit:?}")));
             timeout(limit, connect).await.map_err(silent)?
         }
     };
     Ok(join_all(endpoints.iter().cloned().map(connect)).await)
 }
 
-/// Connects to some members at the same time. Returns the status of those that respond soon, and the
-/// connections to them.
+/// Connects to some members at the same time. Returns the status of those that respond soon, and
+/// the connections to them.
 pub async fn connect_members(
     args: &ConnectArgs,
     members: impl Iterator<Item = &Member>,
@@ -115,8 +119,9 @@ pub async fn connect_members(
         members.map(|member| (member.record.id, member.record.addr.clone())).unzip();
     let responses = connect_each(args, &endpoints).await?.into_iter().zip(ids);
     // Another member may have this address now.
-    let expected =
-        |(response, id): (MemberResponse, NodeId)| response.ok().filter(|(info, _)| info.member == id);
+    let expected = |(response, id): (MemberResponse, NodeId)| {
+        response.ok().filter(|(info, _)| info.member == id)
+    };
     Ok(responses.filter_map(expected).collect())
 }
 
@@ -155,8 +160,8 @@ pub fn renewal_target(args: &ConnectArgs) -> Result<(Vec<String>, PathBuf), Fail
     match plan.identity.folder() {
         Some(folder) => Ok((plan.endpoints, folder)),
         None => Err(Failure::usage(
-            "only the client files cacert.pem, cert.pem and key.pem in one directory can be renewed; \
-             specify the directory with --cert-dir (a member renews its own certificate)",
+            "only the client files cacert.pem, cert.pem and key.pem in one directory can be \
+             renewed; specify the directory with --cert-dir (a member renews its own certificate)",
         )),
     }
 }
@@ -179,8 +184,8 @@ fn warn_before_expiry(credentials: &Credentials) {
     let Ok((from, until)) = certificate_validity(leaf) else { return };
     if is_renewal_due(from, until, SystemTime::now()) {
         tracing::warn!(
-            "this client's certificate expires {}; `raft-kv cert renew` renews it, `raft-kv cert renew \
-             --watch` keeps it current",
+            "this client's certificate expires {}; `raft-kv cert renew` renews it, `raft-kv cert \
+             renew --watch` keeps it current",
             relative_time(until, SystemTime::now())
         );
     }
@@ -203,17 +208,22 @@ pub fn channel_to<'a>(
     manager_channel(&urls, &credentials).map_err(Failure::rejected)
 }
 
-/// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect` until a
-/// member responds, and waits until it knows a leader. The rest of the timeout is for the request.
+/// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect`
+/// until a member responds, and waits until it knows a leader. The rest of the timeout is for the
+/// request.
 async fn wait_for_cluster(
     timeout: Option<Duration>,
     connect: impl AsyncFn() -> Result<Client, Failure>,
 ) -> Result<Client, Failure> {
-    let Some(timeout) = timeout else { return Ok(connect().await?.with_leader_timeout(LEADER_TIMEOUT)) };
+    let Some(timeout) = timeout else {
+        return Ok(connect().await?.with_leader_timeout(LEADER_TIMEOUT));
+    };
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let client = loop {
         match timeout_at(deadline, connect()).await {
-            Ok(Err(failure)) if failure.kind == Kind::NotDone && Instant::now() + PAUSE < deadline => {
+            Ok(Err(failure))
+                if failure.kind == Kind::NotDone && Instant::now() + PAUSE < deadline =>
+            {
                 sleep(PAUSE).await;
             }
             Ok(connected) => break connected?,
@@ -223,8 +233,8 @@ async fn wait_for_cluster(
             }
         }
     };
-    // Without a leader, a member keeps each write until there is one. If this command gave up before, the
-    // outcome would be unknown.
+    // Without a leader, a member keeps each write until there is one. If this command gave up
+    // before, the outcome would be unknown.
     let mut has_no_leader = false;
     loop {
         match timeout_at(deadline, client.info()).await {
@@ -237,7 +247,8 @@ async fn wait_for_cluster(
         }
         sleep(PAUSE).await;
     }
-    // The same is true for a request without enough time, so it has some even at the end of the timeout.
+    // The same is true for a request without enough time, so it has some even at the end of the
+    // timeout.
     let left = deadline.saturating_duration_since(Instant::now()).max(timeout.min(MEMBER_TIMEOUT));
     Ok(client.with_timeout(left).with_leader_timeout(left))
 }
@@ -263,8 +274,9 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
     Ok(client?)
 }
 
-/// Returns a function that reads the certificate again. It warns if that keeps failing, for example because
-/// the unlock key was replaced. A single failure can be due to files that are just being written.
+/// Returns a function that reads the certificate again. It warns if that keeps failing, for example
+/// because the unlock key was replaced. A single failure can be due to files that are just being
+/// written.
 fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
     let failures = AtomicU64::new(0);
     move || match read_identity(&identity) {
@@ -276,8 +288,8 @@ fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
             if failures.fetch_add(1, Ordering::Relaxed) == 1 {
                 tracing::warn!(
                     %error,
-                    "can't read the certificate any more, and will lose access when it is renewed; correct \
-                     the cause, and restart this command"
+                    "can't read the certificate any more, and will lose access when it is renewed; \
+                     correct the cause, and restart this command"
                 );
             }
             None
@@ -297,14 +309,16 @@ fn load_credentials(identity: &ClientIdentity) -> Result<(Credentials, Option<St
 
 fn read_identity(identity: &ClientIdentity) -> Result<(Credentials, Option<String>), Failure> {
     match identity {
-        ClientIdentity::Files { cacert, cert, key } => Ok((read_credentials(cacert, cert, key)?, None)),
+        ClientIdentity::Files { cacert, cert, key } => {
+            Ok((read_credentials(cacert, cert, key)?, None))
+        }
         ClientIdentity::Member(data_dir) => {
             let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
             if std::fs::read_dir(data_dir).is_err_and(is_denied) {
                 let dir = data_dir.display();
                 let why = format!(
-                    "rejected: this user can't read the certificate of the member in {dir}; use `sudo`, or a \
-                     client certificate (--cert-dir and --endpoints)"
+                    "rejected: this user can't read the certificate of the member in {dir}; use \
+                     `sudo`, or a client certificate (--cert-dir and --endpoints)"
                 );
                 return Err(Failure::rejected(why));
             }
@@ -340,16 +354,20 @@ fn plan_from(
     if let Some(data_dir) = data_dir {
         if [cert_dir, cacert, cert, client_key].into_iter().any(Option::is_some) {
             return Err(Failure::usage(
-                "--data-dir cannot be used with --cert-dir, --cacert, --cert or --key: the command uses the \
-                 certificate of the member",
+                "--data-dir cannot be used with --cert-dir, --cacert, --cert or --key: the command \
+                 uses the certificate of the member",
             ));
         }
         let endpoints = endpoints.as_deref().map(parse_endpoints).transpose()?.unwrap_or_default();
-        return Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member(data_dir.clone()) });
+        return Ok(ConnectionPlan {
+            endpoints,
+            identity: ClientIdentity::Member(data_dir.clone()),
+        });
     }
     let set = |name: &str| environment(name).filter(|value| !value.is_empty());
     let folder = set("RAFT_KV_CERT_DIR").map(PathBuf::from);
-    let within = |dir: &Option<PathBuf>, at: usize| dir.as_ref().map(|dir| dir.join(CERT_FILES[at]));
+    let within =
+        |dir: &Option<PathBuf>, at: usize| dir.as_ref().map(|dir| dir.join(CERT_FILES[at]));
     let file = |given: &Option<PathBuf>, at: usize, name: &str| {
         let given = given.clone().or_else(|| within(cert_dir, at));
         given.or_else(|| set(name).map(PathBuf::from)).or_else(|| within(&folder, at))
@@ -366,7 +384,10 @@ fn plan_from(
     }
     let missing: Vec<&str> = [
         (endpoints.is_none(), "--endpoints (or RAFT_KV_ENDPOINTS)"),
-        (none, "--cert-dir (or RAFT_KV_CERT_DIR; or one file each with --cacert, --cert and --key)"),
+        (
+            none,
+            "--cert-dir (or RAFT_KV_CERT_DIR; or one file each with --cacert, --cert and --key)",
+        ),
         (!none && cacert.is_none(), "--cacert (or RAFT_KV_CACERT)"),
         (!none && cert.is_none(), "--cert (or RAFT_KV_CERT)"),
         (!none && key.is_none(), "--key (or RAFT_KV_KEY)"),
@@ -379,9 +400,9 @@ fn plan_from(
             Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Files { cacert, cert, key } })
         }
         _ => Err(Failure::usage(format!(
-            "missing connection options: {} not given; on a member's machine, use `--data-dir DIR` alone (none \
-             is needed for {DEFAULT_DATA_DIR}); for other machines, `raft-kv cert issue NAME --out DIR` creates \
-             the client files",
+            "missing connection options: {} not given; on a member's machine, use `--data-dir DIR` \
+             alone (none is needed for {DEFAULT_DATA_DIR}); for other machines, `raft-kv cert \
+             issue NAME --out DIR` creates the client files",
             missing.join(", ")
         ))),
     }
@@ -397,8 +418,9 @@ pub fn given_endpoints(
         None => environment("RAFT_KV_ENDPOINTS")
             .filter(|list| !list.is_empty())
             .map(|list| {
-                list.into_string()
-                    .map_err(|_| Failure::usage("RAFT_KV_ENDPOINTS is not valid UTF-8; expected HOST:PORT,…"))
+                list.into_string().map_err(|_| {
+                    Failure::usage("RAFT_KV_ENDPOINTS is not valid UTF-8; expected HOST:PORT,…")
+                })
             })
             .transpose()?,
     };
@@ -427,7 +449,11 @@ mod tests {
         assert_eq!(info_after_election(None, without_leader).await.unwrap().leader, None);
     }
 
-    fn check_plan(args: &[(&str, &str)], environment: &[(&str, &str)], expect: Result<ConnectionPlan, &str>) {
+    fn check_plan(
+        args: &[(&str, &str)],
+        environment: &[(&str, &str)],
+        expect: Result<ConnectionPlan, &str>,
+    ) {
         let find = |list: &[(&str, &str)], name: &str| {
             list.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
         };
@@ -444,7 +470,9 @@ mod tests {
         let plan = plan_from(&args, |name| find(environment, name).map(OsString::from), None);
         match (plan, expect) {
             (Ok(got), Ok(expected)) => assert_eq!(got, expected),
-            (Err(failure), Err(part)) => assert!(failure.message.contains(part), "{failure} lacks {part:?}"),
+            (Err(failure), Err(part)) => {
+                assert!(failure.message.contains(part), "{failure} lacks {part:?}")
+            }
             (got, expected) => panic!("got {got:?}, expected {expected:?}"),
         }
     }
@@ -455,7 +483,8 @@ mod tests {
         cert: &str,
         key: &str,
     ) -> Result<ConnectionPlan, &'static str> {
-        let identity = ClientIdentity::Files { cacert: cacert.into(), cert: cert.into(), key: key.into() };
+        let identity =
+            ClientIdentity::Files { cacert: cacert.into(), cert: cert.into(), key: key.into() };
         Ok(ConnectionPlan {
             endpoints: endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect(),
             identity,
@@ -494,7 +523,11 @@ mod tests {
             files(&["e:1"], "g/cacert.pem", "g/cert.pem", "k"),
         );
         check_plan(&[], &[&environment[..], &[folder]].concat(), files(&["e:1"], "ea", "eb", "ec"));
-        check_plan(&[], &[], Err("--endpoints (or RAFT_KV_ENDPOINTS), --cert-dir (or RAFT_KV_CERT_DIR;"));
+        check_plan(
+            &[],
+            &[],
+            Err("--endpoints (or RAFT_KV_ENDPOINTS), --cert-dir (or RAFT_KV_CERT_DIR;"),
+        );
         check_plan(&[], &environment[..3], Err(": --key (or RAFT_KV_KEY) not given"));
         check_plan(&[], &[("RAFT_KV_ENDPOINTS", "")], Err("--endpoints"));
         let member = |endpoints: &[&str]| {
@@ -504,11 +537,16 @@ mod tests {
         check_plan(&[("data_dir", "d")], &environment, member(&[]));
         check_plan(&[("data_dir", "d"), ("endpoints", "a:1")], &environment, member(&["a:1"]));
         check_plan(&[("data_dir", "d"), ("cert", "b")], &[], Err("cannot be used with"));
-        // The container's variable for the member's directory does not replace a client certificate.
+        // The container's variable for the member's directory does not replace a client
+        // certificate.
         let data_dir = ("RAFT_KV_DATA_DIR", "d");
         check_plan(&[], &[data_dir], member(&[]));
         check_plan(&[], &[data_dir, environment[0]], member(&["e:1"]));
-        check_plan(&[], &[&environment[..], &[data_dir]].concat(), files(&["e:1"], "ea", "eb", "ec"));
+        check_plan(
+            &[],
+            &[&environment[..], &[data_dir]].concat(),
+            files(&["e:1"], "ea", "eb", "ec"),
+        );
     }
 
     #[test]
@@ -520,8 +558,14 @@ mod tests {
         };
         let args = ConnectArgs::default();
         assert_eq!(plan(&args, &[]), Ok(ClientIdentity::Member("usual".into())));
-        assert_eq!(plan(&args, &[("RAFT_KV_DATA_DIR", "d")]), Ok(ClientIdentity::Member("d".into())));
+        assert_eq!(
+            plan(&args, &[("RAFT_KV_DATA_DIR", "d")]),
+            Ok(ClientIdentity::Member("d".into()))
+        );
         let failure = plan(&args, &[("RAFT_KV_CERT_DIR", "f")]).unwrap_err();
-        assert!(failure.message.contains(": --endpoints (or RAFT_KV_ENDPOINTS) not given"), "{failure}");
+        assert!(
+            failure.message.contains(": --endpoints (or RAFT_KV_ENDPOINTS) not given"),
+            "{failure}"
+        );
     }
 }

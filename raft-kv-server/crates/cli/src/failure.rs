@@ -79,8 +79,8 @@ impl Failure {
     #[cfg(not(all(feature = "cloud-storage", feature = "otlp")))]
     pub fn missing_feature(feature: &str) -> Self {
         Self::usage(format!(
-            "this raft-kv was built without the feature {feature}; install a package, or build it with \
-             `cargo xtask build`"
+            "this raft-kv was built without the feature {feature}; install a package, or build it \
+             with `cargo xtask build`"
         ))
     }
 
@@ -99,8 +99,11 @@ impl Failure {
         if !json {
             return format!("raft-kv: {}", crate::terminal_text::escape_hidden(&self.message));
         }
-        let error =
-            FailureJson { kind: self.kind.name(), message: &self.message, retry: self.kind == Kind::NotDone };
+        let error = FailureJson {
+            kind: self.kind.name(),
+            message: &self.message,
+            retry: self.kind == Kind::NotDone,
+        };
         serde_json::to_string(&BTreeMap::from([("error", error)])).expect("it has only texts")
     }
 }
@@ -146,7 +149,9 @@ impl From<Rejection> for Failure {
             | Rejection::LeaseNotFound { .. }
             | Rejection::MemberNotFound { .. }
             | Rejection::ObjectNotFound { .. }
-            | Rejection::Auth(AuthRejection::UserNotFound | AuthRejection::RoleNotFound) => Kind::NotFound,
+            | Rejection::Auth(AuthRejection::UserNotFound | AuthRejection::RoleNotFound) => {
+                Kind::NotFound
+            }
             _ => Kind::Rejected,
         };
         Self::new(kind, format!("rejected: {rejection}"))
@@ -213,15 +218,15 @@ mod tests {
         check(
             Error::Unknown(Unknown::ConnectionLost).into(),
             4,
-            "raft-kv: outcome unknown: the connection was lost after the request was sent; check the result \
-             before you repeat the command",
+            "raft-kv: outcome unknown: the connection was lost after the request was sent; check \
+             the result before you repeat the command",
             r#"{"error":{"kind":"unknown","message":"outcome unknown: the connection was lost after the request was sent; check the result before you repeat the command","retry":false}}"#,
         );
         check(
             Error::NotDone(NotDone::NoLeader).into(),
             3,
-            "raft-kv: not done: the cluster has no leader; try again in a second, or run `raft-kv member ls` to \
-             see which members do not respond",
+            "raft-kv: not done: the cluster has no leader; try again in a second, or run `raft-kv \
+             member ls` to see which members do not respond",
             r#"{"error":{"kind":"not_done","message":"not done: the cluster has no leader; try again in a second, or run `raft-kv member ls` to see which members do not respond","retry":true}}"#,
         );
         check(
@@ -246,7 +251,8 @@ mod tests {
 
     #[test]
     fn startup_errors_are_distinguished() {
-        let storage = report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() });
+        let storage =
+            report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() });
         check(
             StartError::DataDir { dir: "d".into(), why: "another process uses it".into() }.into(),
             1,

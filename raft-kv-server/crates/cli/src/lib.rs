@@ -21,8 +21,8 @@
 //! * Control characters in data from the cluster never reach a terminal as text.
 //!
 //! # What it must not know
-//! The logic and the limits of the store. It converts options and prints results. The cluster checks
-//! each request, so that every API rejects the same values.
+//! The logic and the limits of the store. It converts options and prints results. The cluster
+//! checks each request, so that every API rejects the same values.
 
 mod args;
 mod bytes_arg;

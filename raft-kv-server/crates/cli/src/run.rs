@@ -10,8 +10,8 @@ use tracing::Level;
 
 use crate::args::{Cli, Command};
 use crate::commands::{
-    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, history, kv, lease, member,
-    node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
+    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, history, kv, lease,
+    member, node, orchestration, passwd, quota, ready, recover, rollback, token, txn, watch,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -79,7 +79,8 @@ pub fn report_usage_error(error: &clap::Error) -> ExitCode {
         }
         _ if wants_json() => {
             let text = error.to_string();
-            let text = text.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ");
+            let text =
+                text.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ");
             ExitCode::from(report_failure(&Failure::usage(text), true))
         }
         _ => {
@@ -96,7 +97,8 @@ pub fn report_failure(failure: &Failure, json: bool) -> u8 {
     failure.kind.exit_code()
 }
 
-/// Like [`report_failure`], but returns even if nobody reads the log, so that the member can be restarted.
+/// Like [`report_failure`], but returns even if nobody reads the log, so that the member can be
+/// restarted.
 pub fn report_member_failure(failure: &Failure, json: bool) -> u8 {
     logging::eprint(failure_text(failure, json));
     logging::flush();
@@ -117,7 +119,8 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
         args.settings = settings::load(args.config.as_deref())?.valid()?;
         log_filter = args.settings.log.clone();
     }
-    let _log = log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
+    let _log =
+        log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
     // A client sends only a few requests.
     let mut builder = if runs_member {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -127,14 +130,17 @@ fn start(mut cli: Cli) -> Result<(), Failure> {
         tokio::runtime::Builder::new_current_thread()
     };
     let runtime = builder.enable_all().build().map_err(|error| {
-        Failure::new(Kind::Stopped, format!("failed to start: {error}; free some threads or memory"))
+        Failure::new(
+            Kind::Stopped,
+            format!("failed to start: {error}; free some threads or memory"),
+        )
     })?;
     let mut output = Output::new(cli.json);
     runtime.block_on(dispatch(cli.command, &mut output))
 }
 
-/// The number of threads that serve the clients of a member. Together with the Raft thread, they can
-/// use all cores. Where this leaves a single one, no response wakes a second one in vain.
+/// The number of threads that serve the clients of a member. Together with the Raft thread, they
+/// can use all cores. Where this leaves a single one, no response wakes a second one in vain.
 fn worker_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }
@@ -155,9 +161,11 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
     match command {
         Command::Start(args) => serve::start(args.settings, output).await,
         Command::Config(args) => config::run(&args, output),
-        // It usually runs without this parser, which could mistake options of etcd for those of raft-kv.
+        // It usually runs without this parser, which could mistake options of etcd for those of
+        // raft-kv.
         Command::Etcd(args) => {
-            let options = args.options.iter().map(|option| option.to_string_lossy()).collect::<Vec<_>>();
+            let options =
+                args.options.iter().map(|option| option.to_string_lossy()).collect::<Vec<_>>();
             let options = options.join(" ");
             Err(Failure::usage(format!("`etcd` must be the first word: `raft-kv etcd {options}`")))
         }

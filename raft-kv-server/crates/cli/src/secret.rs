@@ -19,7 +19,8 @@ use crate::failure::Failure;
 /// Maximum number of bytes to read; every secret is shorter.
 const MAX_BYTES: u64 = 1024;
 /// How the secrets begin that raft-kv creates.
-const PREFIXES: [&str; 4] = ["RAFTKV-1-", "RAFTKV-CLUSTER-", "RAFTKV-UNLOCK-1-", "RAFTKV-BACKUP-1-"];
+const PREFIXES: [&str; 4] =
+    ["RAFTKV-1-", "RAFTKV-CLUSTER-", "RAFTKV-UNLOCK-1-", "RAFTKV-BACKUP-1-"];
 
 /// A kind of secret.
 pub struct Secret {
@@ -53,7 +54,8 @@ impl Secret {
         }
         let Some(text) = variable(self.variable) else { return Ok(None) };
         let text = text.into_string();
-        let text = text.map_err(|_| Failure::usage(format!("{} is not valid UTF-8", self.variable)))?;
+        let text =
+            text.map_err(|_| Failure::usage(format!("{} is not valid UTF-8", self.variable)))?;
         Ok(Some(Zeroizing::new(text)))
     }
 
@@ -65,12 +67,15 @@ impl Secret {
 
 /// Like [`Secret::read_file`], for a secret that has no variable.
 pub fn read_secret_file(name: &str, file: &Path) -> Result<Zeroizing<String>, Failure> {
-    let source = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
+    let source =
+        if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
     let read = match file == Path::new("-") {
         true => first_line(std::io::stdin().lock()),
         false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
     };
-    read.map_err(|error| Failure::usage(format!("failed to read the {name} from {source}: {error}")))
+    read.map_err(|error| {
+        Failure::usage(format!("failed to read the {name} from {source}: {error}"))
+    })
 }
 
 fn variable(name: &str) -> Option<OsString> {
@@ -84,8 +89,8 @@ pub fn read_join_token(file: Option<&Path>) -> Result<Zeroizing<String>, Failure
 
 pub fn missing_join_token() -> Failure {
     Failure::usage(format!(
-        "the join token is missing: `raft-kv token create` on a member creates one; give it with --token-file \
-         FILE, or in the environment variable {}",
+        "the join token is missing: `raft-kv token create` on a member creates one; give it with \
+         --token-file FILE, or in the environment variable {}",
         JOIN_TOKEN.variable
     ))
 }
@@ -108,9 +113,9 @@ pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Fa
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "the command line contains a join token or a key, which other users of this machine can see; give a \
-         join token with --token-file FILE, where `-` is standard input, or in the environment variable {}. \
-         Replace the one that was exposed",
+        "the command line contains a join token or a key, which other users of this machine can \
+         see; give a join token with --token-file FILE, where `-` is standard input, or in the \
+         environment variable {}. Replace the one that was exposed",
         JOIN_TOKEN.variable
     )))
 }
@@ -134,7 +139,9 @@ mod tests {
 
     #[test]
     fn first_line_is_the_secret() {
-        for (text, expect) in [("a b \n", "a b "), ("a\r\nb", "a"), ("a", "a"), ("\nb", ""), ("", "")] {
+        for (text, expect) in
+            [("a b \n", "a b "), ("a\r\nb", "a"), ("a", "a"), ("\nb", ""), ("", "")]
+        {
             assert_eq!(*first_line(text.as_bytes()).unwrap(), expect, "{text:?}");
         }
         let long = "a".repeat(5000);
@@ -152,7 +159,8 @@ mod tests {
         let check = |words: &[&str]| reject_in(words.iter().map(OsString::from));
         check(&["start", "--token-file", "RAFTKV-1"]).unwrap();
         let token = format!("RAFTKV-1-{}-{}", "a".repeat(52), "b".repeat(40));
-        let (cluster, unlock) = (ClusterToken::generate().to_string(), UnlockKey::generate().to_text());
+        let (cluster, unlock) =
+            (ClusterToken::generate().to_string(), UnlockKey::generate().to_text());
         for secret in [token, cluster, unlock, BackupKey::generate().to_text()] {
             for argument in [secret.clone(), format!("--token={secret}")] {
                 let failure = check(&["start", &argument]).unwrap_err();

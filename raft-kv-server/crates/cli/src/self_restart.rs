@@ -1,7 +1,7 @@
 //! Restarts a member that stopped because of damage on its disk. The process replaces itself with a
 //! new instance of the program and the same command line, which repairs the data directory as at
-//! every start. After a limited number of restarts the process exits instead, so that its supervisor
-//! sees the exit code.
+//! every start. After a limited number of restarts the process exits instead, so that its
+//! supervisor sees the exit code.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -37,7 +37,9 @@ pub fn restart(why: &str, unlock_key: Option<&UnlockKey>) -> Failure {
     tracing::warn!("restarting this member to fetch its data from the other members");
     raft_kv::logging::flush();
     let error = match command(&program, std::env::args_os().skip(1), unlock_key) {
-        Ok(mut command) => command.arg0("raft-kv").env(RESTART_COUNT, (restarts() + 1).to_string()).exec(),
+        Ok(mut command) => {
+            command.arg0("raft-kv").env(RESTART_COUNT, (restarts() + 1).to_string()).exec()
+        }
         Err(error) => error,
     };
     failed(&format!("; failed to restart it: {error}"))

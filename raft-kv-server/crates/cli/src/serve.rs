@@ -39,8 +39,8 @@ const EXIT_IMMEDIATELY: i32 = 130;
 /// How often to check whether a new member has its data.
 const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Opens the member in the data directory. If there is none, a new member creates a cluster or joins
-/// one. Then runs the member.
+/// Opens the member in the data directory. If there is none, a new member creates a cluster or
+/// joins one. Then runs the member.
 pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Failure> {
     output.never_wait();
     variables::log_unknown();
@@ -52,7 +52,8 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     }
     let policy = compat::client_policy(&settings)?;
     let mut monitoring = open_monitoring(&settings, policy.clone())?;
-    // Fail before anything is written. While the member waits for its cluster, clients should try another one.
+    // Fail before anything is written. While the member waits for its cluster, clients should try
+    // another one.
     drop(compat::client_sockets(&settings.compat)?);
     let mut signals = Signals::new()?;
     ignore_hangups()?;
@@ -82,7 +83,10 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     client_tls.keep_current(&node);
     warn_of_ignored_settings(&node, &settings).await;
     let etcd = etcd_api(&node, &settings);
-    if settings.compat.is_on() && is_new && signals.until_signal(wait_for_vote(&node)).await.is_none() {
+    if settings.compat.is_on()
+        && is_new
+        && signals.until_signal(wait_for_vote(&node)).await.is_none()
+    {
         return stop(None, node).await;
     }
     let listener = open_listener(&node, etcd.clone(), &settings, policy.unwrap_or_default())?;
@@ -103,11 +107,14 @@ pub async fn start(mut settings: Settings, output: &mut Output) -> Result<(), Fa
     serve(node, listener, key_from_input.as_ref(), signals, report_ready).await
 }
 
-/// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd had.
+/// Converts the data of etcd, if there is any, and adapts the settings to the members that etcd
+/// had.
 async fn convert(settings: &mut Settings, monitoring: &MonitoringListener) -> Result<(), Failure> {
     let is_alone = settings.compat.force_new_cluster == Some(true);
     if holds_etcd(&settings.data_dir) {
-        monitoring.set_reason("the member converts the data of etcd, or waits for the others to compare it");
+        monitoring.set_reason(
+            "the member converts the data of etcd, or waits for the others to compare it",
+        );
         convert_etcd_directory(new_member(settings)?, is_alone).await?;
         settings.no_create = true;
     }
@@ -130,15 +137,15 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     ] {
         if is_set && info.kind != Some(wanted) {
             tracing::warn!(
-                "--{option} has no effect on an existing member; remove it from the cluster, and let it join \
-                 again with an empty data directory"
+                "--{option} has no effect on an existing member; remove it from the cluster, and \
+                 let it join again with an empty data directory"
             );
         }
     }
 }
 
-/// Tells systemd whether the member serves requests (`Type=notify`). Does nothing if the process was
-/// started in another way.
+/// Tells systemd whether the member serves requests (`Type=notify`). Does nothing if the process
+/// was started in another way.
 fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "failed to notify systemd");
@@ -156,8 +163,10 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .tuning(tuning(settings));
     if let Some(peers) = compat::peers(settings) {
         let mut config = config.peers(peers);
-        // As in etcd, the members of a list alone decide on a new cluster. A member for local tests starts at once.
-        let is_local = |addr: &str| ["localhost:", "127.", "[::1]"].iter().any(|host| addr.starts_with(host));
+        // As in etcd, the members of a list alone decide on a new cluster. A member for local tests
+        // starts at once.
+        let is_local =
+            |addr: &str| ["localhost:", "127.", "[::1]"].iter().any(|host| addr.starts_with(host));
         if !settings.join.is_empty() || config.advertise_addr.as_deref().is_none_or(is_local) {
             config.tuning.listen_before_create = Duration::ZERO;
         }
@@ -174,7 +183,11 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
 }
 
 /// The configuration of a new member from the options that `backup restore` has, too.
-pub fn config(data_dir: &Path, listen: &ListenArgs, signer_args: &SignerArgs) -> Result<Config, Failure> {
+pub fn config(
+    data_dir: &Path,
+    listen: &ListenArgs,
+    signer_args: &SignerArgs,
+) -> Result<Config, Failure> {
     let name = listen.name.clone().unwrap_or_else(default_member_name);
     Ok(Config::new(data_dir, name, listen.listen_addr())
         .advertise_addr(listen.advertise_addr.clone())
@@ -204,8 +217,8 @@ fn tuning(settings: &Settings) -> Tuning {
 /// The settings that replace what an existing member remembers.
 fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
     let listen = &settings.listen;
-    let is_nameless =
-        raft_kv::config::stored_config(&settings.data_dir).is_ok_and(|stored| stored.name.is_empty());
+    let is_nameless = raft_kv::config::stored_config(&settings.data_dir)
+        .is_ok_and(|stored| stored.name.is_empty());
     let mut overrides = Overrides::default()
         .name(listen.name.clone().or_else(|| is_nameless.then(default_member_name)))
         .listen_addr(listen.listen_addr)
@@ -231,7 +244,9 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
         Ok(token) => token.map(|token| Readmission::new(token.as_str())),
         // The file may have been deleted after the member has joined.
         Err(failure) => {
-            tracing::info!("{failure}; a member needs it only while its certificate is not trusted");
+            tracing::info!(
+                "{failure}; a member needs it only while its certificate is not trusted"
+            );
             None
         }
     }
@@ -242,14 +257,17 @@ fn unlock_key(settings: &Settings, is_new: bool) -> Result<Option<UnlockKey>, Fa
     let file = settings.unlock_key_file.as_deref();
     let may_be_needed = match is_new {
         // The file may be configured before autolock is turned on.
-        true => !settings.join.is_empty() && file.is_none_or(|file| file == Path::new("-") || file.exists()),
+        true => {
+            !settings.join.is_empty()
+                && file.is_none_or(|file| file == Path::new("-") || file.exists())
+        }
         false => is_locked(&settings.data_dir).unwrap_or(true),
     };
     if may_be_needed { read_unlock_key(file) } else { Ok(None) }
 }
 
-/// How the member is unlocked: with the given key, or else by `raft-kv autolock unlock`. In the second case,
-/// a message says that the member waits.
+/// How the member is unlocked: with the given key, or else by `raft-kv autolock unlock`. In the
+/// second case, a message says that the member waits.
 fn unlocking(
     data_dir: &Path,
     key: Option<UnlockKey>,
@@ -272,13 +290,18 @@ fn unlocking(
 }
 
 /// Opens the listener for probes and metrics. The member does not serve requests yet.
-fn open_monitoring(settings: &Settings, policy: Option<ClientPolicy>) -> Result<MonitoringListener, Failure> {
+fn open_monitoring(
+    settings: &Settings,
+    policy: Option<ClientPolicy>,
+) -> Result<MonitoringListener, Failure> {
     let mut sockets = compat::bind("listen-metrics-urls", &settings.compat.metrics_urls)?;
     if let Some(addr) = settings.monitoring.metrics_addr {
-        let socket =
-            TcpListener::bind(addr).and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
+        let socket = TcpListener::bind(addr)
+            .and_then(|bound| Socket::tcp(bound, settings.monitoring.metrics_tls));
         sockets.push(socket.map_err(|error| {
-            Failure::rejected(format!("--metrics-addr {addr} can't be used: {error}; choose another address"))
+            Failure::rejected(format!(
+                "--metrics-addr {addr} can't be used: {error}; choose another address"
+            ))
         })?);
     }
     MonitoringListener::open(sockets, policy).map_err(|error| {
@@ -323,11 +346,15 @@ fn open_listener(
         return Ok(None);
     }
     let sockets = compat::client_sockets(&settings.compat)?;
-    let opened =
-        ClientListener::builder(node).sockets(sockets).policy(policy).api(etcd).workers(workers).open();
-    opened
-        .map(Some)
-        .map_err(|error| Failure::new(Kind::Stopped, format!("failed to open the client listener: {error}")))
+    let opened = ClientListener::builder(node)
+        .sockets(sockets)
+        .policy(policy)
+        .api(etcd)
+        .workers(workers)
+        .open();
+    opened.map(Some).map_err(|error| {
+        Failure::new(Kind::Stopped, format!("failed to open the client listener: {error}"))
+    })
 }
 
 /// Waits until the member has its data. One that has just joined gets it from the others.
@@ -337,14 +364,16 @@ async fn wait_for_data(node: &Node) {
     }
 }
 
-/// Waits until a new voter has its vote, or has stopped. Before that it is listed as a learner, which the tools
-/// for etcd do not expect.
+/// Waits until a new voter has its vote, or has stopped. Before that it is listed as a learner,
+/// which the tools for etcd do not expect.
 async fn wait_for_vote(node: &Node) {
     let votes = async {
         wait_for_data(node).await;
         if kind_of(node).await.is_none() {
             let mut leadership = node.local().leadership();
-            let _ = leadership.wait_for(|now| now.role != RaftRole::Learner && now.leader.is_some()).await;
+            let _ = leadership
+                .wait_for(|now| now.role != RaftRole::Learner && now.leader.is_some())
+                .await;
         }
     };
     tokio::select! {
@@ -358,8 +387,8 @@ async fn kind_of(node: &Node) -> Option<MemberKind> {
     node.client().info().await.ok()?.1.kind
 }
 
-/// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it has its
-/// data.
+/// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it
+/// has its data.
 async fn serve(
     node: Node,
     listener: Option<ClientListener>,
@@ -400,7 +429,9 @@ async fn serve(
         return Err(Failure::new(Kind::Stopped, error.to_string()));
     }
     notify_systemd(NotifyState::Stopping);
-    tracing::info!("stopping: transferring leadership and flushing; a second signal stops immediately");
+    tracing::info!(
+        "stopping: transferring leadership and flushing; a second signal stops immediately"
+    );
     tokio::select! {
         ended = stop(listener, node) => ended,
         () = signals.next() => {

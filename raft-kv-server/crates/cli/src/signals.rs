@@ -39,7 +39,9 @@ impl Signals {
 }
 
 fn watch_for(kind: SignalKind) -> Result<Signal, Failure> {
-    signal(kind).map_err(|error| Failure::new(Kind::Stopped, format!("failed to watch for signals: {error}")))
+    signal(kind).map_err(|error| {
+        Failure::new(Kind::Stopped, format!("failed to watch for signals: {error}"))
+    })
 }
 
 /// Lets a service run on when it receives SIGHUP, with which many others read their settings again.

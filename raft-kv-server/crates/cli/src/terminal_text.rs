@@ -1,7 +1,7 @@
 //! Makes foreign text safe for a terminal.
 
-/// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden characters
-/// become escape sequences.
+/// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden
+/// characters become escape sequences.
 pub fn escape_hidden(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -32,6 +32,9 @@ mod tests {
 
     #[test]
     fn text_of_several_lines_is_safe_for_terminals() {
-        assert_eq!(escape_hidden("a\tb\\\n\u{1b}[2Jä\r\u{9b}\n"), "a\tb\\\n\\x1b[2Jä\\x0d\\xc2\\x9b\n");
+        assert_eq!(
+            escape_hidden("a\tb\\\n\u{1b}[2Jä\r\u{9b}\n"),
+            "a\tb\\\n\\x1b[2Jä\\x0d\\xc2\\x9b\n"
+        );
     }
 }

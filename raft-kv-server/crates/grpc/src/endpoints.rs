@@ -50,7 +50,9 @@ impl EtcdEndpoint {
     pub fn parse(given: &str) -> Result<Self, String> {
         let bad = |why: &str| {
             let shown = without_password(given);
-            format!("invalid endpoint {shown:?}: {why}; expected http://HOST:PORT or https://HOST:PORT")
+            format!(
+                "invalid endpoint {shown:?}: {why}; expected http://HOST:PORT or https://HOST:PORT"
+            )
         };
         let (tls, rest) = match given.split_once("://") {
             Some(("http", rest)) => (false, rest),
@@ -66,7 +68,10 @@ impl EtcdEndpoint {
             .filter(|port| *port > 0)
             .ok_or_else(|| bad("the port must be from 1 to 65535"))?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        if host.is_empty() || host.contains(['/', '@', '?', '#']) || host.contains(char::is_whitespace) {
+        if host.is_empty()
+            || host.contains(['/', '@', '?', '#'])
+            || host.contains(char::is_whitespace)
+        {
             return Err(bad("the host is not valid"));
         }
         Ok(Self { host: host.to_owned(), port, server_name: tls.then(|| host.to_owned()) })
@@ -98,7 +103,8 @@ impl std::fmt::Display for EtcdEndpoint {
 /// Connects to the first address of a host that responds.
 pub(crate) async fn connect_tcp(host: impl ToSocketAddrs) -> io::Result<TcpStream> {
     let found: Vec<SocketAddr> = lookup_host(host).await?.collect();
-    let connected = connect_first(found.len(), NEXT_ENDPOINT_DELAY, |at| TcpStream::connect(found[at])).await;
+    let connected =
+        connect_first(found.len(), NEXT_ENDPOINT_DELAY, |at| TcpStream::connect(found[at])).await;
     let stream = connected.map_err(|mut errors| {
         errors.pop().unwrap_or_else(|| io::Error::other("the name of the host has no address"))
     })?;
@@ -119,7 +125,10 @@ fn connection(stream: impl Stream + 'static) -> Box<dyn Stream> {
 ///
 /// # Errors
 /// A message with the file and the reason.
-pub fn tls_config(cacert: &Path, identity: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, String> {
+pub fn tls_config(
+    cacert: &Path,
+    identity: Option<(&Path, &Path)>,
+) -> Result<Arc<ClientConfig>, String> {
     let wrong = |path: &Path, why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
     let chain = |path: &Path| -> Result<Vec<CertificateDer<'static>>, String> {
         let certs = CertificateDer::pem_file_iter(path).map_err(|error| wrong(path, &error))?;
@@ -130,16 +139,19 @@ pub fn tls_config(cacert: &Path, identity: Option<(&Path, &Path)>) -> Result<Arc
     for root in chain(cacert)? {
         roots.add(root).map_err(|error| wrong(cacert, &error))?;
     }
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .map_err(|error| error.to_string())?
+    .with_root_certificates(roots);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => {
             let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| wrong(key, &error))?;
-            builder.with_client_auth_cert(chain(cert)?, secret).map_err(|error| wrong(cert, &error))?
+            builder
+                .with_client_auth_cert(chain(cert)?, secret)
+                .map_err(|error| wrong(cert, &error))?
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -149,13 +161,17 @@ pub fn tls_config(cacert: &Path, identity: Option<(&Path, &Path)>) -> Result<Arc
 /// A channel to the first of `endpoints` that accepts a connection, beginning with `first`. It
 /// reconnects automatically and tries all of them. One that does not respond soon delays the others
 /// only for a moment.
-pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientConfig>>) -> Channel {
+pub fn channel(
+    endpoints: &[EtcdEndpoint],
+    first: usize,
+    tls: Option<Arc<ClientConfig>>,
+) -> Channel {
     let endpoints: Arc<[EtcdEndpoint]> = endpoints.into();
     let shown = endpoints[first % endpoints.len()].to_string();
     // The connector performs the TLS handshake. For the rest of the stack, the connection is a
     // plain one.
-    let endpoint =
-        Endpoint::from_shared(shown.replacen("https://", "http://", 1)).expect("an endpoint is a valid URI");
+    let endpoint = Endpoint::from_shared(shown.replacen("https://", "http://", 1))
+        .expect("an endpoint is a valid URI");
     let endpoint = endpoint.origin(shown.parse().expect("an endpoint is a valid URI"));
     let endpoint = endpoint
         .tcp_nodelay(true)
@@ -182,8 +198,8 @@ pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientC
     }))
 }
 
-/// Like [`channel`], to the managers of the cluster of `credentials`. Each is verified, whatever the scheme of its URL
-/// says: the URLs only tell where to connect.
+/// Like [`channel`], to the managers of the cluster of `credentials`. Each is verified, whatever
+/// the scheme of its URL says: the URLs only tell where to connect.
 ///
 /// # Errors
 /// A message that says what is wrong with a URL or with the credentials.
@@ -194,7 +210,8 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
 
     let mut endpoints = Vec::new();
     for url in urls {
-        endpoints.push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url)? });
+        endpoints
+            .push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url)? });
     }
     let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
     Ok(channel(&endpoints, 0, Some(tls)))

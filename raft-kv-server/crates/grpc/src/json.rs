@@ -47,7 +47,9 @@ pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Re
         // pbjson tries a number and a string, and then names only a type of its own.
         let text = error.to_string();
         let unclear = "data did not match any variant of untagged enum Content";
-        JsonError::Invalid(text.replace(unclear, "expected a whole number within the range of this field"))
+        JsonError::Invalid(
+            text.replace(unclear, "expected a whole number within the range of this field"),
+        )
     })
 }
 
@@ -55,8 +57,8 @@ fn first<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, serde_json::Err
     serde_json::Deserializer::from_slice(bytes).into_iter().next().transpose()
 }
 
-/// Removes fields that are `null`, and turns whole numbers into integers. The recursion is as deep as
-/// `serde_json` parses, which is limited.
+/// Removes fields that are `null`, and turns whole numbers into integers. The recursion is as deep
+/// as `serde_json` parses, which is limited.
 fn normalize(value: &mut Value) {
     /// Larger numbers may have lost digits.
     const MAX_EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
@@ -194,8 +196,13 @@ mod tests {
             assert_eq!(revision(number), revision("1638720000000"), "{number}");
         }
         for number in ["1.5", "1e17", "true"] {
-            let Err(JsonError::Invalid(text)) = revision(number) else { panic!("{number} is accepted") };
-            assert!(text.starts_with("success[0].request_range.revision: expected a whole number"), "{text}");
+            let Err(JsonError::Invalid(text)) = revision(number) else {
+                panic!("{number} is accepted")
+            };
+            assert!(
+                text.starts_with("success[0].request_range.revision: expected a whole number"),
+                "{text}"
+            );
         }
     }
 

@@ -1,5 +1,5 @@
-//! The gRPC side of raft-kv without a member: the messages and stubs of all services, generated from
-//! this crate's proto files, and the clients that are built on them.
+//! The gRPC side of raft-kv without a member: the messages and stubs of all services, generated
+//! from this crate's proto files, and the clients that are built on them.
 //!
 //! | module | contains |
 //! |---|---|
@@ -16,7 +16,8 @@
 //! * The debug output of a message contains no password and no login token.
 //!
 //! # What it must not know
-//! The crate `raft-kv`, the store and RocksDB. Workers and fuzz targets link this crate without them.
+//! The crate `raft-kv`, the store and RocksDB. Workers and fuzz targets link this crate without
+//! them.
 
 pub mod codec;
 pub mod endpoints;
@@ -99,10 +100,14 @@ mod tests {
 
         let bounds = Bounds { bytes: 100, values: 100 };
         decode::<PutRequest>(br#"{"fense": 3}"#, bounds).unwrap();
-        let rejected = decode::<crate::raftkv::CreateTaskRequest>(br#"{"fense": 3}"#, bounds).unwrap_err();
+        let rejected =
+            decode::<crate::raftkv::CreateTaskRequest>(br#"{"fense": 3}"#, bounds).unwrap_err();
         assert!(format!("{rejected:?}").contains("unknown field `fense`"), "{rejected:?}");
         for desired in [r#"{"desired": 512}"#, r#"{"desired": "TASK_RUNNING"}"#] {
-            assert_eq!(decode::<crate::raftkv::TaskRecord>(desired.as_bytes(), bounds).unwrap().desired, 512);
+            assert_eq!(
+                decode::<crate::raftkv::TaskRecord>(desired.as_bytes(), bounds).unwrap().desired,
+                512
+            );
         }
     }
 
@@ -117,8 +122,11 @@ mod tests {
             hashed_password: password.clone(),
             ..Default::default()
         };
-        let change =
-            AuthUserChangePasswordRequest { name, password: password.clone(), hashed_password: password };
+        let change = AuthUserChangePasswordRequest {
+            name,
+            password: password.clone(),
+            hashed_password: password,
+        };
         let shown = format!("{login:?} {answer:?} {add:?} {change:?}");
         assert!(shown.contains("alice") && !shown.contains("secret"), "{shown}");
     }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use raft_kv_orchestration::{
-    Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, Object, ObjectKey, Task, TaskState,
-    TaskStatus, Worker, WorkerState,
+    Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, Object, ObjectKey, Task,
+    TaskState, TaskStatus, Worker, WorkerState,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection};
@@ -15,9 +15,9 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::raftkv::{
-    self, AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged, ObjectsChanged,
-    StateLabel, StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage, TasksChanged, change,
-    changed,
+    self, AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, NodesChanged,
+    ObjectsChanged, StateLabel, StateObject, StateRef, TaskRecord, TaskStatus as TaskStatusMessage,
+    TasksChanged, change, changed,
 };
 
 type Read<T> = Result<T, Rejection>;
@@ -25,7 +25,8 @@ type Read<T> = Result<T, Rejection>;
 /// The metadata of a status that contains the [`Error`] behind it.
 const ERROR: &str = "raft-kv-error-bin";
 
-/// Adds `error` to its status. The gRPC code alone does not say whether a change may have been made.
+/// Adds `error` to its status. The gRPC code alone does not say whether a change may have been
+/// made.
 pub fn with_error(mut status: Status, error: &Error) -> Status {
     status.metadata_mut().insert_bin(ERROR, MetadataValue::from_bytes(&error.to_bytes()));
     status
@@ -152,7 +153,9 @@ pub fn to_status(status: Option<TaskStatusMessage>) -> Read<TaskStatus> {
 /// [`Rejection::Invalid`] for an invalid ID.
 pub fn to_node(id: &str) -> Read<NodeId> {
     let number = u64::from_str_radix(id, 16).ok().filter(|_| id.len() <= 16);
-    number.map(NodeId).ok_or_else(|| Rejection::invalid("node", format!("{id:?} is not a hexadecimal ID")))
+    number
+        .map(NodeId)
+        .ok_or_else(|| Rejection::invalid("node", format!("{id:?} is not a hexadecimal ID")))
 }
 
 /// A task as a message.
@@ -236,7 +239,10 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
         Ok(NodeAvailability::NodePause) => Availability::Pause,
         Ok(NodeAvailability::NodeDrain) => Availability::Drain,
         Err(_) => {
-            return Err(Rejection::invalid("availability", format!("unknown value {}", node.availability)));
+            return Err(Rejection::invalid(
+                "availability",
+                format!("unknown value {}", node.availability),
+            ));
         }
     };
     Ok(Worker {
@@ -265,7 +271,10 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
         change::Change::Create(_) | change::Change::Update(_) | change::Change::DeleteTask(_) => 0,
     };
     if fence != 0 {
-        return Err(Rejection::invalid("fence", "a change in a batch has none; set that of the whole batch"));
+        return Err(Rejection::invalid(
+            "fence",
+            "a change in a batch has none; set that of the whole batch",
+        ));
     }
     Ok(match change {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
@@ -277,8 +286,12 @@ pub fn to_change(change: raftkv::Change) -> Read<Change> {
             let history = create.history.map(|keep| keep as usize);
             Change::CreateTask(to_task(create.task)?, history)
         }
-        change::Change::Assign(assign) => Change::Assign { node: to_node(&assign.node)?, id: assign.id },
-        change::Change::SetDesired(set) => Change::SetDesired { desired: to_state(set.desired)?, id: set.id },
+        change::Change::Assign(assign) => {
+            Change::Assign { node: to_node(&assign.node)?, id: assign.id }
+        }
+        change::Change::SetDesired(set) => {
+            Change::SetDesired { desired: to_state(set.desired)?, id: set.id }
+        }
         change::Change::DeleteTask(id) => Change::DeleteTask(id),
     })
 }

@@ -2,8 +2,8 @@
 //! its node, sends heartbeats, and repeats its reports until they are acknowledged. After a
 //! reconnect it resumes with the token of its last state.
 //!
-//! Each worker has its own order of the endpoints, and returns to the first one when that serves again. So the
-//! sessions of a fleet stay spread. It keeps its session until the new one is open.
+//! Each worker has its own order of the endpoints, and returns to the first one when that serves
+//! again. So the sessions of a fleet stay spread. It keeps its session until the new one is open.
 //!
 //! An update is only applied to the state for which it was made.
 
@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use raft_kv_net::pki::{Credentials, TLS_NAME};
 use raft_kv_net::{connect_first, manager_tls_config};
 use raft_kv_orchestration::limits::{
-    DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES, MAX_ORCHESTRATION_NAME_BYTES,
-    MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
+    DEFAULT_HEARTBEAT, MANAGER_TIMEOUT_PERCENT, MAX_DESCRIPTION_BYTES,
+    MAX_ORCHESTRATION_NAME_BYTES, MAX_RECONNECT_PAUSE_PERCENT, MAX_STATUSES_PER_REPORT,
 };
 use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv_orchestration::{ObjectKey, TaskStatus, mutation};
@@ -39,21 +39,24 @@ use crate::raftkv::manager_says::Says as ManagerMessage;
 use crate::raftkv::worker_client::WorkerClient as Stub;
 use crate::raftkv::worker_says::Says;
 use crate::raftkv::{
-    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
+    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport,
+    WorkerSays,
 };
 use crate::worker_messages;
 
 /// Shortest timeout for a connection. Other endpoints are tried in the meantime.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initial pause before the next endpoint is tried. It doubles up to [`MAX_RECONNECT_PAUSE_PERCENT`].
+/// Initial pause before the next endpoint is tried. It doubles up to
+/// [`MAX_RECONNECT_PAUSE_PERCENT`].
 const PAUSE: Duration = Duration::from_millis(100);
-/// If one manager after the other is late, the cause may be the network or the load. The time for a response then
-/// doubles up to this factor.
+/// If one manager after the other is late, the cause may be the network or the load. The time for a
+/// response then doubles up to this factor.
 const MAX_SLOWNESS: u32 = 8;
 /// After this many heartbeat intervals at another endpoint, the worker tries its first one again.
 const RETURN_INTERVALS: std::ops::Range<f64> = 5.0..15.0;
-/// Another worker has the same certificate if this many sessions in a row are taken at once. A single one can be
-/// taken by an earlier request of this worker, which a slow manager has carried out late.
+/// Another worker has the same certificate if this many sessions in a row are taken at once. A
+/// single one can be taken by an earlier request of this worker, which a slow manager has carried
+/// out late.
 const MAX_TAKEN_SESSIONS: u32 = 5;
 /// Maximum size of a received message, in bytes.
 const MAX_MESSAGE: usize = 64 * 1024 * 1024;
@@ -80,7 +83,8 @@ pub struct WorkerClient {
     changes: Changes,
     reporter: Reporter,
     connection: Option<SessionConnection>,
-    /// The request for a session that is in progress, if any. It outlives a cancelled call of `next`.
+    /// The request for a session that is in progress, if any. It outlives a cancelled call of
+    /// `next`.
     opening: JoinSet<Result<(SessionConnection, ManagerMessage), OpenFailure>>,
     /// When the pause before that request ends.
     sends_at: Instant,
@@ -108,10 +112,15 @@ pub struct Changes {
 #[non_exhaustive]
 pub enum Ended {
     /// Another worker with the same certificate has opened a session.
-    #[error("another worker opened a session with the certificate of this node; one of them must join again")]
+    #[error(
+        "another worker opened a session with the certificate of this node; one of them must join \
+         again"
+    )]
     Taken,
     /// The managers rejected a message of this worker.
-    #[error("the managers rejected a message of this worker; check that the versions are compatible")]
+    #[error(
+        "the managers rejected a message of this worker; check that the versions are compatible"
+    )]
     Mistake,
 }
 
@@ -128,11 +137,12 @@ struct PendingReports {
 
 impl Reporter {
     /// Reports the status of a task. The report is repeated until it is stored. A later status
-    /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can set is logged
-    /// and not sent: a worker reports those from `Accepted` to `Rejected`.
+    /// replaces it. Its texts are [truncated](TaskStatus::truncate). A state that only managers can
+    /// set is logged and not sent: a worker reports those from `Accepted` to `Rejected`.
     pub fn report(&self, id: impl Into<String>, mut status: TaskStatus) {
         let id = id.into();
-        if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES {
+        if !worker_messages::is_reportable(status.state) || id.len() > MAX_ORCHESTRATION_NAME_BYTES
+        {
             return tracing::warn!(
                 task = id,
                 state = status.state.as_str(),
@@ -159,7 +169,8 @@ struct SessionConnection {
     beat_at: Instant,
     /// When the worker began to wait for a response, unless a message has arrived since.
     asked: Option<Instant>,
-    /// Set if it only lasts until another session is open. The manager still gets the heartbeats until then.
+    /// Set if it only lasts until another session is open. The manager still gets the heartbeats
+    /// until then.
     leaving: Option<Leaving>,
     unacknowledged: Option<SentReport>,
 }
@@ -191,7 +202,8 @@ struct SessionRequest {
     endpoints: Vec<String>,
     open: WorkerOpen,
     response_timeout: Duration,
-    /// When the next endpoint is tried, too. It must leave time for that one before the session ends.
+    /// When the next endpoint is tried, too. It must leave time for that one before the session
+    /// ends.
     next_delay: Duration,
 }
 
@@ -204,12 +216,17 @@ struct OpenFailure {
 }
 
 impl SessionRequest {
-    /// Opens a session at the first endpoint that accepts a connection. Returns it with its first message.
+    /// Opens a session at the first endpoint that accepts a connection. Returns it with its first
+    /// message.
     async fn send(self) -> Result<(SessionConnection, ManagerMessage), OpenFailure> {
         let Self { tls, endpoints, open, response_timeout, next_delay } = &self;
         let connect_to = |index: usize| async move {
             let endpoint = endpoints[index].clone();
-            match timeout(CONNECT_TIMEOUT.max(*next_delay * 4), connect(endpoint.clone(), tls.clone())).await
+            match timeout(
+                CONNECT_TIMEOUT.max(*next_delay * 4),
+                connect(endpoint.clone(), tls.clone()),
+            )
+            .await
             {
                 Ok(Ok(channel)) => Ok((endpoint, channel)),
                 Ok(Err(error)) => Err(format!("{endpoint}: {error}")),
@@ -217,9 +234,10 @@ impl SessionRequest {
             }
         };
         // Only one of the connections gets a session: a second one would end the first.
-        let (endpoint, channel) = connect_first(endpoints.len(), *next_delay, connect_to)
-            .await
-            .map_err(|errors| OpenFailure { endpoint: None, why: errors.join("; "), is_late: false })?;
+        let (endpoint, channel) =
+            connect_first(endpoints.len(), *next_delay, connect_to).await.map_err(|errors| {
+                OpenFailure { endpoint: None, why: errors.join("; "), is_late: false }
+            })?;
         let (outgoing, receiver) = mpsc::channel(16);
         let open = WorkerSays { says: Some(Says::Open(open.clone())) };
         outgoing.try_send(open).expect("space for the first message");
@@ -227,10 +245,16 @@ impl SessionRequest {
             let mut stub = Stub::new(channel).max_decoding_message_size(MAX_MESSAGE);
             let mut incoming = stub.session(ReceiverStream::new(receiver)).await?.into_inner();
             let first = incoming.message().await?.and_then(|message| message.says);
-            Ok::<_, Status>((incoming, first.ok_or_else(|| Status::unavailable("the stream has ended"))?))
+            Ok::<_, Status>((
+                incoming,
+                first.ok_or_else(|| Status::unavailable("the stream has ended"))?,
+            ))
         };
-        let failure =
-            |why: &str, is_late| OpenFailure { endpoint: Some(endpoint.clone()), why: why.into(), is_late };
+        let failure = |why: &str, is_late| OpenFailure {
+            endpoint: Some(endpoint.clone()),
+            why: why.into(),
+            is_late,
+        };
         let (incoming, first) = timeout(*response_timeout, response)
             .await
             .map_err(|_| failure("no response", true))?
@@ -267,7 +291,9 @@ impl WorkerClient {
             return Err("the list of endpoints is empty".into());
         }
         if description.len() > MAX_DESCRIPTION_BYTES {
-            return Err(format!("the description has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it"));
+            return Err(format!(
+                "the description has more than {MAX_DESCRIPTION_BYTES} bytes; shorten it"
+            ));
         }
         endpoints.shuffle(&mut rand::rng());
         Ok(Self {
@@ -334,7 +360,8 @@ impl WorkerClient {
         Ok(())
     }
 
-    /// Looks for another session. A request in progress may have the old certificate, or wait for a manager that hangs.
+    /// Looks for another session. A request in progress may have the old certificate, or wait for a
+    /// manager that hangs.
     fn leave(&mut self, leaving: Leaving) {
         self.opening = JoinSet::new();
         if let Some(connection) = &mut self.connection {
@@ -364,7 +391,11 @@ impl WorkerClient {
                     if self.has_lasting_session() {
                         self.failed = self.endpoint().map(str::to_owned);
                         // If the manager has died, all its workers are at this point.
-                        if self.connection.as_ref().is_some_and(|it| it.opened.elapsed() > self.beat) {
+                        if self
+                            .connection
+                            .as_ref()
+                            .is_some_and(|it| it.opened.elapsed() > self.beat)
+                        {
                             self.pause = self.longest_pause();
                         }
                         self.leave(Leaving::ForGood);
@@ -382,7 +413,9 @@ impl WorkerClient {
     /// Requests a session if there is none, or if it is time to return to the first endpoint.
     fn request_session(&mut self) {
         let stays = |current| current == self.endpoints[0] || Instant::now() < self.return_at;
-        if !self.opening.is_empty() || (self.has_lasting_session() && self.endpoint().is_some_and(stays)) {
+        if !self.opening.is_empty()
+            || (self.has_lasting_session() && self.endpoint().is_some_and(stays))
+        {
             return;
         }
         let mut endpoints = self.endpoints.clone();
@@ -391,11 +424,13 @@ impl WorkerClient {
         if self.has_lasting_session() {
             endpoints.truncate(1);
         } else {
-            let failed = endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
+            let failed =
+                endpoints.iter().position(|endpoint| Some(endpoint) == self.failed.as_ref());
             endpoints.rotate_left(failed.map_or(0, |index| index + 1));
             self.pause = (self.pause * 2).min(self.longest_pause());
         }
-        let open = WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
+        let open =
+            WorkerOpen { resume: self.token.clone(), description: Some(self.description.clone()) };
         let request = SessionRequest {
             tls: self.tls.clone(),
             endpoints,
@@ -419,7 +454,8 @@ impl WorkerClient {
     }
 
     fn disconnect(&mut self) {
-        let Some(report) = self.connection.take().and_then(|connection| connection.unacknowledged) else {
+        let Some(report) = self.connection.take().and_then(|connection| connection.unacknowledged)
+        else {
             return;
         };
         let mut waiting = self.reporter.0.statuses.lock();
@@ -429,7 +465,10 @@ impl WorkerClient {
     }
 
     /// Takes the result of a request for a session.
-    fn opened(&mut self, result: Result<(SessionConnection, ManagerMessage), OpenFailure>) -> SessionEvent {
+    fn opened(
+        &mut self,
+        result: Result<(SessionConnection, ManagerMessage), OpenFailure>,
+    ) -> SessionEvent {
         let mut event = SessionEvent::Nothing;
         match result {
             Ok((_, ManagerMessage::Ended(_))) | Err(_) if self.has_lasting_session() => {}
@@ -457,7 +496,9 @@ impl WorkerClient {
         let opening = async {
             match self.opening.join_next().await {
                 Some(Ok(result)) => result,
-                Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                Some(Err(error)) if error.is_panic() => {
+                    std::panic::resume_unwind(error.into_panic())
+                }
                 // There is no request, or the runtime shuts down.
                 _ => std::future::pending().await,
             }
@@ -466,13 +507,14 @@ impl WorkerClient {
             let result = opening.await;
             return self.opened(result);
         };
-        if connection.unacknowledged.is_none() && !send_reports(connection, &self.reporter, &mut self.number)
+        if connection.unacknowledged.is_none()
+            && !send_reports(connection, &self.reporter, &mut self.number)
         {
             return SessionEvent::Disconnected;
         }
-        let asked = connection
-            .asked
-            .filter(|_| connection.leaving.is_none() && !mutation::active(mutation::StayWithHungManager));
+        let asked = connection.asked.filter(|_| {
+            connection.leaving.is_none() && !mutation::active(mutation::StayWithHungManager)
+        });
         let given_up = asked.map(|asked| asked + response_timeout);
         tokio::select! {
             // After a pause of this process, the response may be waiting.
@@ -507,7 +549,9 @@ impl WorkerClient {
         match message {
             ManagerMessage::Beat(beat) => {
                 // A request that was sent may have ended this session already.
-                if connection.leaving == Some(Leaving::UnlessItResponds) && Instant::now() < self.sends_at {
+                if connection.leaving == Some(Leaving::UnlessItResponds)
+                    && Instant::now() < self.sends_at
+                {
                     connection.leaving = None;
                     self.opening = JoinSet::new();
                     self.failed = None;
@@ -585,7 +629,11 @@ impl WorkerClient {
         }
         self.pause = PAUSE;
         self.slowness = 1;
-        if news || self.changes != Changes::default() { SessionEvent::Changed } else { SessionEvent::Nothing }
+        if news || self.changes != Changes::default() {
+            SessionEvent::Changed
+        } else {
+            SessionEvent::Nothing
+        }
     }
 }
 
@@ -596,10 +644,13 @@ fn send_reports(connection: &mut SessionConnection, reporter: &Reporter, number:
         return true;
     }
     let ids: Vec<String> = waiting.keys().take(MAX_STATUSES_PER_REPORT).cloned().collect();
-    let statuses: Vec<(String, TaskStatus)> = ids.iter().filter_map(|id| waiting.remove_entry(id)).collect();
+    let statuses: Vec<(String, TaskStatus)> =
+        ids.iter().filter_map(|id| waiting.remove_entry(id)).collect();
     *number += 1;
-    let sent =
-        statuses.iter().map(|(id, status)| worker_messages::status(id.clone(), status.clone())).collect();
+    let sent = statuses
+        .iter()
+        .map(|(id, status)| worker_messages::status(id.clone(), status.clone()))
+        .collect();
     let report = WorkerReport { number: *number, statuses: sent };
     connection.unacknowledged = Some(SentReport { number: *number, statuses });
     connection.outgoing.try_send(WorkerSays { says: Some(Says::Report(report)) }).is_ok()
@@ -614,7 +665,10 @@ pub async fn channel(endpoint: &str, credentials: &Credentials) -> Result<Channe
     connect(endpoint.to_owned(), tls).await.map_err(|error| error.to_string())
 }
 
-async fn connect(endpoint: String, tls: Arc<ClientConfig>) -> Result<Channel, tonic::transport::Error> {
+async fn connect(
+    endpoint: String,
+    tls: Arc<ClientConfig>,
+) -> Result<Channel, tonic::transport::Error> {
     let connector = tower::service_fn(move |_: http::Uri| {
         let endpoint = endpoint.clone();
         let tls = tls.clone();
@@ -637,7 +691,8 @@ mod tests {
     #[test]
     fn nothing_is_reported_that_would_end_the_session() {
         let reporter = Reporter::default();
-        let status = |state| TaskStatus::new(state, std::time::UNIX_EPOCH).error("x".repeat(2 << 20));
+        let status =
+            |state| TaskStatus::new(state, std::time::UNIX_EPOCH).error("x".repeat(2 << 20));
         reporter.report("a", status(TaskState::Failed));
         reporter.report("b", status(TaskState::Pending));
         assert_eq!(reporter.waiting(), 1);

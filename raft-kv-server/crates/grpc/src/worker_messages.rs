@@ -6,7 +6,8 @@ use raft_kv_types::error::{Error, Rejection};
 
 use crate::orchestration_messages::{self as messages, time, to_time};
 use crate::raftkv::{
-    WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
+    WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus,
+    WorkerUpdate,
 };
 
 /// An update as a message.
@@ -82,7 +83,8 @@ fn to_object(object: WorkerObject) -> Option<RequiredObject> {
 pub fn to_status(status: WorkerTaskStatus) -> Option<(String, TaskStatus)> {
     let WorkerTaskStatus { id, state, message, error, exit_code, at } = status;
     let state = messages::to_state(state).ok()?;
-    is_reportable(state).then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
+    is_reportable(state)
+        .then_some((id, TaskStatus { state, message, error, exit_code, at: to_time(at) }))
 }
 
 /// Whether a worker can report this state.

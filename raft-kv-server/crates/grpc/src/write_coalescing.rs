@@ -115,8 +115,11 @@ impl<S> CoalescingStream<S> {
             }
             WriteState::Yielded(before) => {
                 let came = bytes > before;
-                self.last_writes_until_yield =
-                    if came { 0 } else { (self.last_writes_until_yield * 2 + 1).min(MAX_WRITES_UNTIL_YIELD) };
+                self.last_writes_until_yield = if came {
+                    0
+                } else {
+                    (self.last_writes_until_yield * 2 + 1).min(MAX_WRITES_UNTIL_YIELD)
+                };
                 self.writes_until_yield = self.last_writes_until_yield;
             }
         }
@@ -230,7 +233,10 @@ mod tests {
             Pin::new(&mut self.writer).poll_flush(context)
         }
 
-        fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        fn poll_shutdown(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+        ) -> Poll<io::Result<()>> {
             Pin::new(&mut self.writer).poll_shutdown(context)
         }
     }
@@ -240,7 +246,11 @@ mod tests {
 
     /// Writes `bytes` and flushes, as HTTP/2 does. Each time the stream yields, `comes` more bytes
     /// are ready. Returns how often it yielded.
-    async fn write(stream: &mut CoalescingStream<WriteRecorder<Sink>>, bytes: usize, comes: usize) -> usize {
+    async fn write(
+        stream: &mut CoalescingStream<WriteRecorder<Sink>>,
+        bytes: usize,
+        comes: usize,
+    ) -> usize {
         let mut waited = 0;
         poll_fn(|context| {
             let all = vec![0; bytes + comes * waited];
@@ -311,7 +321,8 @@ mod tests {
         let stream = TokioIo::new(over(tokio::io::join(reader, recorder)));
         let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         tokio::spawn(async move { server.serve_connection(stream, service).await });
-        let client = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(near));
+        let client =
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(near));
         let (client, connection) = client.await.unwrap();
         tokio::spawn(connection);
         let responses = (0..TOGETHER).map(|_| {
@@ -332,7 +343,10 @@ mod tests {
         let few = writes(300, alone).await;
         assert!(few <= TOGETHER / 3, "{few} writes");
         let many = writes(300, |stream| stream).await;
-        assert!(many >= TOGETHER, "{many} writes: h2 combines them by itself, so this module is not needed");
+        assert!(
+            many >= TOGETHER,
+            "{many} writes: h2 combines them by itself, so this module is not needed"
+        );
         // Long responses are unaffected: one write each, together with the frames before them.
         let long = writes(10_000, alone).await;
         assert!(long <= TOGETHER + 10, "{long} writes");

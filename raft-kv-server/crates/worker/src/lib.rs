@@ -1,5 +1,5 @@
-//! A worker of a raft-kv cluster. It enrolls with a token, keeps its certificate current, receives its tasks and
-//! reports their status. This crate needs neither RocksDB nor a C++ compiler.
+//! A worker of a raft-kv cluster. It enrolls with a token, keeps its certificate current, receives
+//! its tasks and reports their status. This crate needs neither RocksDB nor a C++ compiler.
 //!
 //! ```no_run
 //! # async fn example(token: String) -> Result<(), raft_kv_worker::Error> {
@@ -47,13 +47,14 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-/// Pause before the managers are contacted again during a start. It doubles up to [`MAX_RETRY_PAUSE`], and is
-/// shortened at random.
+/// Pause before the managers are contacted again during a start. It doubles up to
+/// [`MAX_RETRY_PAUSE`], and is shortened at random.
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// A longer heartbeat also spreads the connections for renewals, up to this factor.
 const MAX_PAUSE_FACTOR: u32 = 6;
-/// After this many failed attempts in a row, a rejected certificate is no longer taken for a passing fault.
+/// After this many failed attempts in a row, a rejected certificate is no longer taken for a
+/// passing fault.
 const MAX_REJECTIONS: u32 = 3;
 
 /// The settings of a worker. The same ones work for its first start and for all later ones.
@@ -81,16 +82,21 @@ impl Config {
         }
     }
 
-    /// Adds a manager. Both addresses are `HOST:PORT`: `member_addr` is its UDP port for members, usually 2380, and
-    /// `client_addr` its TCP port for clients, usually 2379. The worker learns of the other managers and of later
-    /// ones, unless it reaches them through a relay.
-    pub fn manager(mut self, member_addr: impl Into<String>, client_addr: impl Into<String>) -> Self {
+    /// Adds a manager. Both addresses are `HOST:PORT`: `member_addr` is its UDP port for members,
+    /// usually 2380, and `client_addr` its TCP port for clients, usually 2379. The worker learns of
+    /// the other managers and of later ones, unless it reaches them through a relay.
+    pub fn manager(
+        mut self,
+        member_addr: impl Into<String>,
+        client_addr: impl Into<String>,
+    ) -> Self {
         self.member_addrs.push(member_addr.into());
         self.client_addrs.push(client_addr.into());
         self
     }
 
-    /// Sets a join token for the role `worker`. It is used only if the directory has no certificate yet.
+    /// Sets a join token for the role `worker`. It is used only if the directory has no certificate
+    /// yet.
     pub fn token(self, token: impl Into<String>) -> Self {
         Self { token: Some(token.into()), ..self }
     }
@@ -105,12 +111,15 @@ impl Config {
         if self.dir.join("key.pem").exists() {
             return Ok(read_credentials_in(&self.dir)?);
         }
-        let missing =
-            || Rejection::invalid("token", "a new worker needs one; see `raft-kv token create worker`");
-        let token = self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
+        let missing = || {
+            Rejection::invalid("token", "a new worker needs one; see `raft-kv token create worker`")
+        };
+        let token =
+            self.token.as_ref().filter(|token| !token.trim().is_empty()).ok_or_else(missing)?;
         // Fail before a use of the token is spent.
         std::fs::create_dir_all(&self.dir).map_err(|error| self.unwritable(error))?;
-        let credentials = until_a_manager_responds(|| enroll(token, &self.member_addrs, &self.name)).await?;
+        let credentials =
+            until_a_manager_responds(|| enroll(token, &self.member_addrs, &self.name)).await?;
         check_role(&credentials)?;
         write_credentials(&self.dir, &credentials).map_err(|error| self.unwritable(error))?;
         Ok(credentials)
@@ -121,19 +130,21 @@ impl Config {
     }
 }
 
-/// Why a worker can't start or continue. Failures of managers and of the network are no errors: they are retried.
+/// Why a worker can't start or continue. Failures of managers and of the network are no errors:
+/// they are retried.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting, the token or the certificate is invalid, or the outcome of the enrollment is unknown.
+    /// A setting, the token or the certificate is invalid, or the outcome of the enrollment is
+    /// unknown.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// The managers have ended the session for good.
     #[error(transparent)]
     Ended(#[from] Ended),
     /// A verified manager rejects the certificate. Usually this worker has missed the
-    /// rotation after a theft. Unlike after other errors, it goes on by itself once an operator has readmitted it:
-    /// call [`Agent::next`] again.
+    /// rotation after a theft. Unlike after other errors, it goes on by itself once an operator has
+    /// readmitted it: call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
     LockedOut(ClusterError),
     /// A TLS connection can't be set up.
@@ -163,16 +174,19 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Reads the certificate. A new worker enrolls, and waits without a time limit until a manager responds.
+    /// Reads the certificate. A new worker enrolls, and waits without a time limit until a manager
+    /// responds.
     ///
     /// # Errors
-    /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is invalid, or if the
-    /// directory can't be used.
+    /// [`Error::Cluster`] if there is no manager in `config`, if the token or the certificate is
+    /// invalid, or if the directory can't be used.
     pub async fn start(mut config: Config) -> Result<Self, Error> {
         if config.member_addrs.is_empty() {
-            return Err(
-                Rejection::invalid("managers", "there is none; add them with `Config::manager`").into()
-            );
+            return Err(Rejection::invalid(
+                "managers",
+                "there is none; add them with `Config::manager`",
+            )
+            .into());
         }
         config.member_addrs.shuffle(&mut rand::rng());
         let credentials = config.credentials().await?;
@@ -183,19 +197,22 @@ impl Agent {
         renewal::start(&connection, config.dir)?;
         let renewals = connection.renewals().expect("the renewal was started");
         let given = config.client_addrs;
-        let session = WorkerClient::new(given.clone(), &credentials, config.name, config.description)
-            .map_err(Error::Connection)?;
-        let mut agent = Self { id, session, connection, credentials, renewals, given, is_locked_out: false };
+        let session =
+            WorkerClient::new(given.clone(), &credentials, config.name, config.description)
+                .map_err(Error::Connection)?;
+        let mut agent =
+            Self { id, session, connection, credentials, renewals, given, is_locked_out: false };
         agent.order_managers();
         Ok(agent)
     }
 
-    /// Waits until tasks or objects change. Heartbeats and reports are sent only during this call, so call it again
-    /// at once, and run the tasks elsewhere. Cancel safe.
+    /// Waits until tasks or objects change. Heartbeats and reports are sent only during this call,
+    /// so call it again at once, and run the tasks elsewhere. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this worker was
-    /// removed, or its certificate has expired; [`Error::LockedOut`], once each time that it happens.
+    /// [`Error::Ended`] if another worker uses the same certificate; [`Error::Cluster`] if this
+    /// worker was removed, or its certificate has expired; [`Error::LockedOut`], once each time
+    /// that it happens.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         let factor = self.session.heartbeat().div_duration_f32(DEFAULT_HEARTBEAT).round() as u32;
         self.connection.pause_factor.store(factor.clamp(1, MAX_PAUSE_FACTOR), Ordering::Relaxed);
@@ -230,18 +247,24 @@ impl Agent {
         // A failed handshake does not count: anyone at the address of a manager can cause one.
         let is_rejected = matches!(
             error,
-            ClusterError::Rejected(Rejection::WorkerExcluded | Rejection::CertificateRejected { .. })
+            ClusterError::Rejected(
+                Rejection::WorkerExcluded | Rejection::CertificateRejected { .. }
+            )
         );
-        if is_rejected && times >= MAX_REJECTIONS && !std::mem::replace(&mut self.is_locked_out, true) {
+        if is_rejected
+            && times >= MAX_REJECTIONS
+            && !std::mem::replace(&mut self.is_locked_out, true)
+        {
             return Err(Error::LockedOut(error));
         }
         Ok(())
     }
 
-    /// Puts the learned managers first. The order is that of rendezvous hashing: each worker has its own, and a new
-    /// manager moves only those that prefer it.
+    /// Puts the learned managers first. The order is that of rendezvous hashing: each worker has
+    /// its own, and a new manager moves only those that prefer it.
     fn order_managers(&mut self) {
-        let learned = Vec::from_iter(self.renewals.borrow().managers.iter().map(|it| it.client_addr.clone()));
+        let learned =
+            Vec::from_iter(self.renewals.borrow().managers.iter().map(|it| it.client_addr.clone()));
         let mut all = [&learned[..], &self.given].concat();
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         all.sort_by_key(|addr| (!learned.contains(addr), hasher.hash_one((self.id, addr))));
@@ -274,12 +297,15 @@ impl Agent {
         self.session.reporter()
     }
 
-    /// Connects to a manager's client port with the current certificate, to call the manager's own gRPC services.
-    /// Connect again after an error: the certificate may have been replaced.
+    /// Connects to a manager's client port with the current certificate, to call the manager's own
+    /// gRPC services. Connect again after an error: the certificate may have been replaced.
     ///
     /// # Errors
     /// [`Error::Connection`].
-    pub fn connect(&self, client_addr: &str) -> impl Future<Output = Result<Channel, Error>> + use<> {
+    pub fn connect(
+        &self,
+        client_addr: &str,
+    ) -> impl Future<Output = Result<Channel, Error>> + use<> {
         let client_addr = client_addr.to_owned();
         let credentials = self.connection.credentials();
         async move { channel(&client_addr, &credentials).await.map_err(Error::Connection) }
@@ -296,7 +322,10 @@ impl std::fmt::Debug for Agent {
 fn check_role(credentials: &Credentials) -> Result<NodeId, Rejection> {
     let identity = credentials.identity()?;
     if identity.role != raft_kv_types::Role::Worker {
-        let why = format!("it is for the role {}; enroll with a token for the role worker", identity.role);
+        let why = format!(
+            "it is for the role {}; enroll with a token for the role worker",
+            identity.role
+        );
         return Err(Rejection::invalid("certificate", why));
     }
     Ok(identity.node)
@@ -309,7 +338,9 @@ where
     let mut pause = FIRST_RETRY_PAUSE;
     loop {
         match request().await {
-            Err(error @ ClusterError::NotDone(_)) => tracing::warn!(%error, "no manager responds; retrying"),
+            Err(error @ ClusterError::NotDone(_)) => {
+                tracing::warn!(%error, "no manager responds; retrying")
+            }
             other => return other,
         }
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;

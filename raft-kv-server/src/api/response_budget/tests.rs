@@ -33,8 +33,9 @@ async fn permit_is_held_until_the_last_clone_is_dropped() {
 async fn caller_leaves_budget_to_others() {
     let budget = ResponseBudget::shared(4 * MIB, 2 * MIB);
     let connect = |node| budget.for_caller(Some(NodeId(node)));
-    let flood =
-        |connection: ResponseBudget| Vec::from_iter(std::iter::from_fn(|| connection.try_take(MIB / 2)));
+    let flood = |connection: ResponseBudget| {
+        Vec::from_iter(std::iter::from_fn(|| connection.try_take(MIB / 2)))
+    };
     let held = [1, 1, 1].map(connect).map(flood);
     assert_eq!(held.each_ref().map(Vec::len), [2, 2, 0], "each connection gets half of the share");
     assert!(connect(1).try_take(SMALL_RESPONSE_BYTES).unwrap().is_some());
@@ -61,7 +62,11 @@ async fn response_is_dropped_while_it_waits_for_budget() {
         drop(first);
     });
     second.unwrap();
-    assert_eq!(requests.into_inner(), 3, "the last response was requested again once there was budget");
+    assert_eq!(
+        requests.into_inner(),
+        3,
+        "the last response was requested again once there was budget"
+    );
     // A response can grow during the wait.
     let size = std::sync::atomic::AtomicUsize::new(600 * KIB);
     let all = budget.take(MIB).await;
@@ -78,7 +83,8 @@ async fn response_is_dropped_while_it_waits_for_budget() {
 #[tokio::test]
 async fn body_keeps_its_budget_until_the_next_poll() {
     let budget = ResponseBudget::of(MIB);
-    let mut whole = bytes(vec![7; 100 * KIB].into(), Some(budget.tracker(budget.take(100 * KIB).await)));
+    let mut whole =
+        bytes(vec![7; 100 * KIB].into(), Some(budget.tracker(budget.take(100 * KIB).await)));
     assert_eq!(http_body::Body::size_hint(&whole).exact(), Some(100 * KIB as u64));
     let first = whole.frame().await.unwrap().unwrap().into_data().unwrap();
     assert_eq!((first.len(), budget.free()), (SLICE, MIB - 100 * KIB));
@@ -102,8 +108,8 @@ async fn body_keeps_its_budget_until_the_next_poll() {
 #[tokio::test]
 async fn stream_without_body_returns_budget_at_the_next_poll() {
     let budget = ResponseBudget::of(MIB);
-    let mut limited =
-        budget.limit(stream::iter([(1, budget.take(300 * KIB).await), (2, BudgetPermit::default())]));
+    let mut limited = budget
+        .limit(stream::iter([(1, budget.take(300 * KIB).await), (2, BudgetPermit::default())]));
     assert_eq!(limited.next().await, Some(1));
     assert_eq!(budget.free(), MIB - 300 * KIB);
     assert_eq!(limited.next().await, Some(2));
@@ -116,14 +122,16 @@ async fn unread_responses_are_aborted_if_others_wait() {
     let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));
     let mut stalled = bytes(vec![7; MIB].into(), Some(budget.tracker(budget.take(MIB).await)));
     stalled.frame().await.unwrap().unwrap();
-    let other =
-        tokio::time::timeout(Duration::from_secs(20), budget.take(MIB)).await.expect("it gets budget");
+    let other = tokio::time::timeout(Duration::from_secs(20), budget.take(MIB))
+        .await
+        .expect("it gets budget");
     assert!(stalled.frame().await.unwrap().is_err());
     drop((stalled, other));
     assert_eq!(budget.free(), MIB);
 }
 
-/// The budget of a stream can be in a queue, or be given to a wait that the transport no longer polls.
+/// The budget of a stream can be in a queue, or be given to a wait that the transport no longer
+/// polls.
 #[tokio::test]
 async fn budget_that_has_not_reached_the_body_is_taken_back() {
     let budget = ResponseBudget::of(MIB).with_stall(Duration::from_millis(40));

@@ -18,14 +18,26 @@ fn table() -> Vec<(Error, Code, &'static str)> {
     let rejections = vec![
         (Rejection::EmptyKey, InvalidArgument, "etcdserver: key is not provided"),
         (Rejection::KeyTooLarge { len, max }, InvalidArgument, "etcdserver: request is too large"),
-        (Rejection::ValueTooLarge { len, max }, InvalidArgument, "etcdserver: request is too large"),
-        (Rejection::RequestTooLarge { len, max }, InvalidArgument, "etcdserver: request is too large"),
+        (
+            Rejection::ValueTooLarge { len, max },
+            InvalidArgument,
+            "etcdserver: request is too large",
+        ),
+        (
+            Rejection::RequestTooLarge { len, max },
+            InvalidArgument,
+            "etcdserver: request is too large",
+        ),
         (
             Rejection::TooManyOps { list: "success".into(), len, max },
             InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),
-        (Rejection::NestedTooDeep { max }, InvalidArgument, "etcdserver: too many operations in txn request"),
+        (
+            Rejection::NestedTooDeep { max },
+            InvalidArgument,
+            "etcdserver: too many operations in txn request",
+        ),
         (
             Rejection::DuplicateKey { key: "k".into() },
             InvalidArgument,
@@ -59,20 +71,36 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             InvalidArgument,
             "[invalid lease id -1",
         ),
-        (Rejection::RequestSuperseded { seq: 1, newest: 2 }, FailedPrecondition, "[request 1 of this client"),
-        (Rejection::StaleLeader { decided: 1, applied: 2 }, Unavailable, "etcdserver: leader changed"),
+        (
+            Rejection::RequestSuperseded { seq: 1, newest: 2 },
+            FailedPrecondition,
+            "[request 1 of this client",
+        ),
+        (
+            Rejection::StaleLeader { decided: 1, applied: 2 },
+            Unavailable,
+            "etcdserver: leader changed",
+        ),
         (Rejection::SessionReplaced, Aborted, "[this session was replaced"),
         (Rejection::TooManySessions, ResourceExhausted, "[this member has the maximum"),
         (Rejection::TooManyFences { max: 5 }, ResourceExhausted, "[the cluster already has 5"),
         (Rejection::ReservedPrefix, PermissionDenied, "[keys with the prefix \"_rk/\""),
-        (Rejection::VersionConflict { what: "a".into(), given: 1, stored: 2 }, Aborted, "[a was changed"),
+        (
+            Rejection::VersionConflict { what: "a".into(), given: 1, stored: 2 },
+            Aborted,
+            "[a was changed",
+        ),
         (
             Rejection::UndoConflict { key: "a".into(), changed: 3, keys: 1 },
             Aborted,
             "[the undo would overwrite",
         ),
         (Rejection::FenceClosed { held: 2 }, Aborted, "[this term has not acquired the fence"),
-        (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
+        (
+            Rejection::Fenced { term: 1, held: 2 },
+            Aborted,
+            "[this write comes from the leader of term 1",
+        ),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
         (Rejection::ObjectNotFound { what: "a".into() }, NotFound, "[there is no a"),
         (
@@ -80,7 +108,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             AlreadyExists,
             "[another service",
         ),
-        (Rejection::InUse { what: "a".into(), by: "b".into() }, FailedPrecondition, "[a is used by b"),
+        (
+            Rejection::InUse { what: "a".into(), by: "b".into() },
+            FailedPrecondition,
+            "[a is used by b",
+        ),
         (
             Rejection::InvalidTaskChange { task: "a".into(), why: "no".into() },
             FailedPrecondition,
@@ -108,7 +140,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: Peer URLs already exists",
         ),
         (
-            Rejection::MemberConflict { field: MemberField::Name, value: "n".into(), owner: NodeId(1) },
+            Rejection::MemberConflict {
+                field: MemberField::Name,
+                value: "n".into(),
+                owner: NodeId(1),
+            },
             FailedPrecondition,
             "[another member has that name",
         ),
@@ -128,12 +164,20 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: too many learner members in cluster",
         ),
         (Rejection::InvalidJoinToken { why: why.clone() }, Unauthenticated, "[invalid join token"),
-        (Rejection::CertificateRejected { why: why.clone() }, Unauthenticated, "[certificate rejected"),
+        (
+            Rejection::CertificateRejected { why: why.clone() },
+            Unauthenticated,
+            "[certificate rejected",
+        ),
         (Rejection::HandshakeFailed { why: why.clone() }, Unauthenticated, "[certificate rejected"),
         (Rejection::NodeRemoved, Unauthenticated, "[certificate rejected"),
         (Rejection::WorkerExcluded, Unauthenticated, "[certificate rejected"),
         (Rejection::BackupKeyOutdated, InvalidArgument, "[invalid backup key"),
-        (Rejection::NotAllowed { role: "worker".into() }, PermissionDenied, "etcdserver: permission denied"),
+        (
+            Rejection::NotAllowed { role: "worker".into() },
+            PermissionDenied,
+            "etcdserver: permission denied",
+        ),
         (Rejection::invalid("field", "why"), InvalidArgument, "[invalid field"),
         (Rejection::Malformed { what: why.clone() }, InvalidArgument, "[data can't be decoded"),
         (
@@ -151,7 +195,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             ResourceExhausted,
             "etcdserver: mvcc: database space exceeded",
         ),
-        (Rejection::AlarmActive { kind: AlarmKind::Corrupt }, DataLoss, "etcdserver: corrupt cluster"),
+        (
+            Rejection::AlarmActive { kind: AlarmKind::Corrupt },
+            DataLoss,
+            "etcdserver: corrupt cluster",
+        ),
     ];
     let auth = [
         (AuthRejection::Denied, PermissionDenied, "etcdserver: permission denied"),
@@ -163,17 +211,33 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             InvalidArgument,
             "etcdserver: authentication failed, invalid user ID or password",
         ),
-        (AuthRejection::NotEnabled, FailedPrecondition, "etcdserver: authentication is not enabled"),
+        (
+            AuthRejection::NotEnabled,
+            FailedPrecondition,
+            "etcdserver: authentication is not enabled",
+        ),
         (AuthRejection::RootMissing, FailedPrecondition, "etcdserver: root user does not exist"),
-        (AuthRejection::RootRoleMissing, FailedPrecondition, "etcdserver: root user does not have root role"),
-        (AuthRejection::InvalidAuthManagement, InvalidArgument, "etcdserver: invalid auth management"),
+        (
+            AuthRejection::RootRoleMissing,
+            FailedPrecondition,
+            "etcdserver: root user does not have root role",
+        ),
+        (
+            AuthRejection::InvalidAuthManagement,
+            InvalidArgument,
+            "etcdserver: invalid auth management",
+        ),
         (AuthRejection::UserExists, FailedPrecondition, "etcdserver: user name already exists"),
         (AuthRejection::UserNotFound, FailedPrecondition, "etcdserver: user name not found"),
         (AuthRejection::UserEmpty, InvalidArgument, "etcdserver: user name is empty"),
         (AuthRejection::RoleExists, FailedPrecondition, "etcdserver: role name already exists"),
         (AuthRejection::RoleNotFound, FailedPrecondition, "etcdserver: role name not found"),
         (AuthRejection::RoleEmpty, InvalidArgument, "etcdserver: role name is empty"),
-        (AuthRejection::RoleNotGranted, FailedPrecondition, "etcdserver: role is not granted to the user"),
+        (
+            AuthRejection::RoleNotGranted,
+            FailedPrecondition,
+            "etcdserver: role is not granted to the user",
+        ),
         (
             AuthRejection::PermissionNotGranted,
             FailedPrecondition,
@@ -208,7 +272,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "[this member may be more than 2s",
         ),
         (NotDone::Witness, Unavailable, "[this member is a witness"),
-        (NotDone::limit_reached("watches"), ResourceExhausted, "[this client has used up its share of the"),
+        (
+            NotDone::limit_reached("watches"),
+            ResourceExhausted,
+            "[this client has used up its share of the",
+        ),
         (
             NotDone::TooManyJoinFailures { retry_after: Duration::ZERO },
             ResourceExhausted,
@@ -232,7 +300,8 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (U::ResponseTooLarge, ResourceExhausted, "[the transaction was executed"),
         (U::UnreadableResponse, Unavailable, "[the response can't be decoded"),
     ];
-    let stopped = (Error::Stopped("/data: no space".into()), Unavailable, "etcdserver: server stopped");
+    let stopped =
+        (Error::Stopped("/data: no space".into()), Unavailable, "etcdserver: server stopped");
     rejections
         .into_iter()
         .chain(auth.map(|(why, code, text)| (why.into(), code, text)))

@@ -31,16 +31,24 @@ async fn errors_equal_those_of_etcd() {
     let cluster = &one.etcd;
     let me = one.node.id().0;
     let bad = etcd_error(Code::InvalidArgument, "given member URLs are invalid");
-    for urls in [vec![], vec![""], vec!["h:1"], vec!["https://h"], vec!["ftp://h:1"], vec!["https://h:1/x"]] {
+    for urls in
+        [vec![], vec![""], vec!["h:1"], vec!["https://h"], vec!["ftp://h:1"], vec!["https://h:1/x"]]
+    {
         let peer_ur_ls: Vec<String> = urls.into_iter().map(str::to_owned).collect();
         let add = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };
-        assert_eq!(rejection(cluster.member_add(by_member(&one.etcd, add)).await), bad, "{peer_ur_ls:?}");
+        assert_eq!(
+            rejection(cluster.member_add(by_member(&one.etcd, add)).await),
+            bad,
+            "{peer_ur_ls:?}"
+        );
         let update = MemberUpdateRequest { id: me, peer_ur_ls };
         assert_eq!(rejection(cluster.member_update(by_member(&one.etcd, update)).await), bad);
     }
     let add = |url: &str, is_learner| {
-        cluster
-            .member_add(by_member(&one.etcd, MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner }))
+        cluster.member_add(by_member(
+            &one.etcd,
+            MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner },
+        ))
     };
     for (url, is_learner) in [("https://127.0.0.1:1", true), ("https://127.0.0.1:2", false)] {
         let added = add(url, is_learner).await.unwrap().into_inner().member.unwrap();
@@ -58,8 +66,10 @@ async fn errors_equal_those_of_etcd() {
     assert_eq!(rejection(cluster.member_promote(promote(9)).await), unknown);
     let update = MemberUpdateRequest { id: 9, peer_ur_ls: vec!["https://h:1".into()] };
     assert_eq!(rejection(cluster.member_update(by_member(&one.etcd, update)).await), unknown);
-    let needed =
-        etcd_error(Code::FailedPrecondition, "re-configuration failed due to not enough started members");
+    let needed = etcd_error(
+        Code::FailedPrecondition,
+        "re-configuration failed due to not enough started members",
+    );
     assert_eq!(rejection(cluster.member_remove(remove(me)).await), needed);
     let voter = etcd_error(Code::FailedPrecondition, "can only promote a learner member");
     assert_eq!(rejection(cluster.member_promote(promote(me)).await), voter);
@@ -72,7 +82,10 @@ async fn member_list_works_without_a_leader() {
     assert_eq!(cluster.member_list(list(false)).await.unwrap().into_inner().members.len(), 1);
     let mut asking = list(false);
     asking.metadata_mut().insert("hasleader", "true".parse().unwrap());
-    assert_eq!(rejection(cluster.member_list(asking).await), etcd_error(Code::Unavailable, "no leader"));
+    assert_eq!(
+        rejection(cluster.member_list(asking).await),
+        etcd_error(Code::Unavailable, "no leader")
+    );
 }
 
 /// Callers without permission get the same error whether the member exists or not.
@@ -88,7 +101,13 @@ async fn permissions_are_checked_before_the_member_id() {
     for id in [one.node.id().0, 9] {
         let update = MemberUpdateRequest { id, peer_ur_ls: peer_ur_ls.clone() };
         assert_eq!(rejection(cluster.member_update(by(&bob, update)).await), denied);
-        assert_eq!(rejection(cluster.member_remove(by(&bob, MemberRemoveRequest { id })).await), denied);
-        assert_eq!(rejection(cluster.member_promote(by(&bob, MemberPromoteRequest { id })).await), denied);
+        assert_eq!(
+            rejection(cluster.member_remove(by(&bob, MemberRemoveRequest { id })).await),
+            denied
+        );
+        assert_eq!(
+            rejection(cluster.member_promote(by(&bob, MemberPromoteRequest { id })).await),
+            denied
+        );
     }
 }

@@ -47,11 +47,18 @@ fn if_then(compare: Vec<pb::Compare>, success: Vec<pb::RequestOp>) -> pb::TxnReq
 #[test]
 fn range_checks_have_the_order_of_etcd() {
     let check = |request: pb::RangeRequest, expect: Result<(), &str>| {
-        assert_eq!(error_text(range_request(request.clone())), expect.map_err(str::to_owned), "{request:?}");
+        assert_eq!(
+            error_text(range_request(request.clone())),
+            expect.map_err(str::to_owned),
+            "{request:?}"
+        );
     };
     let good = pb::RangeRequest { key: key("k"), ..Default::default() };
     check(good.clone(), Ok(()));
-    check(pb::RangeRequest { sort_order: 3, key: Bytes::new(), ..good.clone() }, Err(text::EMPTY_KEY));
+    check(
+        pb::RangeRequest { sort_order: 3, key: Bytes::new(), ..good.clone() },
+        Err(text::EMPTY_KEY),
+    );
     check(pb::RangeRequest { sort_order: 3, ..good.clone() }, Err(text::INVALID_SORT));
     check(pb::RangeRequest { sort_order: -1, ..good.clone() }, Err(text::INVALID_SORT));
     check(pb::RangeRequest { sort_target: 5, ..good.clone() }, Err(text::INVALID_SORT));
@@ -61,7 +68,11 @@ fn range_checks_have_the_order_of_etcd() {
 #[test]
 fn put_checks_have_the_order_of_etcd() {
     let check = |request: pb::PutRequest, expect: Result<(), &str>| {
-        assert_eq!(error_text(put_request(request.clone())), expect.map_err(str::to_owned), "{request:?}");
+        assert_eq!(
+            error_text(put_request(request.clone())),
+            expect.map_err(str::to_owned),
+            "{request:?}"
+        );
     };
     let bad = pb::PutRequest {
         key: Bytes::new(),
@@ -107,20 +118,23 @@ fn transaction_checks_have_the_order_of_etcd() {
     check(if_then(vec![], vec![inner(128)]), Err(text::TOO_MANY_OPS));
     check(if_then(vec![], [many(100), vec![inner(28)]].concat()), Err(text::TOO_MANY_OPS));
     check(if_then(vec![], [many(100), vec![inner(27)]].concat()), Ok(()));
-    let deep =
-        (0..200).fold(if_then(vec![], vec![set("k")]), |inner, _| if_then(vec![], vec![nested(inner)]));
+    let deep = (0..200)
+        .fold(if_then(vec![], vec![set("k")]), |inner, _| if_then(vec![], vec![nested(inner)]));
     check(deep, Err(text::TOO_MANY_OPS));
 }
 
 #[test]
 fn compares_with_missing_or_unknown_fields() {
-    let check =
-        |result: i32, target: i32, given: Option<TargetUnion>, op: CompareOp, expect: CompareTarget| {
-            let given =
-                pb::Compare { result, target, key: key("k"), target_union: given, range_end: key("") };
-            let got = compare(given).unwrap();
-            assert_eq!((got.op, got.target), (op, expect), "relation {result}, target {target}");
-        };
+    let check = |result: i32,
+                 target: i32,
+                 given: Option<TargetUnion>,
+                 op: CompareOp,
+                 expect: CompareTarget| {
+        let given =
+            pb::Compare { result, target, key: key("k"), target_union: given, range_end: key("") };
+        let got = compare(given).unwrap();
+        assert_eq!((got.op, got.target), (op, expect), "relation {result}, target {target}");
+    };
     use CompareOp::*;
     check(0, 0, None, Equal, CompareTarget::Version(0));
     check(1, 1, Some(TargetUnion::Version(5)), Greater, CompareTarget::Create(0));
@@ -218,7 +232,14 @@ fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
     );
     let put = (short(), short(), number(), any::<[bool; 3]>()).prop_map(
         |(key, value, lease, [prev_kv, ignore_value, ignore_lease])| {
-            PbOp::RequestPut(pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease })
+            PbOp::RequestPut(pb::PutRequest {
+                key,
+                value,
+                lease,
+                prev_kv,
+                ignore_value,
+                ignore_lease,
+            })
         },
     );
     let delete = (short(), short()).prop_map(|(key, range_end)| {
@@ -228,17 +249,17 @@ fn any_txn() -> impl Strategy<Value = pb::TxnRequest> {
         .prop_map(|request| pb::RequestOp { request })
         .boxed();
     let compares = prop::collection::vec(compare, 0..3).boxed();
-    let flat =
-        (compares.clone(), prop::collection::vec(op.clone(), 0..4), prop::collection::vec(op.clone(), 0..4))
-            .prop_map(|(compare, success, failure)| pb::TxnRequest { compare, success, failure });
+    let flat = (
+        compares.clone(),
+        prop::collection::vec(op.clone(), 0..4),
+        prop::collection::vec(op.clone(), 0..4),
+    )
+        .prop_map(|(compare, success, failure)| pb::TxnRequest { compare, success, failure });
     flat.prop_recursive(4, 40, 4, move |inner| {
         let op = prop_oneof![3 => op.clone(), 1 => inner.prop_map(nested)];
         let list = prop::collection::vec(op, 0..4).boxed();
-        (compares.clone(), list.clone(), list).prop_map(|(compare, success, failure)| pb::TxnRequest {
-            compare,
-            success,
-            failure,
-        })
+        (compares.clone(), list.clone(), list)
+            .prop_map(|(compare, success, failure)| pb::TxnRequest { compare, success, failure })
     })
 }
 

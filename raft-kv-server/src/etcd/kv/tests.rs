@@ -39,7 +39,8 @@ impl TestCluster {
     /// The same member, as if its role and the leader were these.
     pub(crate) fn seen_as(&self, leader: bool, role: RaftRole) -> EtcdApi {
         let leader = leader.then(|| self.node.id());
-        let (_, receiver) = tokio::sync::watch::channel(Leadership { term: 1, role, leader, ready: false });
+        let (_, receiver) =
+            tokio::sync::watch::channel(Leadership { term: 1, role, leader, ready: false });
         self.etcd.clone().with_leadership(receiver)
     }
 
@@ -53,13 +54,14 @@ impl TestCluster {
     }
 }
 
-/// Enables authentication with the users `root` and `bob`. With his role `b`, `bob` may read and write the
-/// keys in `range`. Returns a certificate of `bob`.
+/// Enables authentication with the users `root` and `bob`. With his role `b`, `bob` may read and
+/// write the keys in `range`. Returns a certificate of `bob`.
 pub(crate) async fn enable_auth(client: &Client, range: KeyRange) -> ClientCertificate {
     let kind = PermissionKind::ReadWrite;
     let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
     let role = |name: &str| AuthChange::RoleAdd { role: name.into() };
-    let grant = |user: &str, role: &str| AuthChange::UserGrant { name: user.into(), role: role.into() };
+    let grant =
+        |user: &str, role: &str| AuthChange::UserGrant { name: user.into(), role: role.into() };
     for change in [
         user("root"),
         role("root"),
@@ -78,7 +80,8 @@ pub(crate) async fn enable_auth(client: &Client, range: KeyRange) -> ClientCerti
 /// A new certificate that was issued for `user`.
 pub(crate) async fn certificate_of(client: &Client, user: &str) -> ClientCertificate {
     let (request, issued_for) = (NodeKey::generate().request().into(), IssuedFor::user(user));
-    let (chain, _) = client.issue_certificate("tool", Role::Client, issued_for, request).await.unwrap();
+    let (chain, _) =
+        client.issue_certificate("tool", Role::Client, issued_for, request).await.unwrap();
     ClientCertificate::from_leaf(&chain[0]).unwrap()
 }
 
@@ -174,8 +177,13 @@ async fn key_is_written_read_deleted_and_compacted() {
     assert_eq!(rejection(kv.compact(compaction(99)).await), in_future);
     assert_eq!(rejection(kv.range(Request::new(old)).await), compacted);
 
-    let delete =
-        || Request::new(pb::DeleteRangeRequest { key: "k".into(), range_end: Bytes::new(), prev_kv: true });
+    let delete = || {
+        Request::new(pb::DeleteRangeRequest {
+            key: "k".into(),
+            range_end: Bytes::new(),
+            prev_kv: true,
+        })
+    };
     let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
     assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (1, 4));
     assert_eq!(deleted.prev_kvs[0].value, "2");
@@ -192,7 +200,10 @@ async fn errors_equal_those_of_etcd() {
     assert_eq!(rejection(kv.range(Request::new(get(""))).await), no_key);
     let mut leased = put("k", "1");
     leased.get_mut().lease = 77;
-    assert_eq!(rejection(kv.put(leased).await), etcd_error(Code::NotFound, "requested lease not found"));
+    assert_eq!(
+        rejection(kv.put(leased).await),
+        etcd_error(Code::NotFound, "requested lease not found")
+    );
     let mut kept = put("k", "");
     kept.get_mut().ignore_value = true;
     assert_eq!(rejection(kv.put(kept).await), etcd_error(Code::InvalidArgument, "key not found"));
@@ -271,7 +282,10 @@ async fn range_stream_equals_the_range() {
             assert_eq!((&piece.header, piece.count, piece.more), (&None, 0, false));
         }
         assert_eq!((last.count, last.more), (whole.count, whole.more), "{request:?}");
-        assert_eq!(last.header, whole.header, "the current revision, also for a read at an old one");
+        assert_eq!(
+            last.header, whole.header,
+            "the current revision, also for a read at an old one"
+        );
         let kvs: Vec<_> = pieces.iter().flat_map(|piece| piece.kvs.clone()).collect();
         assert_eq!(kvs.len(), expect, "{request:?}");
         assert_eq!(kvs, whole.kvs);
@@ -337,7 +351,10 @@ async fn requests_that_require_a_leader_fail_without_one() {
     };
     KvService::new(one.etcd.clone()).range(asking()).await.unwrap();
     let leaderless = KvService::new(one.seen_as(false, RaftRole::Follower));
-    assert_eq!(rejection(leaderless.range(asking()).await), etcd_error(Code::Unavailable, "no leader"));
+    assert_eq!(
+        rejection(leaderless.range(asking()).await),
+        etcd_error(Code::Unavailable, "no leader")
+    );
     let quiet = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
     leaderless.range(quiet).await.unwrap();
 }
@@ -351,7 +368,8 @@ async fn only_a_learner_that_waits_for_its_promotion_rejects_requests() {
     let client = one.node.client();
     client.member_add(&addr.to_string(), true).await.unwrap();
     let token = client.join_token(Role::Manager).await.unwrap();
-    let config = Config::new(one.dir.path().join("two"), "two", addr).join(token, [one.node.addr()]);
+    let config =
+        Config::new(one.dir.path().join("two"), "two", addr).join(token, [one.node.addr()]);
     let two = Node::start(config).await.unwrap();
     two.client().get("k").await.unwrap();
     let api = EtcdApi::new(two.local(), two.cluster(), two.id());
@@ -363,7 +381,8 @@ async fn only_a_learner_that_waits_for_its_promotion_rejects_requests() {
     assert_eq!(rejection(learner.put(put("k", "1")).await), unsupported);
     let txn = learner.txn(Request::new(pb::TxnRequest::default())).await;
     assert_eq!(rejection(txn), unsupported);
-    let grant = pb::lease_server::Lease::lease_grant(&api, Request::new(pb::LeaseGrantRequest::default()));
+    let grant =
+        pb::lease_server::Lease::lease_grant(&api, Request::new(pb::LeaseGrantRequest::default()));
     assert_eq!(rejection(grant.await), unsupported);
 }
 
@@ -373,13 +392,15 @@ async fn unknown_compares_behave_as_in_etcd() {
     let one = TestCluster::start().await;
     let kv = KvService::new(one.etcd.clone());
     kv.put(put("k", "v")).await.unwrap();
-    let check = async |key: &str, result: i32, target: i32, given: Option<TargetUnion>, expect: bool| {
-        let key: Bytes = key.to_owned().into();
-        let compare = pb::Compare { result, target, key, target_union: given, range_end: Bytes::new() };
-        let request = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
-        let response = kv.txn(Request::new(request)).await.unwrap().into_inner();
-        assert_eq!(response.succeeded, expect, "{compare:?}");
-    };
+    let check =
+        async |key: &str, result: i32, target: i32, given: Option<TargetUnion>, expect: bool| {
+            let key: Bytes = key.to_owned().into();
+            let compare =
+                pb::Compare { result, target, key, target_union: given, range_end: Bytes::new() };
+            let request = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
+            let response = kv.txn(Request::new(request)).await.unwrap().into_inner();
+            assert_eq!(response.succeeded, expect, "{compare:?}");
+        };
     let value = |value: &'static str| Some(TargetUnion::Value(value.into()));
     check("k", 7, 0, Some(TargetUnion::Version(99)), true).await;
     check("none", 7, 3, value("v"), false).await;

@@ -41,7 +41,11 @@ async fn lease_is_granted_queried_and_revoked_with_its_keys() {
     let one = TestCluster::start().await;
     let leases = &one.etcd;
     let granted = leases.lease_grant(grant(7, 60)).await.unwrap().into_inner();
-    assert_eq!((granted.id, granted.ttl, granted.header.unwrap().revision), (7, 60, 1), "no new revision");
+    assert_eq!(
+        (granted.id, granted.ttl, granted.header.unwrap().revision),
+        (7, 60, 1),
+        "no new revision"
+    );
     let chosen = leases.lease_grant(grant(0, 1)).await.unwrap().into_inner();
     assert!(chosen.id > 0);
     assert_eq!(chosen.ttl, 2, "raised to the shortest");
@@ -96,8 +100,10 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
 #[tokio::test]
 async fn renewal_stream_ends_with_its_first_error() {
     let one = TestCluster::start().await;
-    let broken = stream::iter([Ok(LeaseKeepAliveRequest { id: 1 }), Err(Status::cancelled("gone"))]);
-    let responses: Vec<_> = renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, broken).collect().await;
+    let broken =
+        stream::iter([Ok(LeaseKeepAliveRequest { id: 1 }), Err(Status::cancelled("gone"))]);
+    let responses: Vec<_> =
+        renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, broken).collect().await;
     assert!(responses[0].is_ok());
     assert_eq!(responses[1].as_ref().unwrap_err().code(), Code::Cancelled);
 }
@@ -153,7 +159,9 @@ async fn renewed_by(
     let etcd = one.etcd.clone();
     let requests = stream::iter([Ok(LeaseKeepAliveRequest { id })]);
     let response =
-        Box::pin(renewals(move || etcd.client_for(&caller), DEFAULT_REQUEST_TIMEOUT, requests)).next().await;
+        Box::pin(renewals(move || etcd.client_for(&caller), DEFAULT_REQUEST_TIMEOUT, requests))
+            .next()
+            .await;
     response
         .expect("one response")
         .map(|renewed| renewed.ttl)
@@ -219,5 +227,8 @@ async fn renewals_end_with_the_token() {
     one.auth(AuthChange::UserPassword { name, password: password("q") }).await;
     requests.send(Ok(LeaseKeepAliveRequest { id: 1 })).unwrap();
     let ended = responses.next().await.unwrap().unwrap_err();
-    assert_eq!((ended.code(), ended.message()), (Code::Unauthenticated, "etcdserver: invalid auth token"));
+    assert_eq!(
+        (ended.code(), ended.message()),
+        (Code::Unauthenticated, "etcdserver: invalid auth token")
+    );
 }

@@ -51,7 +51,8 @@ async fn alarms_work_as_with_etcdctl() {
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, [raised]);
     let rejected = status(one.etcd.own_client().put("k", "").await.unwrap_err());
     assert_eq!(rejected.message(), "etcdserver: mvcc: database space exceeded");
-    let errors = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
+    let errors =
+        maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{me} alarm:NOSPACE ")]);
     // `etcdctl alarm disarm` clears each of the listed alarms.
     assert_eq!(alarm_request(Action::Deactivate, me, AlarmType::Nospace).await, [raised]);
@@ -85,7 +86,8 @@ async fn low_disk_alarm_is_nospace() {
     let own = one.etcd.own_client();
     own.alarm(Asked::Activate(me, AlarmKind::NoSpace)).await.unwrap();
     assert_eq!(alarm_request(Action::Get, AlarmType::None).await, raised, "of both kinds");
-    let errors = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
+    let errors =
+        maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{} alarm:NOSPACE ", me.0)]);
     let rejected = status(own.put("k", "").await.unwrap_err());
     let expect = etcd_error(Code::ResourceExhausted, "mvcc: database space exceeded");
@@ -108,13 +110,19 @@ async fn unknown_alarms_are_rejected() {
         let request = AlarmRequest { action: action as i32, member_id: 0, alarm };
         maintenance.alarm(by_member(&one.etcd, request)).await
     };
-    let raise =
-        AlarmRequest { action: Action::Activate as i32, member_id: me, alarm: AlarmType::Nospace as i32 };
+    let raise = AlarmRequest {
+        action: Action::Activate as i32,
+        member_id: me,
+        alarm: AlarmType::Nospace as i32,
+    };
     maintenance.alarm(by_member(&one.etcd, raise)).await.unwrap();
     for action in [Action::Get, Action::Activate, Action::Deactivate] {
         for number in [3, -1, i32::MAX] {
             let expect = format!("unknown alarm type {number}");
-            assert_eq!(rejection(alarm_request(action, number).await), (Code::InvalidArgument, expect));
+            assert_eq!(
+                rejection(alarm_request(action, number).await),
+                (Code::InvalidArgument, expect)
+            );
         }
     }
     let raised = AlarmMember { member_id: me, alarm: AlarmType::Nospace as i32 };
@@ -132,7 +140,8 @@ async fn only_administrators_change_alarms() {
     let bob = one.enable_auth().await;
     let root = certificate_of(&one.node.client(), "root").await;
     let maintenance = &one.etcd;
-    let request = |action: Action| AlarmRequest { action: action as i32, ..AlarmRequest::default() };
+    let request =
+        |action: Action| AlarmRequest { action: action as i32, ..AlarmRequest::default() };
     for action in [Action::Activate, Action::Deactivate] {
         let denied = etcd_error(Code::PermissionDenied, "permission denied");
         assert_eq!(rejection(maintenance.alarm(by(&bob, request(action))).await), denied);
@@ -147,7 +156,11 @@ async fn only_administrators_change_alarms() {
 async fn other_maintenance_requests_succeed() {
     let one = TestCluster::start().await;
     let maintenance = &one.etcd;
-    let done = maintenance.defragment(by_member(&one.etcd, DefragmentRequest {})).await.unwrap().into_inner();
+    let done = maintenance
+        .defragment(by_member(&one.etcd, DefragmentRequest {}))
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(done.header, None);
     let hash = async |revision| {
         let request = by_member(&one.etcd, HashKvRequest { revision });
@@ -169,7 +182,11 @@ async fn other_maintenance_requests_succeed() {
 }
 
 async fn copy(maintenance: &EtcdApi) -> Vec<SnapshotResponse> {
-    let stream = maintenance.snapshot(by_member(maintenance, SnapshotRequest {})).await.unwrap().into_inner();
+    let stream = maintenance
+        .snapshot(by_member(maintenance, SnapshotRequest {}))
+        .await
+        .unwrap()
+        .into_inner();
     stream.map(|part| part.unwrap()).collect().await
 }
 
@@ -259,7 +276,11 @@ async fn snapshots_of_one_caller_leave_some_to_others() {
     large(&one).await;
     let maintenance = &one.etcd;
     let (first, _second) = (in_turn(maintenance).await, in_turn(maintenance).await);
-    let third = maintenance.snapshot(by_member(maintenance, SnapshotRequest {})).await.map(drop).unwrap_err();
+    let third = maintenance
+        .snapshot(by_member(maintenance, SnapshotRequest {}))
+        .await
+        .map(drop)
+        .unwrap_err();
     assert_eq!(third.code(), Code::ResourceExhausted);
     assert!(third.message().contains("its share of the backups"), "{third}");
     let identity = Identity { cluster: one.etcd.cluster(), node: NodeId(77), role: Role::Manager };

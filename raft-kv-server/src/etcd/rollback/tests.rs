@@ -7,7 +7,11 @@ use super::super::kv::tests::{TestCluster, by_member, rejection};
 use super::*;
 
 fn create(name: &str) -> Request<CreatePointRequest> {
-    Request::new(CreatePointRequest { name: name.into(), comment: "c".into(), ..Default::default() })
+    Request::new(CreatePointRequest {
+        name: name.into(),
+        comment: "c".into(),
+        ..Default::default()
+    })
 }
 
 #[tokio::test]
@@ -16,7 +20,10 @@ async fn point_is_created_compared_and_restored() {
     let service = &one.etcd;
     one.node.client().put("a", "1").await.unwrap();
     let made = service.create_point(create("p")).await.unwrap().into_inner().point.unwrap();
-    assert_eq!((made.name.as_str(), made.revision, made.expires, made.comment.as_str()), ("p", 2, 0, "c"));
+    assert_eq!(
+        (made.name.as_str(), made.revision, made.expires, made.comment.as_str()),
+        ("p", 2, 0, "c")
+    );
     one.node.client().put("a", "2").await.unwrap();
     one.node.client().put("b", "2").await.unwrap();
 
@@ -26,14 +33,19 @@ async fn point_is_created_compared_and_restored() {
     while let Some(part) = parts.next().await.map(Result::unwrap) {
         assert_eq!((part.from, part.to), (2, 4));
         counts = (counts.0 + part.created, counts.1 + part.changed, counts.2 + part.deleted);
-        keys.extend(part.differences.into_iter().map(|it| (it.key, it.then.is_some(), it.now.is_some())));
+        keys.extend(
+            part.differences.into_iter().map(|it| (it.key, it.then.is_some(), it.now.is_some())),
+        );
     }
     assert_eq!(keys, [("a".into(), true, true), ("b".into(), false, true)]);
     assert_eq!(counts, (1, 1, 0));
 
     let back = RollBackRequest { point: "p".into(), prefix: "a".into(), keep_secrets: false };
     let done = service.roll_back(Request::new(back)).await.unwrap().into_inner();
-    assert_eq!((done.to, done.revision, done.events, done.undo.as_str()), (2, 5, 1, "before-rollback-5"));
+    assert_eq!(
+        (done.to, done.revision, done.events, done.undo.as_str()),
+        (2, 5, 1, "before-rollback-5")
+    );
     assert_eq!(one.etcd.own_client().get("a").await.unwrap().unwrap().value, "1");
 
     let schedule = Schedule { name: "hourly".into(), every: 3600, keep: 3, last: 0 };
@@ -46,7 +58,8 @@ async fn point_is_created_compared_and_restored() {
     let end = RemoveScheduleRequest { name: "hourly".into() };
     service.remove_schedule(by_member(&one.etcd, end)).await.unwrap();
     let gone = RemovePointRequest { name: "p".into() };
-    let gone = service.remove_point(by_member(&one.etcd, gone)).await.unwrap().into_inner().point.unwrap();
+    let gone =
+        service.remove_point(by_member(&one.etcd, gone)).await.unwrap().into_inner().point.unwrap();
     assert_eq!(gone.name, "p");
 }
 
@@ -57,7 +70,8 @@ async fn invalid_requests_create_nothing() {
     one.node.client().put("a", "1").await.unwrap();
     let spaces = rejection(service.create_point(create("two words")).await);
     assert_eq!(spaces.0, Code::InvalidArgument);
-    let unknown = RollBackRequest { point: "never".into(), prefix: Default::default(), keep_secrets: false };
+    let unknown =
+        RollBackRequest { point: "never".into(), prefix: Default::default(), keep_secrets: false };
     let unknown = rejection(service.roll_back(Request::new(unknown)).await);
     assert!(unknown.1.contains("never"), "{unknown:?}");
     let request = DiffRequest { point: "never".into(), ..Default::default() };

@@ -60,9 +60,14 @@ mod tests {
             ..Event::default()
         };
         let events: Vec<Event> = values.iter().enumerate().map(event).collect();
-        let whole = WatchResponse { watch_id: 7, events: events.clone(), ..WatchResponse::default() };
+        let whole =
+            WatchResponse { watch_id: 7, events: events.clone(), ..WatchResponse::default() };
         let parts: Vec<WatchResponse> = parts(whole, limit).collect();
-        assert_eq!(parts.iter().map(|part| part.events.len()).collect::<Vec<_>>(), expect, "{values:?}");
+        assert_eq!(
+            parts.iter().map(|part| part.events.len()).collect::<Vec<_>>(),
+            expect,
+            "{values:?}"
+        );
         let marks: Vec<bool> = parts.iter().map(|part| part.fragment).collect();
         let due: Vec<bool> = (1..=parts.len()).map(|number| number < parts.len()).collect();
         assert_eq!(marks, due, "all but the last are marked");

@@ -1,8 +1,9 @@
 //! Sends a revision that is too large to hold in memory, such as that of a rollback.
 //!
-//! The stream must send nothing else until it is complete: etcd's Go client joins the fragments of one response
-//! at a time, and drops what arrives between them. A watcher without fragments must get the revision in one
-//! message, because its client resumes after the revision of the last event that it has seen.
+//! The stream must send nothing else until it is complete: etcd's Go client joins the fragments of
+//! one response at a time, and drops what arrives between them. A watcher without fragments must
+//! get the revision in one message, because its client resumes after the revision of the last event
+//! that it has seen.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -63,7 +64,8 @@ impl LargeRevision<'_> {
                 continue;
             }
 
-            let response = WatchResponse { events: only_events(part.events).events, ..head.clone() };
+            let response =
+                WatchResponse { events: only_events(part.events).events, ..head.clone() };
             for mut fragment in fragment::parts(response, fragment::WHOLE_BELOW) {
                 fragment.fragment |= next.is_some();
                 self.out.send(fragment, held.clone()).await?;
@@ -116,8 +118,8 @@ impl LargeRevision<'_> {
                 revision = self.revision,
                 limit,
                 omitted,
-                "a watch ends as compacted, because a revision is too large for one message; its client must list \
-                 the keys again, or request fragments"
+                "a watch ends as compacted, because a revision is too large for one message; its \
+                 client must list the keys again, or request fragments"
             );
         }
         Err(NotSent::Compacted(self.revision + 1))
@@ -157,7 +159,8 @@ impl LargeRevision<'_> {
         Ok(self.out.send_encoded(message.freeze(), held).await?)
     }
 
-    /// The response without events. Clients take an empty last fragment for progress, so it names no later revision.
+    /// The response without events. Clients take an empty last fragment for progress, so it names
+    /// no later revision.
     fn head(&self) -> WatchResponse {
         messages::watch_response(Header { revision: self.revision, ..self.set.header() }, self.id)
     }
@@ -175,11 +178,14 @@ impl LargeRevision<'_> {
 }
 
 fn only_events(events: Vec<Event>) -> WatchResponse {
-    WatchResponse { events: events.into_iter().map(convert::event).collect(), ..WatchResponse::default() }
+    WatchResponse {
+        events: events.into_iter().map(convert::event).collect(),
+        ..WatchResponse::default()
+    }
 }
 
-/// A compaction has removed events, or their previous values, since they were measured. After this error, clients
-/// resume their watches where they were.
+/// A compaction has removed events, or their previous values, since they were measured. After this
+/// error, clients resume their watches where they were.
 fn compacted_while_sent() -> NotSent {
     NotSent::Stream(
         Status::unavailable("a revision was compacted while it was being sent; watch again").into(),

@@ -48,7 +48,9 @@ pub(super) fn event_bytes(events: &[Event]) -> usize {
 /// The budget that a batch needs, in bytes.
 pub(super) fn bytes(batch: &WatchBatch) -> usize {
     match batch {
-        WatchBatch::Changes(changes) => changes.iter().map(|change| event_bytes(&change.events)).sum(),
+        WatchBatch::Changes(changes) => {
+            changes.iter().map(|change| event_bytes(&change.events)).sum()
+        }
         // A part is not sent as it is: its revision is read again.
         WatchBatch::Part(_) | WatchBatch::Progress(_) | WatchBatch::Compacted(_) => 0,
     }
@@ -66,7 +68,12 @@ pub(super) fn watch_response(header: Header, watch_id: i64) -> WatchResponse {
 
 /// The response to a create request that is rejected.
 pub(super) fn rejected(header: Header, why: String) -> WatchResponse {
-    WatchResponse { created: true, canceled: true, cancel_reason: why, ..watch_response(header, NO_WATCHER) }
+    WatchResponse {
+        created: true,
+        canceled: true,
+        cancel_reason: why,
+        ..watch_response(header, NO_WATCHER)
+    }
 }
 
 /// etcd's text for an error that rejects or cancels a watcher. Errors about users are prefixed with
@@ -77,7 +84,9 @@ pub(super) fn reason(error: Error) -> String {
         Error::Rejected(Rejection::NegativeRevision { .. }) => NEGATIVE.into(),
         Error::Rejected(Rejection::Auth(why)) => {
             let why = match why {
-                AuthRejection::InvalidToken | AuthRejection::OldRevision | AuthRejection::NoUser => why,
+                AuthRejection::InvalidToken
+                | AuthRejection::OldRevision
+                | AuthRejection::NoUser => why,
                 _ => AuthRejection::Denied,
             };
             reason_of(&status::status(why.into()))

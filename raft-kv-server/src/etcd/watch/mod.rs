@@ -49,18 +49,21 @@ impl Stream for DecodedResponses {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let decode = |message: Bytes| {
-            WatchResponse::decode(message.slice(PREFIX_BYTES..)).expect("the stream's task has encoded it")
+            WatchResponse::decode(message.slice(PREFIX_BYTES..))
+                .expect("the stream's task has encoded it")
         };
-        self.0.poll_next_unpin(context).map(|next| next.map(|(message, held)| (message.map(decode), held)))
+        self.0
+            .poll_next_unpin(context)
+            .map(|next| next.map(|(message, held)| (message.map(decode), held)))
     }
 }
 
 impl EtcdApi {
     /// Serves one stream of requests for the caller `identity`, with whole messages. With
-    /// `needs_leader`, the stream ends when this member lags, or has had no leader for three election
-    /// timeouts. Unlike in etcd, this also holds for a new stream, because clients list all keys
-    /// again after this error. The end of the requests does not end the responses: they end when
-    /// they are dropped.
+    /// `needs_leader`, the stream ends when this member lags, or has had no leader for three
+    /// election timeouts. Unlike in etcd, this also holds for a new stream, because clients list
+    /// all keys again after this error. The end of the requests does not end the responses: they
+    /// end when they are dropped.
     ///
     /// # Errors
     /// `Unavailable` if the member has stopped. As in etcd, an invalid token is reported in the
@@ -100,9 +103,14 @@ impl EtcdApi {
 
         let (out, responses) = queue::channel(framing);
         let etcd = self.clone();
-        let stream =
-            stream::StreamTask::new(set, out, budget.clone(), Box::new(move || etcd.client_for(&identity)));
-        let ends = stream::EndConditions { departure: self.departure_if(needs_leader), auth_changes };
+        let stream = stream::StreamTask::new(
+            set,
+            out,
+            budget.clone(),
+            Box::new(move || etcd.client_for(&identity)),
+        );
+        let ends =
+            stream::EndConditions { departure: self.departure_if(needs_leader), auth_changes };
         tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
         Ok((responses, budget))
     }
@@ -113,14 +121,18 @@ impl EtcdApi {
 impl Watch for EtcdApi {
     type WatchStream = WatchResponses;
 
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
+    async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> RpcResult<Self::WatchStream> {
         let needs_leader = Sender::of(&request).needs_leader();
         let identity = self.identify(&request);
         Ok(self.watch_stream(identity, needs_leader, request.into_inner())?.into_response())
     }
 }
 
-/// The service for gRPC. It bypasses tonic's server, which can only send messages that are in memory as a whole.
+/// The service for gRPC. It bypasses tonic's server, which can only send messages that are in
+/// memory as a whole.
 #[derive(Clone, Debug)]
 pub struct WatchService(pub EtcdApi);
 
@@ -137,15 +149,22 @@ impl WatchService {
         let needs_leader = Sender::of(&request).needs_leader();
         let identity = self.0.identify(&request);
         let decoder = SmallCodec::<WatchResponse, WatchRequest>::default().decoder();
-        let requests =
-            Streaming::new_request(decoder, request.into_inner(), None, Some(MAX_CLIENT_MESSAGE_BYTES));
-        let (pieces, budget) = self.0.start_watch(identity, needs_leader, requests, Framing::Pieces)?;
+        let requests = Streaming::new_request(
+            decoder,
+            request.into_inner(),
+            None,
+            Some(MAX_CLIENT_MESSAGE_BYTES),
+        );
+        let (pieces, budget) =
+            self.0.start_watch(identity, needs_leader, requests, Framing::Pieces)?;
 
         let pieces = budget.limit(pieces);
         let tracker = pieces.tracker();
         let body = response_budget::body(StreamBody::new(pieces.map(frame)), Some(tracker));
         let mut response = http::Response::new(Body::new(body));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         Ok(response)
     }
 }

@@ -65,23 +65,31 @@ pub(super) struct ResponseSink {
 }
 
 impl ResponseSink {
-    /// Waits until the connection requests data and the queue is empty. No events are fetched before that,
-    /// because those for a client that does not read could not be taken back.
+    /// Waits until the connection requests data and the queue is empty. No events are fetched
+    /// before that, because those for a client that does not read could not be taken back.
     pub(super) async fn wait_for_demand(&self) -> Result<(), StreamEnd> {
         self.demand.clone().wait_for(|demand| *demand).await.map_err(|_| StreamEnd::Gone)?;
         self.responses.reserve().await.map(drop).map_err(|_| StreamEnd::Gone)
     }
 
-    /// Waits until the connection accepts a response, which holds the budget `held` until it is sent. This is
-    /// where a client that does not read blocks its own stream.
-    pub(super) async fn send(&self, response: WatchResponse, held: BudgetPermit) -> Result<(), StreamEnd> {
+    /// Waits until the connection accepts a response, which holds the budget `held` until it is
+    /// sent. This is where a client that does not read blocks its own stream.
+    pub(super) async fn send(
+        &self,
+        response: WatchResponse,
+        held: BudgetPermit,
+    ) -> Result<(), StreamEnd> {
         let encoded = codec::encode(&response);
         drop(response);
         self.send_encoded(encoded, held).await
     }
 
     /// Like [`send`](Self::send), for what the [`Framing`] allows.
-    pub(super) async fn send_encoded(&self, encoded: Bytes, held: BudgetPermit) -> Result<(), StreamEnd> {
+    pub(super) async fn send_encoded(
+        &self,
+        encoded: Bytes,
+        held: BudgetPermit,
+    ) -> Result<(), StreamEnd> {
         self.responses.send((Ok(encoded), held)).await.map_err(|_| StreamEnd::Gone)
     }
 

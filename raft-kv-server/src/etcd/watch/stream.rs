@@ -78,8 +78,12 @@ impl StreamTask {
     }
 
     /// Serves the stream until the client disconnects or an error ends it.
-    pub(super) async fn run<S>(mut self, requests: Pin<Box<S>>, ends: EndConditions, interval: Duration)
-    where
+    pub(super) async fn run<S>(
+        mut self,
+        requests: Pin<Box<S>>,
+        ends: EndConditions,
+        interval: Duration,
+    ) where
         S: Requests<Item = Result<WatchRequest, Status>> + Send,
     {
         if let Err(StreamEnd::Failed(status)) = self.serve(requests, ends, interval).await {
@@ -137,7 +141,9 @@ impl StreamTask {
                 let response = self.create(create).await?;
                 self.send(response).await
             }
-            Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id, String::new()).await,
+            Some(RequestUnion::CancelRequest(cancel)) => {
+                self.cancel(cancel.watch_id, String::new()).await
+            }
             Some(RequestUnion::ProgressRequest(_)) => match self.set.progress() {
                 Some(revision) => self.progress(revision).await,
                 None => {
@@ -211,7 +217,12 @@ impl StreamTask {
         self.watchers.remove(&id)
     }
 
-    async fn batch(&mut self, id: i64, batch: WatchBatch, held: BudgetPermit) -> Result<(), StreamEnd> {
+    async fn batch(
+        &mut self,
+        id: i64,
+        batch: WatchBatch,
+        held: BudgetPermit,
+    ) -> Result<(), StreamEnd> {
         if let Some(idle) = self.idle_watchers.get_mut(&id) {
             *idle = false;
         }
@@ -269,7 +280,11 @@ impl StreamTask {
         }
     }
 
-    async fn end_as_compacted(&mut self, id: i64, compact_revision: Revision) -> Result<(), StreamEnd> {
+    async fn end_as_compacted(
+        &mut self,
+        id: i64,
+        compact_revision: Revision,
+    ) -> Result<(), StreamEnd> {
         self.set.remove(id);
         self.forget(id);
         let response = messages::watch_response(self.set.header(), id);
@@ -284,7 +299,8 @@ impl StreamTask {
 
     /// Sends a progress notification to each watcher that was idle for an interval.
     async fn notify(&mut self) -> Result<(), StreamEnd> {
-        let ids: Vec<(i64, bool)> = self.idle_watchers.iter().map(|(id, idle)| (*id, *idle)).collect();
+        let ids: Vec<(i64, bool)> =
+            self.idle_watchers.iter().map(|(id, idle)| (*id, *idle)).collect();
         for (id, idle) in ids {
             self.idle_watchers.insert(id, true);
             let revision = if idle { self.set.progress_of(id) } else { None };
@@ -308,7 +324,9 @@ impl StreamTask {
                 self.set.act_as(&client);
                 Ok(None)
             }
-            Err(status) if status.code() == Code::Unauthenticated => Ok(Some(messages::reason_of(&status))),
+            Err(status) if status.code() == Code::Unauthenticated => {
+                Ok(Some(messages::reason_of(&status)))
+            }
             Err(status) => Err(status.into()),
         }
     }

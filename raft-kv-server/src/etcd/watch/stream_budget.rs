@@ -1,5 +1,5 @@
-//! The budget for the events of one stream. A watcher whose batch finds none waits, without its batch, while the
-//! other watchers continue.
+//! The budget for the events of one stream. A watcher whose batch finds none waits, without its
+//! batch, while the other watchers continue.
 
 use std::collections::VecDeque;
 
@@ -48,15 +48,16 @@ impl StreamBudget {
         };
         let budget = self.budget.clone();
         let wait = self.wait.get_mut();
-        let permit = wait.get_or_insert_with(|| async move { budget.take(bytes).await }.boxed()).await;
+        let permit =
+            wait.get_or_insert_with(|| async move { budget.take(bytes).await }.boxed()).await;
         *wait = None;
         self.waiting.pop_front();
         self.reserved = Some((id, permit));
         id
     }
 
-    /// The budget for a response that all watchers of the stream wait for. They give back what they have got so
-    /// far, because that response may need it.
+    /// The budget for a response that all watchers of the stream wait for. They give back what they
+    /// have got so far, because that response may need it.
     pub(super) fn for_whole_stream(&mut self) -> &ResponseBudget {
         self.reserved = None;
         *self.wait.get_mut() = None;

@@ -1,7 +1,7 @@
 //! The metrics of the client listener in the format of Prometheus.
 //!
-//! A metric has the name of one of etcd's metrics only if etcd's alerts and dashboards are right with
-//! it. All labels have a fixed set of values, so that clients cannot create new ones.
+//! A metric has the name of one of etcd's metrics only if etcd's alerts and dashboards are right
+//! with it. All labels have a fixed set of values, so that clients cannot create new ones.
 
 mod rpc;
 mod values;
@@ -47,7 +47,8 @@ impl Metrics {
         );
         registry.register(
             "raft_kv_client_connections_closed",
-            "Number of open connections closed because their certificate is no longer trusted, by reason",
+            "Number of open connections closed because their certificate is no longer trusted, by \
+             reason",
             Family::clone(&connections_closed),
         );
         registry.register(
@@ -91,7 +92,8 @@ impl Metrics {
 /// All metrics in `registry` in the OpenMetrics format.
 pub(crate) fn encode(registry: &Registry) -> String {
     let mut text = String::new();
-    prometheus_client::encoding::text::encode(&mut text, registry).expect("writing to a string cannot fail");
+    prometheus_client::encoding::text::encode(&mut text, registry)
+        .expect("writing to a string cannot fail");
     text
 }
 

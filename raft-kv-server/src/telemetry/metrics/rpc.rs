@@ -100,7 +100,8 @@ impl Method {
 
     fn completed(&self, code: usize, took: Duration) {
         self.handled(if code < CODES.len() { code } else { UNKNOWN }).inc();
-        let handling = self.handling.get_or_init(|| self.families.handling.get_or_create_owned(&self.labels));
+        let handling =
+            self.handling.get_or_init(|| self.families.handling.get_or_create_owned(&self.labels));
         handling.0.record(took);
     }
 }
@@ -123,7 +124,11 @@ impl RpcMetrics {
         let help = "Time until the response of an RPC was complete";
         registry.register("grpc_server_handling_seconds", help, families.handling.clone());
         let help = "Bytes received from gRPC clients";
-        registry.register("etcd_network_client_grpc_received_bytes", help, families.received.clone());
+        registry.register(
+            "etcd_network_client_grpc_received_bytes",
+            help,
+            families.received.clone(),
+        );
         let help = "Bytes sent to gRPC clients";
         registry.register("etcd_network_client_grpc_sent_bytes", help, families.sent.clone());
         let add = |labels: MethodLabels| {
@@ -145,7 +150,9 @@ impl RpcMetrics {
         let mut all = Histogram::default().buckets();
         let unary = self.methods.values().filter(|method| method.labels.grpc_type == "unary");
         for durations in unary.filter_map(|method| method.handling.get()) {
-            all.iter_mut().zip(durations.0.buckets()).for_each(|((_, sum), (_, count))| *sum += count);
+            all.iter_mut()
+                .zip(durations.0.buckets())
+                .for_each(|((_, sum), (_, count))| *sum += count);
         }
         all.into()
     }
@@ -155,7 +162,9 @@ impl RpcMetrics {
 fn all_methods() -> Vec<MethodLabels> {
     let mut all = Vec::new();
     for descriptors in [raft_kv_grpc::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET] {
-        let files = FileDescriptorSet::decode(descriptors).expect("the built-in descriptors are valid").file;
+        let files = FileDescriptorSet::decode(descriptors)
+            .expect("the built-in descriptors are valid")
+            .file;
         for file in &files {
             for service in &file.service {
                 let name = format!("{}.{}", file.package(), service.name());
@@ -197,7 +206,8 @@ impl Rpc {
     /// Counts the RPC as completed if these headers or trailers of its response contain the status.
     /// Returns whether they do.
     pub fn read_status(&mut self, headers: &HeaderMap) -> bool {
-        let code = headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse::<usize>().ok());
+        let code =
+            headers.get("grpc-status").and_then(|code| code.to_str().ok()?.parse::<usize>().ok());
         if let Some(code) = code {
             self.complete(code);
         }
@@ -247,7 +257,10 @@ mod tests {
         drop(count(rejected));
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
-        let frames = [Ok::<_, axum::Error>(Frame::data(Bytes::from("12345"))), Ok(Frame::trailers(trailers))];
+        let frames = [
+            Ok::<_, axum::Error>(Frame::data(Bytes::from("12345"))),
+            Ok(Frame::trailers(trailers)),
+        ];
         let body = http_body_util::StreamBody::new(futures_util::stream::iter(frames));
         let answered = count(Response::new(Body::new(body)));
         assert_eq!(answered.into_body().collect().await.unwrap().to_bytes(), "12345");
@@ -256,7 +269,8 @@ mod tests {
 
         let page = crate::telemetry::metrics::encode(&registry);
         let put = "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"";
-        let watch = "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\",grpc_method=\"Watch\"";
+        let watch =
+            "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\",grpc_method=\"Watch\"";
         for line in [
             format!("grpc_server_started_total{{{put}}} 3"),
             format!("grpc_server_handled_total{{{put},grpc_code=\"FailedPrecondition\"}} 1"),

@@ -54,9 +54,18 @@ pub struct Problem {
 
 impl Problem {
     /// A problem that means lost data.
-    pub fn damage(file: &Path, offset: impl Into<Option<u64>>, description: impl Into<String>) -> Self {
+    pub fn damage(
+        file: &Path,
+        offset: impl Into<Option<u64>>,
+        description: impl Into<String>,
+    ) -> Self {
         let file = file.display().to_string();
-        Self { file, offset: offset.into(), description: description.into(), severity: Severity::Damage }
+        Self {
+            file,
+            offset: offset.into(),
+            description: description.into(),
+            severity: Severity::Damage,
+        }
     }
 
     /// A problem without consequences.
@@ -65,7 +74,11 @@ impl Problem {
     }
 
     /// A problem for which there is another copy.
-    pub fn spare(file: &Path, offset: impl Into<Option<u64>>, description: impl Into<String>) -> Self {
+    pub fn spare(
+        file: &Path,
+        offset: impl Into<Option<u64>>,
+        description: impl Into<String>,
+    ) -> Self {
         Self { severity: Severity::Spare, ..Self::damage(file, offset, description) }
     }
 
@@ -90,9 +103,9 @@ impl From<Problem> for StorageFailure {
             Severity::Unseen => report!(Self {
                 file: problem.file,
                 why: description,
-                next:
-                    "give this process access to its files (check owner, mode and `ulimit -n`), then restart it"
-                        .into(),
+                next: "give this process access to its files (check owner, mode and `ulimit -n`), \
+                     then restart it"
+                    .into(),
             }),
             _ => Self::damaged(problem.file, description),
         }

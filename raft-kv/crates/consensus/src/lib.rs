@@ -9,10 +9,12 @@
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
 //!
 //! # Invariants
-//! - `raft` has no I/O, no clock and no randomness of its own. The same inputs give the same outputs.
+//! - `raft` has no I/O, no clock and no randomness of its own. The same inputs give the same
+//!   outputs.
 //! - A vote or an acknowledgement is sent only after the log has proven that it is on disk.
 //! - A message from a peer is validated before Raft sees it.
-//! - A log that has lost a promise does not open. Damage is never mistaken for an interrupted write.
+//! - A log that has lost a promise does not open. Damage is never mistaken for an interrupted
+//!   write.
 //!
 //! # What it must not know
 //! The content of entries, the state machine, the network, and threads.

@@ -31,14 +31,14 @@ pub const MAX_INFLIGHT_APPENDS: usize = 64;
 pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum size of the committed entries that are passed to the state machine at once, in bytes.
 pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
-/// Maximum size of the committed entries that wait for the state machine in memory, in bytes. Further ones are read
-/// from the log later, and the member rejects requests until then.
+/// Maximum size of the committed entries that wait for the state machine in memory, in bytes.
+/// Further ones are read from the log later, and the member rejects requests until then.
 pub const MAX_APPLY_LAG_BYTES: usize = 32 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.
 pub const MAX_RAFT_NUMBER: u64 = 1 << 60;
-/// Maximum amount by which a message of the witness can raise a member's term. Otherwise a stolen witness could use
-/// up all terms.
+/// Maximum amount by which a message of the witness can raise a member's term. Otherwise a stolen
+/// witness could use up all terms.
 pub const MAX_WITNESS_TERM_STEP: u64 = 1 << 16;
 /// Maximum length of the context in a heartbeat, in bytes.
 pub const MAX_PEER_CONTEXT_BYTES: usize = 64;
@@ -54,8 +54,8 @@ pub const LOG_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 pub const LOG_SPARE_SEGMENTS: usize = 4;
 /// Number of ticks between heartbeats.
 pub const HEARTBEAT_TICKS: usize = 2;
-/// The default and minimum number of ticks without a leader before an election: the election timeout. Each
-/// member waits up to half as long again.
+/// The default and minimum number of ticks without a leader before an election: the election
+/// timeout. Each member waits up to half as long again.
 pub const ELECTION_TICKS: usize = 20;
 /// Number of ticks without a message from the leader after which a member checks whether the
 /// leader's process still exists. By then, one heartbeat is missing.

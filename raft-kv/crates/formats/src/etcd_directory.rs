@@ -1,7 +1,8 @@
 //! Chooses the data directory with which a stopped cluster of etcd continues.
 //!
-//! **Property:** its database has every write that etcd has acknowledged. Such a write is in the logs of a majority. So
-//! it is enough that the logs with later writes, together with those that are lost, are fewer than a majority.
+//! **Property:** its database has every write that etcd has acknowledged. Such a write is in the
+//! logs of a majority. So it is enough that the logs with later writes, together with those that
+//! are lost, are fewer than a majority.
 
 use bytes::Bytes;
 use raft_kv_types::{Revision, wire_struct};
@@ -11,7 +12,8 @@ use raft_kv_types::{Revision, wire_struct};
 pub struct EtcdDirectory {
     /// The sorted addresses of all members.
     pub members: Vec<String>,
-    /// The ID of the cluster whose log they share. A directory that was restored or ran alone has none.
+    /// The ID of the cluster whose log they share. A directory that was restored or ran alone has
+    /// none.
     pub cluster: Option<u64>,
     /// The last entry of the log that the database contains.
     pub applied: u64,
@@ -26,8 +28,8 @@ pub struct EtcdDirectory {
 }
 wire_struct!(EtcdDirectory { members, cluster, applied, last_write, revision, digest, is_ready });
 
-/// Returns the address of the member whose data is converted. `found` has the directories of all members that have one,
-/// in the order of their addresses.
+/// Returns the address of the member whose data is converted. `found` has the directories of all
+/// members that have one, in the order of their addresses.
 ///
 /// # Errors
 /// Why none is certain to be complete.
@@ -44,18 +46,21 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
                 "{chosen} and {addr} are from different clusters, or only one of them was restored"
             ));
         }
-        let is_behind =
-            newest.cluster.is_some() && other.applied < newest.applied && other.revision <= newest.revision;
+        let is_behind = newest.cluster.is_some()
+            && other.applied < newest.applied
+            && other.revision <= newest.revision;
         if !is_behind && (other.revision, &other.digest) != (newest.revision, &newest.digest) {
             return Err(format!(
-                "the data of {chosen} at revision {} differs from that of {addr} at revision {}; a restore needs the same file on every member",
+                "the data of {chosen} at revision {} differs from that of {addr} at revision {}; a \
+                 restore needs the same file on every member",
                 newest.revision, other.revision
             ));
         }
     }
     let is_complete = match newest.cluster {
         Some(_) => {
-            let covered = found.iter().filter(|(_, other)| other.last_write <= newest.applied).count();
+            let covered =
+                found.iter().filter(|(_, other)| other.last_write <= newest.applied).count();
             2 * covered >= newest.members.len()
         }
         None => found.iter().all(|(_, other)| other.last_write <= other.applied),
@@ -67,8 +72,9 @@ pub fn choose_directory<'a>(found: &[(&'a str, &EtcdDirectory)]) -> Result<&'a s
             "etcd was not stopped cleanly"
         };
         return Err(format!(
-            "{cause}, so acknowledged writes may be in no database. Start etcd on all members, and stop it with SIGTERM \
-             while no client writes. With etcd 3.4, put any key just before you stop it"
+            "{cause}, so acknowledged writes may be in no database. Start etcd on all members, and \
+             stop it with SIGTERM while no client writes. With etcd 3.4, put any key just before \
+             you stop it"
         ));
     }
     Ok(chosen)
@@ -119,7 +125,13 @@ mod tests {
         check(&[restored("x")], Ok("a"));
         check(&[restored("x"), restored("x"), restored("y")], Err("differs from that of c"));
         check(&[restored("x"), restored("x"), stopped(9, 9)], Err("only one of them was restored"));
-        check(&[stopped(7, 7), EtcdDirectory { digest: "y".into(), ..stopped(7, 7) }], Err("differs"));
-        check(&[stopped(7, 7), EtcdDirectory { members: vec![], ..stopped(7, 7) }], Err("has the members"));
+        check(
+            &[stopped(7, 7), EtcdDirectory { digest: "y".into(), ..stopped(7, 7) }],
+            Err("differs"),
+        );
+        check(
+            &[stopped(7, 7), EtcdDirectory { members: vec![], ..stopped(7, 7) }],
+            Err("has the members"),
+        );
     }
 }

@@ -4,7 +4,8 @@ use std::time::SystemTime;
 
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term, TransferCounts, Usage, wire_report,
+    ClusterId, ClusterVersion, Index, MemberKind, NodeId, Revision, Term, TransferCounts, Usage,
+    wire_report,
 };
 use serde::Serialize;
 

@@ -9,8 +9,8 @@ pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
 pub use responses::{
-    ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, KeyedContent, Response,
-    ServiceResult,
+    ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, KeyedContent,
+    Response, ServiceResult,
 };
 
 #[cfg(test)]
@@ -37,8 +37,12 @@ mod tests {
 
     fn answers() -> Vec<ServiceResult> {
         let header = Header { cluster: ClusterId(1), member: NodeId(2), revision: 3, term: 4 };
-        let record =
-            MemberRecord { id: NodeId(1), name: "m".into(), addr: "h:1".into(), client_url: "u".into() };
+        let record = MemberRecord {
+            id: NodeId(1),
+            name: "m".into(),
+            addr: "h:1".into(),
+            client_url: "u".into(),
+        };
         let members = vec![Member { record, role: MemberRole::Learner }];
         let (chain, roots) = (vec![Bytes::from_static(b"c")], vec![Bytes::from_static(b"r")]);
         let joined = Joined {
@@ -69,14 +73,22 @@ mod tests {
             Response::Watch(WatchBatch::Progress(7).into()),
             Response::Watch(WatchBatch::Changes(vec![]).into()),
             Response::Joined(joined),
-            Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
+            Response::Backup(BackupPart::Begin(BackupInfo {
+                version: "1".into(),
+                ..BackupInfo::default()
+            })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),
             Response::ArchivedRecords(ArchivedRecords::default()),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
             Response::NoCluster { proof: "proof".into(), same_endpoints: true },
             Response::Converting { proof: Bytes::new(), directory: Box::default() },
-            Response::Alerts(vec![Alert::new(AlertKind::DiskLow, "s", "t", SystemTime::UNIX_EPOCH)]),
+            Response::Alerts(vec![Alert::new(
+                AlertKind::DiskLow,
+                "s",
+                "t",
+                SystemTime::UNIX_EPOCH,
+            )]),
         ];
         let errors = [
             Error::Rejected(Rejection::EmptyRange),
@@ -112,7 +124,10 @@ mod tests {
         };
         let mut requests = requests();
         let unused = [12, 24, 33, 34, 41, 43, 44, 45];
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=51).filter(|tag| !unused.contains(tag))));
+        assert_eq!(
+            tags(0, &requests),
+            Vec::from_iter((1..=51).filter(|tag| !unused.contains(tag)))
+        );
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }
@@ -132,7 +147,8 @@ mod tests {
             for tag in 0..=u8::MAX {
                 let start = [start, &[tag]].concat();
                 let decoded = Request::from_bytes(start.clone().into());
-                let exists = !decoded.is_err_and(|error| error.what == format!("unknown kind of {name}"));
+                let exists =
+                    !decoded.is_err_and(|error| error.what == format!("unknown kind of {name}"));
                 let has_sample = samples.iter().any(|sample| sample.starts_with(&start));
                 assert_eq!(has_sample, exists, "{name} with the tag {tag}: see `sample_requests`");
             }

@@ -29,8 +29,8 @@ pub struct NodeConfig {
     pub listen_addr: SocketAddr,
     /// The address (`host:port`) that other members connect to.
     pub advertise_addr: String,
-    /// Whether that address was set when the member started last. Otherwise it is the default, or the
-    /// cluster has recorded it since.
+    /// Whether that address was set when the member started last. Otherwise it is the default, or
+    /// the cluster has recorded it since.
     pub is_addr_set: bool,
     /// The listen address of the etcd API, and its advertised `host:port`.
     pub client: Option<(SocketAddr, String)>,
@@ -38,10 +38,11 @@ pub struct NodeConfig {
     /// provides them. If this member's own address differs from `advertise_addr`, the member has
     /// not announced that one yet.
     pub members: Vec<(NodeId, String)>,
-    /// Whether a restore has made it, and it has not started yet. Its first start decides on its name and its
-    /// advertised addresses, which can be empty until then.
+    /// Whether a restore has made it, and it has not started yet. Its first start decides on its
+    /// name and its advertised addresses, which can be empty until then.
     pub is_provisional: bool,
-    /// Whether it was restored without the old secrets, so that it takes no cluster token from its settings.
+    /// Whether it was restored without the old secrets, so that it takes no cluster token from its
+    /// settings.
     pub distrusts_token: bool,
 }
 
@@ -63,8 +64,8 @@ impl NodeConfig {
         }
     }
 
-    /// Whether a member that starts without an advertised address gets the default: it listens at another
-    /// address, or the address was set before. Without a listen address, it keeps both.
+    /// Whether a member that starts without an advertised address gets the default: it listens at
+    /// another address, or the address was set before. Without a listen address, it keeps both.
     pub fn has_default_addr(&self, listen: Option<SocketAddr>) -> bool {
         self.advertise_addr.is_empty()
             || listen.is_some_and(|listen| self.is_addr_set || listen != self.listen_addr)
@@ -72,7 +73,8 @@ impl NodeConfig {
 
     /// The given addresses of other members, and those that this one knows.
     pub fn others(&self, given: &[String]) -> Vec<String> {
-        let is_other = |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
+        let is_other =
+            |(id, addr): &&(NodeId, String)| *id != self.node && *addr != self.advertise_addr;
         let known = self.members.iter().filter(is_other).map(|(_, addr)| addr);
         given.iter().chain(known).cloned().collect()
     }
@@ -126,7 +128,9 @@ pub fn is_node_file_intact(bytes: &[u8]) -> bool {
         Some(_) => verify_checksum(text).is_ok(),
         None => {
             let format = text.lines().find_map(|line| line.strip_prefix("format = "));
-            format.and_then(|number| number.parse().ok()).is_some_and(|format: u32| format != FORMAT)
+            format
+                .and_then(|number| number.parse().ok())
+                .is_some_and(|format: u32| format != FORMAT)
         }
     }
 }
@@ -155,8 +159,8 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
         .map_err(|_| format!("its file `node` has no number for `format`; {DAMAGED}"))?;
     if format != FORMAT {
         return Err(format!(
-            "it has format {format} of a newer version, this version supports format {FORMAT}; start it \
-             with the newer version"
+            "it has format {format} of a newer version, this version supports format {FORMAT}; \
+             start it with the newer version"
         ));
     }
     let bad = |name: &str| format!("its file `node` has a `{name}` that can't be read; {DAMAGED}");
@@ -184,7 +188,8 @@ pub fn parse(text: &str) -> Result<NodeConfig, String> {
     field("checksum").map(|_| node)
 }
 
-const DAMAGED: &str = "remove this member from the cluster, empty the directory and let it join again";
+const DAMAGED: &str =
+    "remove this member from the cluster, empty the directory and let it join again";
 
 /// Checks a member's or client's name.
 ///
@@ -192,7 +197,10 @@ const DAMAGED: &str = "remove this member from the cluster, empty the directory 
 /// The name is empty, too long, or has characters other than letters, digits, `-`, `_` and `.`.
 pub fn check_name(name: &str) -> Result<(), Rejection> {
     if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || !is_plain_name(name) {
-        let why = format!("{name:?}: give 1 to {} letters, digits, `-`, `_` or `.`", limits::MAX_NAME_BYTES);
+        let why = format!(
+            "{name:?}: give 1 to {} letters, digits, `-`, `_` or `.`",
+            limits::MAX_NAME_BYTES
+        );
         return Err(Rejection::invalid("name", why));
     }
     Ok(())
@@ -223,7 +231,9 @@ pub fn check_addr(addr: &str) -> Result<(), Rejection> {
 pub fn check_client_url(url: &str) -> Result<(), Rejection> {
     match url.split_once("://") {
         Some(("https" | "http", addr)) => check_addr(addr),
-        Some(("unixs" | "unix", path)) if (1..=limits::MAX_ADDR_BYTES).contains(&path.len()) => Ok(()),
+        Some(("unixs" | "unix", path)) if (1..=limits::MAX_ADDR_BYTES).contains(&path.len()) => {
+            Ok(())
+        }
         _ if url.is_empty() => Ok(()),
         _ => Err(Rejection::invalid("client URL", format!("{url:?} is not https://HOST:PORT"))),
     }
@@ -257,7 +267,8 @@ mod tests {
 
     #[test]
     fn the_last_change_of_an_address_wins() {
-        let members = |addr: &str| vec![(NodeId(9), addr.to_owned()), (NodeId(10), "other:2".into())];
+        let members =
+            |addr: &str| vec![(NodeId(9), addr.to_owned()), (NodeId(10), "other:2".into())];
         let mut node = sample();
         assert!(node.is_announced());
         // The member was started with a new address, and the cluster still has the old one.
@@ -284,7 +295,9 @@ mod tests {
     #[test]
     fn newer_formats_are_reported() {
         let text = format(&sample()).replace("format = 1", "format = 2");
-        assert!(parse(&text).unwrap_err().contains("damaged") && !is_node_file_intact(text.as_bytes()));
+        assert!(
+            parse(&text).unwrap_err().contains("damaged") && !is_node_file_intact(text.as_bytes())
+        );
         let text = &text[..text.rfind(CHECKSUM).unwrap()];
         assert!(is_node_file_intact(text.as_bytes()));
         let why = parse(text).unwrap_err();

@@ -127,7 +127,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 /// Hashes the next `len` bytes of `file`.
 fn hash_file(file: &mut impl std::io::Read, mut len: u64) -> std::io::Result<Context> {
     let mut context = Context::new(&SHA256);
-    let mut buffer = vec![0; HASH_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(HASH_BUFFER_BYTES))];
+    let mut buffer =
+        vec![0; HASH_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(HASH_BUFFER_BYTES))];
     while len > 0 {
         let most = buffer.len().min(usize::try_from(len).unwrap_or(usize::MAX));
         file.read_exact(&mut buffer[..most])?;
@@ -144,7 +145,10 @@ fn digest(context: &Context) -> Bytes {
 /// Whether `name` is a plain file name, which cannot point outside its directory.
 fn is_plain_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    !name.is_empty() && name.len() <= MAX_FILE_NAME && !name.starts_with('.') && name.chars().all(allowed)
+    !name.is_empty()
+        && name.len() <= MAX_FILE_NAME
+        && !name.starts_with('.')
+        && name.chars().all(allowed)
 }
 
 async fn next(frames: &mut FrameReader) -> Result<Bytes, BulkError> {
@@ -168,6 +172,8 @@ pub(crate) fn transfer_frames(name: &str, from: u64, content: &[u8]) -> Vec<Byte
     let file = FileHeader { name: name.into(), len: content.len() as u64, from };
     let sent = &content[usize::try_from(from).unwrap()..];
     let sum = checksum(0, from, sent).to_le_bytes();
-    let end = FileTrailer { digest: digest(&hash_file(&mut &content[..], content.len() as u64).unwrap()) };
+    let end = FileTrailer {
+        digest: digest(&hash_file(&mut &content[..], content.len() as u64).unwrap()),
+    };
     vec![head.to_bytes(), file.to_bytes(), [&sum, sent].concat().into(), end.to_bytes()]
 }

@@ -20,8 +20,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 
 use crate::pki::{
-    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, certificate_validity, has_alternative_name,
-    has_ip_address, tls_name_of,
+    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, certificate_validity,
+    has_alternative_name, has_ip_address, tls_name_of,
 };
 
 /// Maximum number of client chains whose verification is remembered.
@@ -111,7 +111,11 @@ impl TlsCredentials {
 
     /// The certificate for a client that checks host names. `name` is the name that it asks for;
     /// `None` if it connects to an address. Others see no host names.
-    pub(crate) fn key_for_host(&self, name: Option<&str>, hides_addresses: bool) -> Arc<CertifiedKey> {
+    pub(crate) fn key_for_host(
+        &self,
+        name: Option<&str>,
+        hides_addresses: bool,
+    ) -> Arc<CertifiedKey> {
         let has_name = |key: &&Arc<CertifiedKey>| {
             let leaf = key.cert.first();
             name.is_none_or(|name| leaf.is_some_and(|leaf| has_alternative_name(leaf, name)))
@@ -133,8 +137,9 @@ pub(crate) struct ChainVerifier {
     /// One verifier for each root. Empty if there is only one root.
     single: Vec<(RootDigest, Arc<dyn ClientCertVerifier>)>,
     revoked_keys: Vec<KeyDigest>,
-    /// The digests of verified client chains, and when all their certificates are valid. Open connections are checked
-    /// again at each change of any node, which would otherwise cost a signature each.
+    /// The digests of verified client chains, and when all their certificates are valid. Open
+    /// connections are checked again at each change of any node, which would otherwise cost a
+    /// signature each.
     verified: Mutex<BTreeMap<KeyDigest, Range<SystemTime>>>,
 }
 
@@ -159,8 +164,8 @@ pub(crate) fn verifiers(roots: &Arc<RootCertStore>) -> Result<Verifiers, Rejecti
 
 impl ChainVerifier {
     pub(crate) fn new(credentials: &Credentials) -> Result<Self, Rejection> {
-        // Replaced roots are not trusted: a certificate must also have the key in its node's record.
-        // That is compared after the handshake, as for all certificates.
+        // Replaced roots are not trusted: a certificate must also have the key in its node's
+        // record. That is compared after the handshake, as for all certificates.
         let roots = [&credentials.roots[..], &credentials.replaced_roots].concat();
         let (clients, servers) = verifiers(&root_store(&roots)?)?;
         let mut single = Vec::new();
@@ -179,7 +184,10 @@ impl ChainVerifier {
 
     /// Removes certificates of revoked keys from a chain. A root with such a key was introduced and
     /// then withdrawn, but it still has a certificate signed by the trusted root.
-    fn without_revoked<'a, 'b>(&self, others: &'a [CertificateDer<'b>]) -> Cow<'a, [CertificateDer<'b>]> {
+    fn without_revoked<'a, 'b>(
+        &self,
+        others: &'a [CertificateDer<'b>],
+    ) -> Cow<'a, [CertificateDer<'b>]> {
         if self.revoked_keys.is_empty() {
             return Cow::Borrowed(others);
         }
@@ -203,7 +211,8 @@ impl ChainVerifier {
             return Ok(ClientCertVerified::assertion());
         }
         let proof = self.clients.verify_client_cert(leaf, &self.without_revoked(others), now)?;
-        let end = chain().map(|cert| certificate_validity(cert).map_or(time, |(_, until)| until)).min();
+        let end =
+            chain().map(|cert| certificate_validity(cert).map_or(time, |(_, until)| until)).min();
         let mut verified = self.verified.lock();
         if verified.len() >= MAX_VERIFIED_CHAINS {
             verified.clear();
@@ -221,7 +230,9 @@ impl ChainVerifier {
         // The caller decides which roles it accepts.
         let name = Identity::from_cert(leaf).map_or(TLS_NAME, |server| tls_name_of(server.role));
         let name = ServerName::try_from(name).expect("a fixed name");
-        self.servers.verify_server_cert(leaf, &self.without_revoked(others), &name, &[], now).map(drop)
+        self.servers
+            .verify_server_cert(leaf, &self.without_revoked(others), &name, &[], now)
+            .map(drop)
     }
 
     /// Repeats the verification of the handshake for an open connection. `server` is true if this
@@ -276,7 +287,11 @@ pub fn direct_root_of(credentials: &Credentials) -> Result<Option<RootDigest>, R
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] with the reason.
-pub fn check_chain(trusting: &Credentials, chain: &[Vec<u8>], server: bool) -> Result<(), Rejection> {
+pub fn check_chain(
+    trusting: &Credentials,
+    chain: &[Vec<u8>],
+    server: bool,
+) -> Result<(), Rejection> {
     let verifier = ChainVerifier::new(trusting)?;
     let chain = certificates(chain);
     let (leaf, others) = chain.split_first().ok_or_else(|| bad("there is no certificate"))?;
@@ -311,9 +326,11 @@ pub(crate) fn certificate_error(error: &rustls::Error) -> String {
             "is not valid yet, or this machine's clock is wrong".into()
         }
         // A custom root can have the name of the previous one, but another key.
-        UnknownIssuer | BadSignature => "is signed by an untrusted root: it belongs to another cluster, or \
+        UnknownIssuer | BadSignature => {
+            "is signed by an untrusted root: it belongs to another cluster, or \
                                          the cluster's root was replaced"
-            .into(),
+                .into()
+        }
         other => format!("is not valid ({other})"),
     }
 }

@@ -76,7 +76,8 @@ impl ClientCertificate {
         self.identity
     }
 
-    /// The digest of the public key in a certificate of the cluster; `None` for one of the client CA.
+    /// The digest of the public key in a certificate of the cluster; `None` for one of the client
+    /// CA.
     pub fn key(&self) -> Option<KeyDigest> {
         self.common_name.is_none().then_some(self.key)
     }

@@ -1,5 +1,6 @@
-//! What the listener for etcd clients demands of them, and what it grants those without a certificate of
-//! the cluster. The default is strict. Connections between members never depend on it.
+//! What the listener for etcd clients demands of them, and what it grants those without a
+//! certificate of the cluster. The default is strict. Connections between members never depend on
+//! it.
 
 use std::ops::RangeInclusive;
 
@@ -11,7 +12,8 @@ use crate::chain_verifier::provider;
 /// The rights of a client that has no certificate of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ExternalRights {
-    /// It never administers the cluster without a login. Its common name is its user, unless that has the role root.
+    /// It never administers the cluster without a login. Its common name is its user, unless that
+    /// has the role root.
     #[default]
     Limited,
     /// As in etcd: it may do everything while authentication is disabled.
@@ -43,13 +45,14 @@ pub struct ClientPolicy {
 
 impl Default for ClientPolicy {
     fn default() -> Self {
-        Self::with_tls(TlsVersion::V13..=TlsVersion::V13, &[]).expect("the provider supports TLS 1.3")
+        Self::with_tls(TlsVersion::V13..=TlsVersion::V13, &[])
+            .expect("the provider supports TLS 1.3")
     }
 }
 
 impl ClientPolicy {
-    /// The default with other versions of TLS. Unless `cipher_suites` is empty, TLS 1.2 uses only the suites
-    /// with these names, as Go writes them.
+    /// The default with other versions of TLS. Unless `cipher_suites` is empty, TLS 1.2 uses only
+    /// the suites with these names, as Go writes them.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if no cipher suite is left.
@@ -60,18 +63,28 @@ impl ClientPolicy {
         let is_listed = |suite: &SupportedCipherSuite| {
             let name = suite.suite().as_str().unwrap_or_default();
             // Go also has the names of ChaCha20 without the hash.
-            cipher_suites.iter().any(|listed| name == listed || name.strip_suffix("_SHA256") == Some(listed))
+            cipher_suites
+                .iter()
+                .any(|listed| name == listed || name.strip_suffix("_SHA256") == Some(listed))
         };
         let mut suites = provider().cipher_suites.clone();
         suites.retain(|suite| match suite.tls13() {
             Some(_) => versions.contains(&TlsVersion::V13),
-            None => versions.contains(&TlsVersion::V12) && (cipher_suites.is_empty() || is_listed(suite)),
+            None => {
+                versions.contains(&TlsVersion::V12)
+                    && (cipher_suites.is_empty() || is_listed(suite))
+            }
         });
         if suites.is_empty() {
-            let why = "no cipher suite is left; allow TLS 1.3, or a suite with ECDHE and AES-GCM or ChaCha20";
+            let why = "no cipher suite is left; allow TLS 1.3, or a suite with ECDHE and AES-GCM \
+                       or ChaCha20";
             return Err(Rejection::invalid("TLS settings", why));
         }
-        Ok(Self { requires_certificate: true, rights: ExternalRights::Limited, cipher_suites: suites })
+        Ok(Self {
+            requires_certificate: true,
+            rights: ExternalRights::Limited,
+            cipher_suites: suites,
+        })
     }
 }
 
@@ -87,7 +100,8 @@ mod tests {
             ClientPolicy::with_tls(versions, &names).ok().map(|policy| policy.cipher_suites.len())
         };
         assert!(ClientPolicy::default().cipher_suites.iter().all(|suite| suite.tls13().is_some()));
-        let listed = ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"];
+        let listed =
+            ["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"];
         assert_eq!(offered(V12..=V12, &listed), Some(2));
         assert_eq!(offered(V12..=V13, &listed), Some(5));
         assert_eq!(offered(V12..=V12, &["TLS_RSA_WITH_AES_128_CBC_SHA"]), None);

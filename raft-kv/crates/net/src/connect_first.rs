@@ -78,7 +78,11 @@ mod tests {
 
     /// Runs attempts that end after a time in milliseconds, with success or not. Checks the result,
     /// and when each attempt began.
-    async fn check(attempts: &[(u64, bool)], expect: Result<usize, Vec<usize>>, expect_begun: &[u64]) {
+    async fn check(
+        attempts: &[(u64, bool)],
+        expect: Result<usize, Vec<usize>>,
+        expect_begun: &[u64],
+    ) {
         let (start, begun) = (Instant::now(), Mutex::new(Vec::new()));
         let result = connect_first(attempts.len(), Duration::from_millis(200), |at| {
             begun.lock().push(start.elapsed());
@@ -89,14 +93,16 @@ mod tests {
         });
         assert_eq!(result.await, expect, "{attempts:?}");
         // Timers can be late by a millisecond.
-        let begun: Vec<u64> = begun.lock().iter().map(|at| at.as_millis() as u64 / 10 * 10).collect();
+        let begun: Vec<u64> =
+            begun.lock().iter().map(|at| at.as_millis() as u64 / 10 * 10).collect();
         assert_eq!(begun, expect_begun, "{attempts:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_does_not_delay_the_others() {
         check(&[(5_000, false), (10, true)], Ok(1), &[0, 200]).await;
-        check(&[(5_000, false), (5_000, false), (10, true), (10, true)], Ok(2), &[0, 200, 400]).await;
+        check(&[(5_000, false), (5_000, false), (10, true), (10, true)], Ok(2), &[0, 200, 400])
+            .await;
         // The first address responds late, but still before the second one.
         check(&[(300, true), (5_000, false)], Ok(0), &[0, 200]).await;
     }

@@ -59,7 +59,11 @@ impl ConnectionSlots {
     }
 
     /// Takes a place for a connection from this address. A joining node has no role.
-    pub(crate) fn try_take(&self, from: IpAddr, role: Option<Role>) -> Option<BudgetShare<SlotOwner>> {
+    pub(crate) fn try_take(
+        &self,
+        from: IpAddr,
+        role: Option<Role>,
+    ) -> Option<BudgetShare<SlotOwner>> {
         // Operators on a member's machine use its certificate as well.
         let is_member = role.is_some_and(Role::is_member);
         let slots = match role {
@@ -120,7 +124,9 @@ impl RegisteredConnection {
         let reserved = shares.requests.try_take(peer.node, bytes, peer.role == Role::Manager);
         match reserved {
             Some(reserved) => Ok(Some(reserved)),
-            None => Err(Error::NotDone(NotDone::limit_reached("unfinished requests of this member"))),
+            None => {
+                Err(Error::NotDone(NotDone::limit_reached("unfinished requests of this member")))
+            }
         }
     }
 

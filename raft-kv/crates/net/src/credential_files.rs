@@ -61,8 +61,11 @@ fn read_once(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Reje
             _ => fs::read_to_string(path).map_err(|error| why(error.to_string())),
         }
     };
-    let files =
-        PemFiles { cacert: read("cacert", cacert)?, cert: read("cert", cert)?, key: read("key", key)? };
+    let files = PemFiles {
+        cacert: read("cacert", cacert)?,
+        cert: read("cert", cert)?,
+        key: read("key", key)?,
+    };
     Credentials::from_pem(&files)
 }
 
@@ -118,13 +121,16 @@ pub fn update_credentials(
     new: Credentials,
 ) -> Result<Credentials, StorageFailure> {
     let _lock = lock_credentials(dir)?;
-    let node = |credentials: &Credentials| credentials.identity().ok().map(|identity| identity.node);
+    let node =
+        |credentials: &Credentials| credentials.identity().ok().map(|identity| identity.node);
     match read_credentials_in(dir) {
         Ok(there) if there.key != old.key && there.key != new.key => {
             Ok(if node(&there) == node(&new) { there } else { new })
         }
         // Another process that shares the files has already written the same credentials.
-        Ok(there) if (&there.chain, &there.key, &there.roots) == (&new.chain, &new.key, &new.roots) => {
+        Ok(there)
+            if (&there.chain, &there.key, &there.roots) == (&new.chain, &new.key, &new.roots) =>
+        {
             Ok(new)
         }
         _ => replace_locked(dir, &new).map(|()| new),
@@ -169,11 +175,15 @@ impl LinkStep {
 }
 
 /// Writes the new set next to the old one, and returns the steps that activate it.
-fn replacement_steps(dir: &Path, credentials: &Credentials) -> Result<Vec<LinkStep>, StorageFailure> {
+fn replacement_steps(
+    dir: &Path,
+    credentials: &Credentials,
+) -> Result<Vec<LinkStep>, StorageFailure> {
     let fresh = new_set(dir)?;
     write_credentials(&dir.join(&fresh), credentials)?;
-    let linked =
-        |name: &str| fs::read_link(dir.join(name)).is_ok_and(|to| to == Path::new(CURRENT).join(name));
+    let linked = |name: &str| {
+        fs::read_link(dir.join(name)).is_ok_and(|to| to == Path::new(CURRENT).join(name))
+    };
     let mut steps = Vec::new();
     if !CERT_FILES.iter().all(|name| linked(name)) {
         // These are still plain files. The first set is a copy of them, so that each one can become
@@ -189,7 +199,9 @@ fn replacement_steps(dir: &Path, credentials: &Credentials) -> Result<Vec<LinkSt
         } else {
             steps.push(LinkStep::SetCurrent(fresh.clone()));
         }
-        steps.extend(CERT_FILES.iter().filter(|name| !linked(name)).map(|name| LinkStep::LinkFile(name)));
+        steps.extend(
+            CERT_FILES.iter().filter(|name| !linked(name)).map(|name| LinkStep::LinkFile(name)),
+        );
     }
     steps.push(LinkStep::SetCurrent(fresh));
     Ok(steps)
@@ -257,7 +269,8 @@ pub fn write_private(path: &Path, content: &[u8]) -> Result<(), StorageFailure> 
     file.sync_all().map_err(fail("syncing it"))?;
     fs::rename(&fresh, path).map_err(fail("renaming it into place"))?;
     let folder = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let folder = File::open(folder.unwrap_or(Path::new("."))).map_err(fail("opening its directory"))?;
+    let folder =
+        File::open(folder.unwrap_or(Path::new("."))).map_err(fail("opening its directory"))?;
     folder.sync_all().map_err(fail("syncing its directory"))
 }
 
@@ -281,7 +294,9 @@ mod tests {
     /// Stops the replacement after each number of steps, as a crash would, and reads the
     /// credentials. The result must be the old set or the new one, and after the last step the new
     /// one.
-    fn check_every_crash_leaves_a_consistent_set(before: impl Fn(&Path, &Credentials)) -> Result<(), String> {
+    fn check_every_crash_leaves_a_consistent_set(
+        before: impl Fn(&Path, &Credentials),
+    ) -> Result<(), String> {
         let (old, new) = (credentials(), credentials());
         for done in 0.. {
             let folder = tempfile::tempdir().unwrap();
@@ -289,7 +304,8 @@ mod tests {
             before(dir, &old);
             let steps = replacement_steps(dir, &new).unwrap();
             steps.iter().take(done).for_each(|step| step.apply(dir).unwrap());
-            let read = read_credentials_in(dir).map_err(|rejection| format!("after {done}: {rejection}"))?;
+            let read = read_credentials_in(dir)
+                .map_err(|rejection| format!("after {done}: {rejection}"))?;
             if read != old && read != new {
                 return Err(format!("after {done}: a mixture"));
             }
@@ -315,7 +331,10 @@ mod tests {
     #[test]
     fn a_crash_leaves_the_old_or_the_new_credentials() {
         check_every_crash_leaves_a_consistent_set(plain).unwrap();
-        check_every_crash_leaves_a_consistent_set(|dir, old| replace_credentials(dir, old).unwrap()).unwrap();
+        check_every_crash_leaves_a_consistent_set(|dir, old| {
+            replace_credentials(dir, old).unwrap()
+        })
+        .unwrap();
     }
 
     #[test]
@@ -352,7 +371,8 @@ mod tests {
             update_credentials(dir, &old, new(&old)).unwrap() == newer
                 && read_credentials_in(dir).unwrap() == newer
         };
-        let other_roots = |old: &Credentials| Credentials { roots: credentials().roots, ..old.clone() };
+        let other_roots =
+            |old: &Credentials| Credentials { roots: credentials().roots, ..old.clone() };
         for new in [|_: &Credentials| credentials(), other_roots] {
             assert!(stays(new));
         }

@@ -4,8 +4,8 @@
 //! A connection is returned only after the listener has confirmed the admission. This way a
 //! rejection is reported as such, and not as a broken stream later.
 //!
-//! Only the rejection of a verified manager keeps its type. Every other one becomes [`Rejection::HandshakeFailed`],
-//! so that no caller can act on the word of a stranger.
+//! Only the rejection of a verified manager keeps its type. Every other one becomes
+//! [`Rejection::HandshakeFailed`], so that no caller can act on the word of a stranger.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -40,8 +40,8 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The error for an address that stays silent. UDP gives no reason.
 pub(crate) fn no_response() -> Error {
     unreachable(
-        "there is no response; if the member runs, allow UDP to this port in both directions, with an MTU of at \
-         least 1280",
+        "there is no response; if the member runs, allow UDP to this port in both directions, with \
+         an MTU of at least 1280",
     )
 }
 
@@ -77,7 +77,8 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         return unverified(rejection);
     }
     if let Some(Rejection::CertificateRejected { why }) = alert_in(error) {
-        return Rejection::HandshakeFailed { why: format!("an unverified server says: {why}") }.into();
+        return Rejection::HandshakeFailed { why: format!("an unverified server says: {why}") }
+            .into();
     }
     match error {
         ConnectionError::TimedOut => no_response(),
@@ -91,7 +92,9 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         {
             Error::NotDone(NotDone::Busy)
         }
-        ConnectionError::ApplicationClosed(_) => unreachable("the server has closed the connection"),
+        ConnectionError::ApplicationClosed(_) => {
+            unreachable("the server has closed the connection")
+        }
         // It can contain the reason that the peer has given.
         other => unreachable(one_line(&other.to_string())),
     }
@@ -99,7 +102,8 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
 
 /// Workers are patient. A member has thousands, whose retries would keep it overloaded.
 fn is_worker(credentials: Option<&Credentials>) -> bool {
-    credentials.is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == Role::Worker))
+    credentials
+        .is_some_and(|own| own.identity().is_ok_and(|identity| identity.role == Role::Worker))
 }
 
 /// An attempt to connect: purpose, own credentials, and the verifier for the listener.
@@ -113,9 +117,11 @@ struct DialAttempt<'a> {
 }
 
 impl DialAttempt<'_> {
-    /// Why the listener has closed a connection after the handshake, instead of admitting this side.
+    /// Why the listener has closed a connection after the handshake, instead of admitting this
+    /// side.
     fn not_admitted(&self, connection: &quinn::Connection, error: &ConnectionError) -> Error {
-        let has_expired = self.credentials.is_some_and(|own| own.check_date(SystemTime::now(), "").is_err());
+        let has_expired =
+            self.credentials.is_some_and(|own| own.check_date(SystemTime::now(), "").is_err());
         match (refusal_of(connection), alert_in(error)) {
             (Some(rejection), _) if self.is_trusted_manager(connection) => rejection.into(),
             (Some(rejection), _) => unverified(rejection),
@@ -150,8 +156,9 @@ impl DialAttempt<'_> {
             config.initial_dst_cid_provider(Arc::new(id));
         }
         let all = async {
-            let connecting =
-                quinn.connect_with(config, addr, TLS_NAME).map_err(|error| unreachable(error.to_string()))?;
+            let connecting = quinn
+                .connect_with(config, addr, TLS_NAME)
+                .map_err(|error| unreachable(error.to_string()))?;
             let connection = connecting.await.map_err(|error| failed(&error, &self.verifier))?;
             let lost = |error: ConnectionError| self.not_admitted(&connection, &error);
             let mut word = connection.accept_uni().await.map_err(lost)?;
@@ -162,8 +169,13 @@ impl DialAttempt<'_> {
                 }
                 _ => return Err(unreachable("the server uses an incompatible protocol version")),
             }
-            let peer = self.verifier.verifies().then(|| VerifiedPeer::outgoing(&connection)).transpose()?;
-            let leaf = self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
+            let peer = self
+                .verifier
+                .verifies()
+                .then(|| VerifiedPeer::outgoing(&connection))
+                .transpose()?;
+            let leaf =
+                self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
             Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
         };
         let deadline = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, all);
@@ -215,11 +227,13 @@ impl Endpoint {
     /// Those of [`connect_to`](Self::connect_to).
     pub async fn key_at(&self, addr: &str, node: NodeId) -> Result<KeyDigest, Error> {
         let connection = self.dial_any_key(ConnectionPurpose::Join, addr, Some(node)).await?;
-        let peer = connection.info.peer.as_ref().ok_or_else(|| unreachable("there is no certificate"))?;
+        let peer =
+            connection.info.peer.as_ref().ok_or_else(|| unreachable("there is no certificate"))?;
         Ok(peer.key())
     }
 
-    /// Becomes one of the [callers](Self::peer_callers) of the server at `addr`, whether it is admitted or not.
+    /// Becomes one of the [callers](Self::peer_callers) of the server at `addr`, whether it is
+    /// admitted or not.
     pub async fn call_as_peer(&self, addr: &str) {
         let _ = self.dial_any_key(ConnectionPurpose::Peer, addr, None).await;
     }
@@ -252,7 +266,8 @@ impl Endpoint {
             };
             let connection = dial.to(self.quinn(), found[at]).await?;
             // Don't send anything to a removed member, whichever address it has.
-            let removed = connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
+            let removed =
+                connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
             if removed {
                 return Err(unreachable("the member at this address was removed from the cluster"));
             }
@@ -264,7 +279,8 @@ impl Endpoint {
             ConnectionPurpose::Peer => NEXT_ADDRESS_DELAY,
             _ => limits::NEXT_ENDPOINT_DELAY,
         };
-        let no_address = || unreachable("the name has no address that the listening socket can reach");
+        let no_address =
+            || unreachable("the name has no address that the listening socket can reach");
         connect_first(found.len(), delay, connect)
             .await
             .map_err(|mut errors| errors.pop().unwrap_or_else(no_address))
@@ -276,7 +292,11 @@ impl Endpoint {
     /// # Errors
     /// [`Error::Rejected`] if one side rejects the other, [`Error::NotDone`] if there is no
     /// response.
-    pub async fn connect_to(&self, addr: &str, node: Option<NodeId>) -> Result<MemberConnection, Error> {
+    pub async fn connect_to(
+        &self,
+        addr: &str,
+        node: Option<NodeId>,
+    ) -> Result<MemberConnection, Error> {
         let connection = self.dial(ConnectionPurpose::Client, addr, node).await?;
         Ok(MemberConnection::new(connection, addr, self.registry()))
     }
@@ -342,7 +362,8 @@ impl MemberConnection {
         Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
     }
 
-    /// Connects without a certificate to the first of `endpoints` that `credentials` trust as a member.
+    /// Connects without a certificate to the first of `endpoints` that `credentials` trust as a
+    /// member.
     ///
     /// # Errors
     /// As for [`connect`](Self::connect).
@@ -369,11 +390,16 @@ impl MemberConnection {
         expect: impl Fn() -> Result<ExpectedServer, Rejection>,
     ) -> Result<Self, Error> {
         if endpoints.is_empty() {
-            return Err(Rejection::invalid("endpoints", "none is given; give at least one host:port").into());
+            return Err(Rejection::invalid(
+                "endpoints",
+                "none is given; give at least one host:port",
+            )
+            .into());
         }
         let expect = &expect;
         let registry = &Arc::default();
-        let connect = |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
+        let connect =
+            |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
         let is_worker = is_worker(credentials);
         let delay = if is_worker { limits::SILENCE_TIMEOUT } else { limits::NEXT_ENDPOINT_DELAY };
         let connected = connect_first(endpoints.len(), delay, connect).await;
@@ -425,7 +451,10 @@ impl MemberConnection {
     ///
     /// # Errors
     /// Those of [`connect`](Self::connect).
-    pub async fn to_manager(endpoints: &[String], credentials: &Credentials) -> Result<Self, Error> {
+    pub async fn to_manager(
+        endpoints: &[String],
+        credentials: &Credentials,
+    ) -> Result<Self, Error> {
         let expect = || ExpectedServer::member(credentials, false);
         Self::first(endpoints, ConnectionPurpose::Client, Some(credentials), expect).await
     }
@@ -435,10 +464,13 @@ impl MemberConnection {
         self.connection.session_id()
     }
 
-    /// The node that the server's certificate names, and its key. On an [unverified](Self::unverified) connection,
-    /// the handshake has only shown that the server owns this key.
+    /// The node that the server's certificate names, and its key. On an
+    /// [unverified](Self::unverified) connection, the handshake has only shown that the server owns
+    /// this key.
     pub fn server_key(&self) -> Option<(NodeId, KeyDigest)> {
-        VerifiedPeer::outgoing(&self.connection.quic).ok().map(|peer| (peer.identity().node, peer.key()))
+        VerifiedPeer::outgoing(&self.connection.quic)
+            .ok()
+            .map(|peer| (peer.identity().node, peer.key()))
     }
 
     /// Whether the server is the witness, which must be sent no key, value or secret.
@@ -498,9 +530,12 @@ impl MemberConnection {
         }
         let not_sent = |error: &ConnectionError| match refusal_of(&self.connection.quic) {
             Some(rejection) => Error::Rejected(rejection),
-            None => unreachable(format!("the connection broke before the request was sent ({error})")),
+            None => {
+                unreachable(format!("the connection broke before the request was sent ({error})"))
+            }
         };
-        let (send, recv) = self.connection.quic.open_bi().await.map_err(|error| not_sent(&error))?;
+        let (send, recv) =
+            self.connection.quic.open_bi().await.map_err(|error| not_sent(&error))?;
         let recv = FrameReader::new(recv, limits::MAX_RESPONSE_FRAME_BYTES);
         let mut stream = ResponseStream { send, recv, connection: self.connection.clone() };
         // The server never processes a truncated frame, so a failure here means that nothing was
@@ -542,7 +577,9 @@ impl ResponseStream {
     /// the server closed the connection with a rejection.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         self.recv.next().await.map_err(|error| match (error, refusal_of(&self.connection.quic)) {
-            (FrameError::Lost(quinn::ReadError::ConnectionLost(_)), Some(rejection)) => rejection.into(),
+            (FrameError::Lost(quinn::ReadError::ConnectionLost(_)), Some(rejection)) => {
+                rejection.into()
+            }
             _ => Error::Unknown(Unknown::ConnectionLost),
         })
     }
@@ -562,6 +599,8 @@ pub(crate) async fn without_certificate(
     trusting: &Credentials,
     purpose: ConnectionPurpose,
 ) -> Result<MemberConnection, Error> {
-    MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting, true))
-        .await
+    MemberConnection::first(&[addr.to_owned()], purpose, None, || {
+        ExpectedServer::member(trusting, true)
+    })
+    .await
 }

@@ -20,8 +20,8 @@ use tokio::task::JoinHandle;
 
 use crate::bulk::BulkConn;
 use crate::connections::{
-    CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots, PeerConn,
-    RegisteredConnection, register,
+    CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots,
+    PeerConn, RegisteredConnection, register,
 };
 use crate::fair_share::{BudgetShare, FairBudget};
 use crate::handshakes::{KnownSources, run_handshake, source_of};
@@ -51,8 +51,9 @@ pub enum AcceptedConnection {
     Join(JoinConn),
 }
 
-/// The length of the first connection ID of a connection for Raft messages, in bytes. All others use
-/// quinn's default of 20. So the listener knows what the connection is for before its handshake.
+/// The length of the first connection ID of a connection for Raft messages, in bytes. All others
+/// use quinn's default of 20. So the listener knows what the connection is for before its
+/// handshake.
 pub(crate) const PEER_CONNECTION_ID_BYTES: usize = 16;
 
 struct EndpointInner {
@@ -102,7 +103,8 @@ fn listen_rejection(listen: SocketAddr, error: &std::io::Error) -> Rejection {
             "it is in use by another process; stop that process, or choose another port".into()
         }
         std::io::ErrorKind::AddrNotAvailable => {
-            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all".into()
+            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all"
+                .into()
         }
         _ => error.to_string(),
     };
@@ -120,8 +122,8 @@ impl Endpoint {
         Self::bind_with(listen, live, &Handle::current(), |full| full)
     }
 
-    /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft messages,
-    /// run on `peer_runtime`. `budget` can lower the limits on the memory for clients.
+    /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft
+    /// messages, run on `peer_runtime`. `budget` can lower the limits on the memory for clients.
     ///
     /// # Errors
     /// Those of [`bind`](Self::bind).
@@ -140,10 +142,14 @@ impl Endpoint {
         server.incoming_buffer_size(u64::from(limits::UNVERIFIED_WINDOW_BYTES));
         server.incoming_buffer_size_total(u64::from(limits::UNVERIFIED_WINDOW_BYTES) * 64);
         let quinn_runtime = Arc::new(quinn::TokioRuntime);
-        let open =
-            |socket| quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime);
+        let open = |socket| {
+            quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime)
+        };
         let socket = std::net::UdpSocket::bind(listen).and_then(|socket| {
-            rustix::net::sockopt::set_socket_recv_buffer_size(&socket, limits::SOCKET_BUFFER_BYTES)?;
+            rustix::net::sockopt::set_socket_recv_buffer_size(
+                &socket,
+                limits::SOCKET_BUFFER_BYTES,
+            )?;
             Ok(socket)
         });
         let quinn = socket.and_then(open).map_err(|error| listen_rejection(listen, &error))?;
@@ -180,8 +186,9 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// The first few addresses from which a connection for Raft messages was attempted. Members keep dialing one that
-    /// they have lost, from the address at which they listen. Anyone can forge such an attempt.
+    /// The first few addresses from which a connection for Raft messages was attempted. Members
+    /// keep dialing one that they have lost, from the address at which they listen. Anyone can
+    /// forge such an attempt.
     pub fn peer_callers(&self) -> Vec<SocketAddr> {
         self.inner.peer_callers.lock().clone()
     }
@@ -195,8 +202,8 @@ impl Endpoint {
         self.inner.peer_runtime.spawn(self.inner.panics.guard(name, task))
     }
 
-    /// Waits until a task from [`start_task`](Self::start_task) has panicked, and returns its name. This does not
-    /// keep the endpoint open.
+    /// Waits until a task from [`start_task`](Self::start_task) has panicked, and returns its name.
+    /// This does not keep the endpoint open.
     pub fn panicked_task(&self) -> impl Future<Output = &'static str> + use<> {
         self.inner.panics.clone().wait()
     }
@@ -236,7 +243,8 @@ impl Endpoint {
     pub fn recheck(&self, keep: impl Fn(&ConnectionInfo) -> bool) -> usize {
         let mut ended = 0;
         for connection in self.registered() {
-            let Some(peer) = connection.info.peer.as_ref().filter(|_| !keep(&connection.info)) else {
+            let Some(peer) = connection.info.peer.as_ref().filter(|_| !keep(&connection.info))
+            else {
                 continue;
             };
             if let Err(rejection) = peer.verify_again(&self.inner.live, connection.info.outgoing) {
@@ -247,8 +255,8 @@ impl Endpoint {
         ended
     }
 
-    /// How long to pause after work for all connections, also those of other listeners. When a whole fleet enrolls or
-    /// renews, such work then takes a fixed share of the time.
+    /// How long to pause after work for all connections, also those of other listeners. When a
+    /// whole fleet enrolls or renews, such work then takes a fixed share of the time.
     pub fn pause_after_pass(&self) -> Duration {
         let connections = self.inner.registry.lock().open.len() + self.inner.live.subscribers();
         Duration::from_micros(300) * connections as u32
@@ -256,17 +264,19 @@ impl Endpoint {
 
     /// Records again which root each peer's certificate chain leads to.
     pub fn record_certificate(&self) {
-        self.registered().iter().filter_map(|connection| connection.info.peer.as_ref()).for_each(|peer| {
-            peer.record_certificate(&self.inner.live);
-        });
+        self.registered().iter().filter_map(|connection| connection.info.peer.as_ref()).for_each(
+            |peer| {
+                peer.record_certificate(&self.inner.live);
+            },
+        );
     }
 
     fn registered(&self) -> Vec<Arc<RegisteredConnection>> {
         self.inner.registry.lock().open.values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Closes all connections and the listener, and waits up to a second until the peers are notified. The port is
-    /// free a moment after this endpoint and its connections are dropped.
+    /// Closes all connections and the listener, and waits up to a second until the peers are
+    /// notified. The port is free a moment after this endpoint and its connections are dropped.
     pub async fn close(&self) {
         self.inner.quinn.close(VarInt::from_u32(CLOSE_DONE), b"");
         if tokio::time::timeout(CLOSE_TIMEOUT, self.inner.quinn.wait_idle()).await.is_err()
@@ -276,8 +286,8 @@ impl Endpoint {
         }
     }
 
-    /// Moves the remaining connections to another port. If the first packet of a connection closes it, quinn 0.11
-    /// keeps it and the socket until the idle timeout.
+    /// Moves the remaining connections to another port. If the first packet of a connection closes
+    /// it, quinn 0.11 keeps it and the socket until the idle timeout.
     fn leave_port(&self) -> std::io::Result<()> {
         let mut any_port = self.local_addr();
         any_port.set_port(0);
@@ -361,11 +371,16 @@ fn incoming_transport() -> TransportConfig {
 /// Transport settings for outgoing connections: the listener may open one stream, on which it
 /// confirms the admission.
 pub(crate) fn outgoing_transport(is_worker: bool) -> TransportConfig {
-    let mut transport = transport(if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT });
+    let mut transport =
+        transport(if is_worker { limits::WORKER_IDLE_TIMEOUT } else { limits::IDLE_TIMEOUT });
     transport
         .max_concurrent_uni_streams(VarInt::from_u32(1))
         .receive_window(VarInt::from_u32(limits::VERIFIED_WINDOW_BYTES))
-        .keep_alive_interval(Some(if is_worker { limits::WORKER_KEEP_ALIVE } else { limits::KEEP_ALIVE }));
+        .keep_alive_interval(Some(if is_worker {
+            limits::WORKER_KEEP_ALIVE
+        } else {
+            limits::KEEP_ALIVE
+        }));
     transport
 }
 
@@ -405,7 +420,8 @@ async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
         let is_known = listener.known.contains(from, incoming.local_ip());
         let Some(turn) = listener.handshakes.try_take(source_of(from), 1, is_known) else {
             if let Some(omitted) = IGNORED.admit() {
-                tracing::warn!(%from, omitted, "delayed a connection: too many handshakes are in progress");
+                tracing::warn!(%from, omitted, "delayed a connection: too many handshakes are in \
+                                                progress");
             }
             // The client sends its first packet again, several times within its timeout.
             incoming.ignore();
@@ -438,7 +454,8 @@ impl ConnectionAcceptor {
         tokio::spawn(async move {
             let turn_time = limits::HANDSHAKE_TURN;
             let timeout = limits::HANDSHAKE_TIMEOUT;
-            let handshake = run_handshake((turn, peer_handshake), turn_time, timeout, connecting).await;
+            let handshake =
+                run_handshake((turn, peer_handshake), turn_time, timeout, connecting).await;
             if let Some(Ok(connection)) = handshake {
                 self.admit(connection, remote, changed).await;
             }
@@ -446,7 +463,12 @@ impl ConnectionAcceptor {
     }
 
     /// `changed` was subscribed before the handshake started.
-    async fn admit(&self, connection: quinn::Connection, remote: SocketAddr, changed: watch::Receiver<u64>) {
+    async fn admit(
+        &self,
+        connection: quinn::Connection,
+        remote: SocketAddr,
+        changed: watch::Receiver<u64>,
+    ) {
         static REFUSED: LogLimit = LogLimit::new();
         let from = remote.ip();
         let (purpose, peer) = match VerifiedPeer::accept(&connection, &self.live) {
@@ -465,12 +487,15 @@ impl ConnectionAcceptor {
             return connection.close(VarInt::from_u32(CLOSE_BUSY), b"");
         };
         let (window, share) = self.receive_window(peer.as_ref());
-        let shares = ConnectionShares { _slot: slot, _window: share, requests: self.requests.clone() };
-        let connection = register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
+        let shares =
+            ConnectionShares { _slot: slot, _window: share, requests: self.requests.clone() };
+        let connection =
+            register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
         // The connection is registered now and can be closed from outside. Check again, because the
         // peer may have been removed in the meantime.
         if let Some(peer) = &connection.info.peer {
-            let admitted = self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await;
+            let admitted =
+                self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await;
             // The handshake has verified the chain. It is verified again only if credentials or
             // trusted roots have changed since.
             let again = || match changed.has_changed() {
@@ -498,7 +523,10 @@ impl ConnectionAcceptor {
             ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
             ConnectionPurpose::Client => AcceptedConnection::Client(ClientConn(connection)),
             ConnectionPurpose::Join => {
-                tokio::spawn(close_after(connection.quic.clone(), limits::MAX_JOIN_CONNECTION_TIME));
+                tokio::spawn(close_after(
+                    connection.quic.clone(),
+                    limits::MAX_JOIN_CONNECTION_TIME,
+                ));
                 AcceptedConnection::Join(JoinConn { connection, from: remote })
             }
         };

@@ -24,7 +24,8 @@ use crate::pki::{Credentials, Identity, certificate_validity, is_certificate_aut
 #[derive(Clone, Default)]
 pub struct EtcdClientTls {
     clients: Option<Arc<dyn ClientCertVerifier>>,
-    /// A verifier for each client CA, and when the CA is valid. Verifiers ignore the dates of a root.
+    /// A verifier for each client CA, and when the CA is valid. Verifiers ignore the dates of a
+    /// root.
     client_cas: Vec<(Arc<dyn ClientCertVerifier>, RangeInclusive<SystemTime>)>,
     /// How many certificates in the file are not those of a CA.
     ignored_certificates: usize,
@@ -54,11 +55,12 @@ pub(crate) fn unusable_leaf(leaf: &[u8]) -> Option<&'static str> {
     let (_, cert) = X509Certificate::from_der(leaf).ok()?;
     if cert.version() == X509Version::V1 {
         return Some(
-            "has X.509 version 1, which is not supported; sign it again with an extension, which makes it version \
-             3: `openssl x509 -req … -extfile <(echo basicConstraints=CA:FALSE)`",
+            "has X.509 version 1, which is not supported; sign it again with an extension, which \
+             makes it version 3: `openssl x509 -req … -extfile <(echo basicConstraints=CA:FALSE)`",
         );
     }
-    cert.is_ca().then_some("is that of a CA; issue one with the extension basicConstraints=CA:FALSE")
+    cert.is_ca()
+        .then_some("is that of a CA; issue one with the extension basicConstraints=CA:FALSE")
 }
 
 /// Version 1 has no extension that marks a CA, so only a self-signed certificate counts as one.
@@ -145,7 +147,10 @@ impl EtcdClientTls {
     }
 
     /// The verifier of the client CA for a certificate that does not look like one of a node.
-    pub(crate) fn verifier_for(&self, leaf: &CertificateDer<'_>) -> Option<&Arc<dyn ClientCertVerifier>> {
+    pub(crate) fn verifier_for(
+        &self,
+        leaf: &CertificateDer<'_>,
+    ) -> Option<&Arc<dyn ClientCertVerifier>> {
         let clients = self.clients.as_ref()?;
         let is_node = Identity::from_cert(leaf).is_ok();
         (!is_node).then_some(clients)

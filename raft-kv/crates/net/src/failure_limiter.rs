@@ -41,10 +41,12 @@ impl<K: Clone + Ord> FailureLimiter<K> {
         let own = self.clients.wait(client, self.per_client.decay, now);
         let wait = own.max(self.all.wait(&(), self.in_all.decay, now));
         let seconds = u64::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u64::MAX);
-        (!wait.is_zero() && !self.clients.debt(client, now).is_zero()).then(|| Duration::from_secs(seconds))
+        (!wait.is_zero() && !self.clients.debt(client, now).is_zero())
+            .then(|| Duration::from_secs(seconds))
     }
 
-    /// Counts a failure. Failures beyond the limit cost nothing, so that the waiting time is bounded.
+    /// Counts a failure. Failures beyond the limit cost nothing, so that the waiting time is
+    /// bounded.
     pub fn failed(&self, client: K, now: Instant) {
         let own = self.per_client.decay;
         let shared = self.in_all.decay;

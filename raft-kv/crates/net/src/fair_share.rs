@@ -38,13 +38,23 @@ impl<K: Copy + Eq + Hash> FairBudget<K> {
 
     /// Takes a part of the budget. Returns `None` if the caller would then hold more than was free
     /// before.
-    pub fn try_take(self: &Arc<Self>, caller: K, amount: usize, privileged: bool) -> Option<BudgetShare<K>> {
+    pub fn try_take(
+        self: &Arc<Self>,
+        caller: K,
+        amount: usize,
+        privileged: bool,
+    ) -> Option<BudgetShare<K>> {
         let mut share = BudgetShare { budget: self.clone(), caller, amount: 0, privileged };
         share.resize(amount).then_some(share)
     }
 
     /// Takes `most` or, if that is too much, half of it, a quarter and so on, but at least `least`.
-    pub fn take_up_to(self: &Arc<Self>, caller: K, most: usize, least: usize) -> Option<BudgetShare<K>> {
+    pub fn take_up_to(
+        self: &Arc<Self>,
+        caller: K,
+        most: usize,
+        least: usize,
+    ) -> Option<BudgetShare<K>> {
         std::iter::successors(Some(most), |amount| Some(amount / 2))
             .take_while(|amount| *amount >= least.max(1))
             .find_map(|amount| self.try_take(caller, amount, false))
@@ -136,7 +146,11 @@ impl<K: Copy + Eq + Hash> FairQueue<K> {
     ///
     /// If turns are short, a caller can have all of them. Otherwise leave some to the others.
     pub fn new(total: usize, per_caller: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(total)), per_caller, callers: Mutex::new(HashMap::new()) }
+        Self {
+            all: Arc::new(Semaphore::new(total)),
+            per_caller,
+            callers: Mutex::new(HashMap::new()),
+        }
     }
 
     /// Waits for this many turns at once; if a caller can't have so many, for as many as it can
@@ -207,7 +221,11 @@ mod tests {
     use super::*;
 
     /// Takes as much as possible for one caller, one by one.
-    fn flood(budget: &Arc<FairBudget<u32>>, caller: u32, privileged: bool) -> Vec<BudgetShare<u32>> {
+    fn flood(
+        budget: &Arc<FairBudget<u32>>,
+        caller: u32,
+        privileged: bool,
+    ) -> Vec<BudgetShare<u32>> {
         std::iter::from_fn(|| budget.try_take(caller, 1, privileged)).collect()
     }
 
@@ -229,7 +247,8 @@ mod tests {
     #[test]
     fn reserved_part_is_left_to_privileged_callers() {
         let budget = FairBudget::new(100, 10);
-        let mut used: Vec<_> = (0..1000).filter_map(|caller| budget.try_take(caller, 1, false)).collect();
+        let mut used: Vec<_> =
+            (0..1000).filter_map(|caller| budget.try_take(caller, 1, false)).collect();
         assert_eq!(used.len(), 90);
         used.extend(budget.try_take(0, 1, true));
         assert_eq!(used.len(), 91);

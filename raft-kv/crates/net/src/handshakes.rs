@@ -80,7 +80,11 @@ mod tests {
     #[test]
     fn this_machine_and_addresses_with_certificates_are_known() {
         let (known, own) = (KnownSources::default(), Some(v4(1)));
-        assert!(known.contains(v4(1), own) && !known.contains(v4(2), own) && !known.contains(v4(1), None));
+        assert!(
+            known.contains(v4(1), own)
+                && !known.contains(v4(2), own)
+                && !known.contains(v4(1), None)
+        );
         known.insert(v4(2));
         assert!(known.contains(v4(2), own) && !known.contains(v4(3), own));
         (0..3 * MAX_KNOWN_SOURCES as u32).for_each(|from| known.insert(v4(from)));
@@ -95,7 +99,10 @@ mod tests {
             tokio::time::sleep(HANDSHAKE_TURN * 2).await;
             turns.free()
         };
-        assert_eq!(run_handshake(turn(), HANDSHAKE_TURN, HANDSHAKE_TURN * 3, handshake).await, Some(10));
+        assert_eq!(
+            run_handshake(turn(), HANDSHAKE_TURN, HANDSHAKE_TURN * 3, handshake).await,
+            Some(10)
+        );
         let stalled = std::future::pending::<()>();
         assert_eq!(run_handshake(turn(), HANDSHAKE_TURN, HANDSHAKE_TURN * 3, stalled).await, None);
     }

@@ -3,8 +3,8 @@
 //!
 //! The same certificates, roots and rules apply as for QUIC, and each handshake uses the current
 //! ones. Sessions are never resumed. Unless the [`ClientPolicy`] needs no certificate, a client is
-//! admitted only if its cluster and role are valid and its node has not been removed, or if it has a
-//! certificate of the client CA.
+//! admitted only if its cluster and role are valid and its node has not been removed, or if it has
+//! a certificate of the client CA.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -27,8 +27,8 @@ use crate::handshakes::source_of;
 use crate::limits::REPLACED_CERTIFICATE_GRACE;
 use crate::live_trust::LiveTrust;
 use crate::pki::{
-    ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity, common_name_of,
-    key_digest_of,
+    ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity,
+    common_name_of, key_digest_of,
 };
 use crate::tls::{ClientVerifier, VerifyClient, listener_config};
 
@@ -43,8 +43,8 @@ pub struct HttpsPeer {
 }
 
 impl HttpsPeer {
-    /// The node that the certificate was issued to. For a certificate of the client CA, the ID stands for
-    /// its common name, and no node has it.
+    /// The node that the certificate was issued to. For a certificate of the client CA, the ID
+    /// stands for its common name, and no node has it.
     pub fn identity(&self) -> Identity {
         self.certificate.identity()
     }
@@ -113,22 +113,27 @@ impl HandshakeError {
             Some(rustls::Error::NoCertificatesPresented) => {
                 Self::of("no_certificate", "the client presented no certificate")
             }
-            Some(rustls::Error::InvalidMessage(_)) => Self::of("not_tls", "the client did not send TLS"),
+            Some(rustls::Error::InvalidMessage(_)) => {
+                Self::of("not_tls", "the client did not send TLS")
+            }
             Some(rustls::Error::PeerIncompatible(why)) => Self::of(
                 "version",
-                format!("the client supports no TLS version or cipher suite of this member ({why:?})"),
+                format!(
+                    "the client supports no TLS version or cipher suite of this member ({why:?})"
+                ),
             ),
             Some(rustls::Error::AlertReceived(alert)) => Self::of(
                 "broken_off",
                 format!(
-                    "the client aborted the handshake ({alert:?}); check that it trusts the CA of this \
-                         member's certificate"
+                    "the client aborted the handshake ({alert:?}); check that it trusts the CA of \
+                     this member's certificate"
                 ),
             ),
             Some(other) => Self::of("certificate", other.to_string()),
-            None => {
-                Self::of("broken_off", format!("the connection was closed during the handshake ({error})"))
-            }
+            None => Self::of(
+                "broken_off",
+                format!("the connection was closed during the handshake ({error})"),
+            ),
         }
     }
 }
@@ -142,10 +147,16 @@ impl LiveTrust {
         let is_mandatory = policy.requires_certificate;
         let verify: VerifyClient = if is_mandatory { verify_client } else { verify_if_node };
         let verifier = ClientVerifier { live: self.clone(), is_mandatory, verify };
-        Arc::new(listener_config(verifier, HttpsServerTls(self.clone()), alpn, policy.cipher_suites.clone()))
+        Arc::new(listener_config(
+            verifier,
+            HttpsServerTls(self.clone()),
+            alpn,
+            policy.cipher_suites.clone(),
+        ))
     }
 
-    /// What stands for the certificate of a client that has none. Clients at one address share their limits.
+    /// What stands for the certificate of a client that has none. Clients at one address share
+    /// their limits.
     pub fn anonymous_client(&self, from: IpAddr) -> ClientCertificate {
         let node = id_of("", &KeyDigest::of(source_of(from).to_string().as_bytes()));
         let identity = Identity { cluster: self.identity().cluster, node, role: Role::Client };
@@ -153,7 +164,8 @@ impl LiveTrust {
     }
 
     /// Returns the client of a connection that has completed a handshake with the
-    /// [`https_config`](Self::https_config) of the same `policy`; `None` if it has no certificate that counts.
+    /// [`https_config`](Self::https_config) of the same `policy`; `None` if it has no certificate
+    /// that counts.
     ///
     /// # Errors
     /// [`HandshakeError`] if a required certificate is missing. The handshake does not allow this.
@@ -167,7 +179,8 @@ impl LiveTrust {
             return Ok(None);
         }
         let chain: Arc<[_]> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
-        let leaf = chain.first().ok_or(HandshakeError::of("no_certificate", "there is no certificate"))?;
+        let leaf =
+            chain.first().ok_or(HandshakeError::of("no_certificate", "there is no certificate"))?;
         let unfit = |rejection: Rejection| HandshakeError::of("certificate", rejection.to_string());
         let key = key_digest_of(leaf).map_err(unfit)?;
         let expires = certificate_validity(leaf).map_err(unfit)?.1;
@@ -209,8 +222,11 @@ impl LiveTrust {
         if peer.is_of_client_ca() {
             return peer.expires;
         }
-        let record = self.record(peer.identity().node).filter(|record| record.previous_key == Some(peer.key));
-        let ends = record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
+        let record = self
+            .record(peer.identity().node)
+            .filter(|record| record.previous_key == Some(peer.key));
+        let ends =
+            record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
         ends.map_or(peer.expires, |ends| ends.min(peer.expires))
     }
 
@@ -256,7 +272,8 @@ fn verify_client(
     }
 }
 
-/// Lets other certificates pass, which etcd would not have asked for. [`LiveTrust::https_peer`] ignores them.
+/// Lets other certificates pass, which etcd would not have asked for. [`LiveTrust::https_peer`]
+/// ignores them.
 fn verify_if_node(
     live: &LiveTrust,
     leaf: &CertificateDer<'_>,
@@ -301,7 +318,8 @@ fn check(
     let is_predecessor = |cluster| live.is_predecessor(cluster);
     admit(&identity, ConnectionPurpose::Client, trust.identity.cluster, is_predecessor).map_err(
         |rejection| {
-            let reason = if identity.cluster == trust.identity.cluster { "role" } else { "other_cluster" };
+            let reason =
+                if identity.cluster == trust.identity.cluster { "role" } else { "other_cluster" };
             HandshakeError::of(reason, format!("{} {}: {rejection}", identity.role, identity.node))
         },
     )?;

@@ -1,6 +1,6 @@
-//! QUIC with TLS 1.3 between members, and from clients and joining nodes to members. One UDP port serves
-//! every purpose, each with its own ALPN protocol name. For the TCP listener that the server adds, this crate
-//! provides only the TLS configuration.
+//! QUIC with TLS 1.3 between members, and from clients and joining nodes to members. One UDP port
+//! serves every purpose, each with its own ALPN protocol name. For the TCP listener that the server
+//! adds, this crate provides only the TLS configuration.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -18,12 +18,14 @@
 //!
 //! # Invariants
 //! - Listening and connecting always use TLS.
-//! - No stream is read before the peer's certificate, cluster, role and ID are verified, and the node is
-//!   known not to be removed. Only a joining node has no certificate, and it has a purpose of its own.
+//! - No stream is read before the peer's certificate, cluster, role and ID are verified, and the
+//!   node is known not to be removed. Only a joining node has no certificate, and it has a purpose
+//!   of its own.
 //! - Everything that a peer sends is bounded before it is stored.
 //!
 //! # What it must not know
-//! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes are known.
+//! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes
+//! are known.
 
 mod bulk;
 mod chain_verifier;

@@ -73,8 +73,8 @@ pub const UNVERIFIED_WINDOW_BYTES: u32 = 64 * 1024;
 pub const VERIFIED_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Receive window of one stream, in bytes.
 pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The requested receive buffer of the UDP socket, in bytes. With a smaller one, a snapshot makes the
-/// kernel drop datagrams, including heartbeats. Linux grants at most `net.core.rmem_max`.
+/// The requested receive buffer of the UDP socket, in bytes. With a smaller one, a snapshot makes
+/// the kernel drop datagrams, including heartbeats. Linux grants at most `net.core.rmem_max`.
 pub const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of authenticated connections that wait to be accepted by the node.
 pub const ACCEPT_QUEUE: usize = 64;
@@ -95,8 +95,8 @@ pub const WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 /// another member. Writes in progress wait for [`IDLE_TIMEOUT`], because they must not be sent
 /// twice.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A response is aborted if its client reads nothing of it for this long. A connection of the etcd API is closed
-/// if its client answers no probe for this long.
+/// A response is aborted if its client reads nothing of it for this long. A connection of the etcd
+/// API is closed if its client answers no probe for this long.
 pub const CLIENT_SILENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The assumed round-trip time before one has been measured. If the first packet arrives before its
 /// receiver listens, it is sent again after three times this value.

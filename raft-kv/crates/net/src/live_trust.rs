@@ -40,8 +40,9 @@ const VOUCH_DURATION: Duration = Duration::from_secs(600);
 /// Maximum number of unknown managers that are checked with other members at a time.
 const MAX_UNKNOWN_MANAGERS: usize = 16;
 /// Why a key is rejected. The second reason is that of a certificate made with a stolen root key.
-const NOT_NEWEST: &str = "this node has a newer certificate, or the cluster did not issue this one; use the \
-                          newest one, or get another with `raft-kv cert issue` or a token";
+const NOT_NEWEST: &str = "this node has a newer certificate, or the cluster did not issue this \
+                          one; use the newest one, or get another with `raft-kv cert issue` or a \
+                          token";
 
 /// A certificate that was verified in a handshake.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -153,33 +154,42 @@ impl LiveTrust {
 
     /// Sets the function that decides which peers are admitted after their chain was verified. It
     /// is called in each handshake and must be fast.
-    pub fn set_standing(&self, standing: impl Fn(&Identity) -> NodeStanding + Send + Sync + 'static) {
+    pub fn set_standing(
+        &self,
+        standing: impl Fn(&Identity) -> NodeStanding + Send + Sync + 'static,
+    ) {
         self.standing.store(Arc::new(Box::new(standing)));
         self.note_change();
     }
 
     /// Sets the function that recognizes the clusters from which this one was restored. It is
     /// called only for certificates of other clusters.
-    pub fn set_predecessors(&self, is_predecessor: impl Fn(ClusterId) -> bool + Send + Sync + 'static) {
+    pub fn set_predecessors(
+        &self,
+        is_predecessor: impl Fn(ClusterId) -> bool + Send + Sync + 'static,
+    ) {
         self.is_predecessor.store(Arc::new(Box::new(is_predecessor)));
     }
 
     /// Sets the function that returns the record of a node, with the key that it must use. Nodes
     /// without a record may use any key. The function is called in each handshake and must be fast.
-    pub fn set_records(&self, record: impl Fn(NodeId) -> Option<CertifiedNode> + Send + Sync + 'static) {
+    pub fn set_records(
+        &self,
+        record: impl Fn(NodeId) -> Option<CertifiedNode> + Send + Sync + 'static,
+    ) {
         self.record.store(Arc::new(Box::new(record)));
         self.note_change();
     }
 
-    /// Sets the client CA and the server certificate of the listener for etcd clients. Clients whose
-    /// CA is no longer there lose their access.
+    /// Sets the client CA and the server certificate of the listener for etcd clients. Clients
+    /// whose CA is no longer there lose their access.
     pub fn set_etcd_client_tls(&self, tls: EtcdClientTls) {
         self.etcd_clients.store(Arc::new(tls));
         self.note_change();
     }
 
-    /// Shows no client the certificate with this member's IP addresses. Clients that check host names must then
-    /// connect to a name.
+    /// Shows no client the certificate with this member's IP addresses. Clients that check host
+    /// names must then connect to a name.
     pub fn hide_addresses(&self) {
         self.hides_addresses.store(true, Ordering::Relaxed);
     }
@@ -194,8 +204,11 @@ impl LiveTrust {
     /// # Errors
     /// [`Rejection::CertificateRejected`] if one can't be read.
     pub fn set_stolen_cross(&self, chains: &[Bytes]) -> Result<(), Rejection> {
-        let certs =
-            chains.iter().map(crate::pki::split_certificates).collect::<Result<Vec<_>, _>>()?.concat();
+        let certs = chains
+            .iter()
+            .map(crate::pki::split_certificates)
+            .collect::<Result<Vec<_>, _>>()?
+            .concat();
         *self.stolen_cross.lock() = certs.iter().map(|cert| cert.to_vec().into()).collect();
         Ok(())
     }
@@ -228,7 +241,9 @@ impl LiveTrust {
     /// member's confirmation.
     pub fn standing(&self, identity: &Identity) -> NodeStanding {
         match (self.standing.load())(identity) {
-            NodeStanding::Unknown if identity.role.is_member() && self.is_vouched(identity.node) => {
+            NodeStanding::Unknown
+                if identity.role.is_member() && self.is_vouched(identity.node) =>
+            {
                 NodeStanding::Known(identity.role)
             }
             standing => standing,
@@ -288,20 +303,22 @@ impl LiveTrust {
     /// Whether a node with a valid chain may be admitted now; `None` while the node is unknown.
     ///
     /// # Errors
-    /// [`Rejection::NodeRemoved`], or [`Rejection::CertificateRejected`] if its certificate has a role
-    /// that the node was not given.
+    /// [`Rejection::NodeRemoved`], or [`Rejection::CertificateRejected`] if its certificate has a
+    /// role that the node was not given.
     pub(crate) fn admitted(&self, identity: &Identity) -> Result<Option<()>, Rejection> {
         let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() });
         match self.standing(identity) {
             NodeStanding::Removed => Err(Rejection::NodeRemoved),
             NodeStanding::Known(role) if role.covers(identity.role) => Ok(Some(())),
-            NodeStanding::Known(_) => bad("this node was not given that role; request a new certificate"),
+            NodeStanding::Known(_) => {
+                bad("this node was not given that role; request a new certificate")
+            }
             NodeStanding::Unknown => Ok(None),
         }
     }
 
-    /// Whether a node may use this key, which is that of the certificate `leaf`, at `now`; `None` if its
-    /// record has other keys. A newer record may not have arrived yet.
+    /// Whether a node may use this key, which is that of the certificate `leaf`, at `now`; `None`
+    /// if its record has other keys. A newer record may not have arrived yet.
     ///
     /// With a stolen root key, anyone can make a certificate with a node's ID, but only the node
     /// has the key in its record.
@@ -319,7 +336,8 @@ impl LiveTrust {
         let vouched = self.vouched_key(node);
         let accepts = |record: &CertifiedNode| {
             record.accepts_key(key, now)
-                || certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
+                || certificate_validity(leaf)
+                    .is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
         };
         let known = record.as_ref().map_or(vouched.is_none(), accepts);
         if known {
@@ -348,8 +366,12 @@ impl LiveTrust {
 
     /// Whether this is a key in the record of the node, or the one that this member uses now.
     pub fn knows_key(&self, node: NodeId, key: &KeyDigest) -> bool {
-        let own =
-            self.current().credentials.chain.first().and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
+        let own = self
+            .current()
+            .credentials
+            .chain
+            .first()
+            .and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
         own == Some(*key)
             || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
     }
@@ -385,8 +407,10 @@ impl LiveTrust {
         key: &KeyDigest,
         leaf: &[u8],
     ) -> Result<(), Rejection> {
-        self.wait(identity, NOT_NEWEST, || self.key_admitted(identity.node, key, leaf, SystemTime::now()))
-            .await
+        self.wait(identity, NOT_NEWEST, || {
+            self.key_admitted(identity.node, key, leaf, SystemTime::now())
+        })
+        .await
     }
 
     async fn wait(

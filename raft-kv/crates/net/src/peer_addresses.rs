@@ -26,7 +26,8 @@ struct KnownAddresses {
 
 impl KnownAddresses {
     fn source(&self) -> Option<String> {
-        let open = self.incoming.upgrade().filter(|connection| connection.quic.close_reason().is_none());
+        let open =
+            self.incoming.upgrade().filter(|connection| connection.quic.close_reason().is_none());
         open.map(|connection| connection.quic.remote_address().to_string())
     }
 }

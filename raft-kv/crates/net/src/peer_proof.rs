@@ -1,8 +1,9 @@
-//! How members without a token recognize each other, as those of etcd do: by peer certificates of the
-//! operator's CA, or not at all.
+//! How members without a token recognize each other, as those of etcd do: by peer certificates of
+//! the operator's CA, or not at all.
 //!
-//! A proof is a chain, and a signature of what `pki/token_proof.rs` authenticates. So it is valid only on its own
-//! connection. It must never admit a member by itself: clients often have certificates of the same CA.
+//! A proof is a chain, and a signature of what `pki/token_proof.rs` authenticates. So it is valid
+//! only on its own connection. It must never admit a member by itself: clients often have
+//! certificates of the same CA.
 
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -45,7 +46,8 @@ pub struct PeerCertificates {
     pub allowed_names: Vec<String>,
     /// Unless it is empty, the certificates of other members must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
-    /// Whether a member may connect from an address that its certificate does not name, as behind NAT.
+    /// Whether a member may connect from an address that its certificate does not name, as behind
+    /// NAT.
     pub allows_any_source: bool,
 }
 
@@ -79,7 +81,8 @@ fn read(file: &Path) -> Result<Zeroizing<Vec<u8>>, Rejection> {
 
 impl KeyPairFiles {
     fn read(&self) -> Result<CertifiedKey, Rejection> {
-        certified_key(&read(&self.cert)?, &read(&self.key)?).map_err(|why| unusable(&self.cert, why))
+        certified_key(&read(&self.cert)?, &read(&self.key)?)
+            .map_err(|why| unusable(&self.cert, why))
     }
 }
 
@@ -90,8 +93,8 @@ impl PeerProver {
     /// [`Rejection::Invalid`] with the file that can't be used.
     pub fn read(certificates: Option<&PeerCertificates>) -> Result<Self, Rejection> {
         let Some(settings) = certificates else { return Ok(Self(None)) };
-        let (roots, _) =
-            certificate_authorities(&read(&settings.ca)?).map_err(|why| unusable(&settings.ca, why))?;
+        let (roots, _) = certificate_authorities(&read(&settings.ca)?)
+            .map_err(|why| unusable(&settings.ca, why))?;
         Ok(Self(Some(PeerKeys {
             settings: settings.clone(),
             roots: root_store(&roots)?,
@@ -101,7 +104,8 @@ impl PeerProver {
         })))
     }
 
-    /// Accepts a listening member whatever host its certificate names, for one of which only an address is known.
+    /// Accepts a listening member whatever host its certificate names, for one of which only an
+    /// address is known.
     #[must_use]
     pub fn with_any_host(self) -> Self {
         Self(self.0.map(|keys| PeerKeys { checks_host: false, ..keys }))
@@ -116,8 +120,8 @@ impl PeerProver {
     fn verify(&self, message: &[u8], proof: &Bytes, host: Option<&str>) -> Result<(), String> {
         let proof = PeerProof::from_bytes(proof.clone()).ok();
         let proof = proof.filter(|proof| proof.digest == digest(&SHA256, message).as_ref());
-        let proof =
-            proof.ok_or("only one of the two members has a token; give it to all of them, or to none")?;
+        let proof = proof
+            .ok_or("only one of the two members has a token; give it to all of them, or to none")?;
         let Some(keys) = self.0.as_ref() else {
             return Ok(());
         };
@@ -128,7 +132,8 @@ impl PeerProver {
 
 impl PeerKeys {
     fn verify(&self, message: &[u8], proof: &PeerProof, host: Option<&str>) -> Result<(), String> {
-        let chain: Vec<_> = proof.chain.iter().map(|cert| CertificateDer::from(&cert[..])).collect();
+        let chain: Vec<_> =
+            proof.chain.iter().map(|cert| CertificateDer::from(&cert[..])).collect();
         let (leaf, others) = chain.split_first().ok_or("is missing; give all members one")?;
         let invalid = |error: webpki::Error| match unusable_leaf(leaf) {
             Some(why) => why.to_owned(),
@@ -137,8 +142,16 @@ impl PeerKeys {
         let cert = EndEntityCert::try_from(leaf).map_err(invalid)?;
         let algorithms = provider().signature_verification_algorithms.all;
         let usage = if host.is_some() { KeyUsage::server_auth() } else { KeyUsage::client_auth() };
-        cert.verify_for_usage(algorithms, &self.roots.roots, others, UnixTime::now(), usage, None, None)
-            .map_err(invalid)?;
+        cert.verify_for_usage(
+            algorithms,
+            &self.roots.roots,
+            others,
+            UnixTime::now(),
+            usage,
+            None,
+            None,
+        )
+        .map_err(invalid)?;
         if !algorithms
             .iter()
             .any(|algorithm| cert.verify_signature(*algorithm, message, &proof.signature).is_ok())
@@ -146,7 +159,8 @@ impl PeerKeys {
             return Err("was sent without a signature of its key".to_owned());
         }
         let names_host = |host: &str| {
-            ServerName::try_from(host).is_ok_and(|name| cert.verify_is_valid_for_subject_name(&name).is_ok())
+            ServerName::try_from(host)
+                .is_ok_and(|name| cert.verify_is_valid_for_subject_name(&name).is_ok())
         };
         if let Some(host) = host.filter(|host| self.checks_host && !names_host(host)) {
             return Err(format!("does not name the host {host}"));
@@ -164,26 +178,34 @@ impl PeerKeys {
     }
 }
 
-/// Whether a certificate names no host at all, or the one at `from`. The source is etcd's `checkCertSAN`.
+/// Whether a certificate names no host at all, or the one at `from`. The source is etcd's
+/// `checkCertSAN`.
 fn allows_source(leaf: &[u8], from: IpAddr) -> Option<bool> {
     let (_, cert) = X509Certificate::from_der(leaf).ok()?;
     let mut hosts = Vec::new();
     let mut addresses = Vec::new();
-    for name in cert.subject_alternative_name().ok()?.iter().flat_map(|names| &names.value.general_names) {
+    for name in
+        cert.subject_alternative_name().ok()?.iter().flat_map(|names| &names.value.general_names)
+    {
         match *name {
             GeneralName::DNSName(host) => hosts.push(host),
             GeneralName::IPAddress(&[a, b, c, d]) => addresses.push(IpAddr::from([a, b, c, d])),
-            GeneralName::IPAddress(bytes) => addresses.push(<[u8; 16]>::try_from(bytes).ok()?.into()),
+            GeneralName::IPAddress(bytes) => {
+                addresses.push(<[u8; 16]>::try_from(bytes).ok()?.into())
+            }
             _ => {}
         }
     }
     if hosts.is_empty() || addresses.contains(&from) {
         return Some(addresses.is_empty() || addresses.contains(&from));
     }
-    let resolves =
-        |host: &&str| (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == from));
+    let resolves = |host: &&str| {
+        (*host, 0).to_socket_addrs().is_ok_and(|mut all| all.any(|it| it.ip() == from))
+    };
     let is_named = |name: String| {
-        hosts.iter().any(|host| *host == name || (host.starts_with("*.") && name.ends_with(&host[1..])))
+        hosts
+            .iter()
+            .any(|host| *host == name || (host.starts_with("*.") && name.ends_with(&host[1..])))
     };
     Some(dns_lookup::lookup_addr(&from).is_ok_and(is_named) || hosts.iter().any(resolves))
 }
@@ -197,7 +219,8 @@ impl Prover for PeerProver {
             let own = if matches!(claim, TokenClaim::Member) { &keys.server } else { &keys.client };
             let schemes: Vec<SignatureScheme> =
                 provider().signature_verification_algorithms.supported_schemes();
-            let signature = own.key.choose_scheme(&schemes).and_then(|signer| signer.sign(&message).ok());
+            let signature =
+                own.key.choose_scheme(&schemes).and_then(|signer| signer.sign(&message).ok());
             proof.chain = own.cert.iter().map(|cert| Bytes::copy_from_slice(cert)).collect();
             // The other member reports a missing signature.
             proof.signature = signature.unwrap_or_default().into();
@@ -224,13 +247,19 @@ impl Prover for PeerProver {
             return Ok(());
         }
         Err(format!(
-            "the new member connects from {from}, which its peer certificate does not name; add that address, or start \
-             all members with --peer-skip-client-san-verification"
+            "the new member connects from {from}, which its peer certificate does not name; add \
+             that address, or start all members with --peer-skip-client-san-verification"
         ))
     }
 
-    fn verify_member(&self, endpoint: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String> {
-        let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
+    fn verify_member(
+        &self,
+        endpoint: &str,
+        session: &TlsSessionId,
+        proof: &Bytes,
+    ) -> Result<(), String> {
+        let host =
+            endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host).trim_matches(['[', ']']);
         self.verify(&proven(TokenClaim::Member, session), proof, Some(host))
     }
 
@@ -270,7 +299,10 @@ mod tests {
             .unwrap()
             .signed_by(&key, &ca)
             .unwrap();
-        let files = KeyPairFiles { cert: write("cert", cert.pem()), key: write("key", key.serialize_pem()) };
+        let files = KeyPairFiles {
+            cert: write("cert", cert.pem()),
+            key: write("key", key.serialize_pem()),
+        };
         let mut settings = PeerCertificates {
             ca: write("ca", ca.pem()),
             server: files.clone(),
@@ -284,7 +316,9 @@ mod tests {
     }
 
     fn accepts(listener: &PeerProver, node: &PeerProver) -> bool {
-        listener.verify_node(TokenClaim::Node, &SESSION, &node.prove(TokenClaim::Node, &SESSION)).is_ok()
+        listener
+            .verify_node(TokenClaim::Node, &SESSION, &node.prove(TokenClaim::Node, &SESSION))
+            .is_ok()
     }
 
     #[test]

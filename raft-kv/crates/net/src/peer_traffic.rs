@@ -42,7 +42,12 @@ impl SentCounters {
     }
 
     /// The counts, together with what is known about `member` elsewhere.
-    pub(crate) fn traffic(&self, member: NodeId, connected: bool, received_bytes: u64) -> PeerTraffic {
+    pub(crate) fn traffic(
+        &self,
+        member: NodeId,
+        connected: bool,
+        received_bytes: u64,
+    ) -> PeerTraffic {
         PeerTraffic {
             member,
             connected,

@@ -130,9 +130,11 @@ impl PeerNet {
     /// down. All tasks run on [`Endpoint::peer_runtime`].
     pub fn new(endpoint: Endpoint, events: mpsc::Sender<PeerEvent>) -> Self {
         let reports = Arc::new(UnreachablePeers::default());
-        let reporter = endpoint.start_task("unreachable-peers", report(reports.clone(), events.clone()));
+        let reporter =
+            endpoint.start_task("unreachable-peers", report(reports.clone(), events.clone()));
         let links = Mutex::default();
-        let inner = PeerNetInner { endpoint, events, links, reports, reporter, latest: Arc::default() };
+        let inner =
+            PeerNetInner { endpoint, events, links, reports, reporter, latest: Arc::default() };
         Self { inner: Arc::new(inner) }
     }
 
@@ -141,7 +143,8 @@ impl PeerNet {
     /// connection stays open, and the new address is tried when the last one no longer works.
     pub fn set_peers(&self, peers: Vec<(NodeId, String)>) {
         let own = self.inner.endpoint.live().identity().node;
-        let wanted: BTreeMap<NodeId, String> = peers.into_iter().filter(|(node, _)| *node != own).collect();
+        let wanted: BTreeMap<NodeId, String> =
+            peers.into_iter().filter(|(node, _)| *node != own).collect();
         let mut links = self.inner.links.lock();
         links.retain(|node, link| {
             let keep = wanted.contains_key(node);
@@ -242,8 +245,8 @@ impl PeerNet {
         }
     }
 
-    /// Connects to a peer that has connected to this node, until [`set_peers`](Self::set_peers) is called
-    /// again. The peer listens on the socket that it connects from.
+    /// Connects to a peer that has connected to this node, until [`set_peers`](Self::set_peers) is
+    /// called again. The peer listens on the socket that it connects from.
     pub fn connect_back(&self, connection: &PeerConn) {
         let node = connection.identity().node;
         let addr = connection.0.info.remote.to_string();
@@ -342,7 +345,9 @@ async fn run_link(link: PeerSender) {
                 Ok(connection) => {
                     rejections = RejectionWarning::default();
                     link.outbox.open();
-                    if !connected && link.events.send(PeerEvent::Connected(link.node)).await.is_err() {
+                    if !connected
+                        && link.events.send(PeerEvent::Connected(link.node)).await.is_err()
+                    {
                         return;
                     }
                     connected = true;
@@ -442,8 +447,9 @@ impl PeerSender {
         let mut changes = self.endpoint.live().changed();
         let leaf = connection.leaf.clone();
         let live = self.endpoint.live();
-        let trusted =
-            || connection.info.peer.as_ref().is_none_or(|peer| peer.verify_again(live, true).is_ok());
+        let trusted = || {
+            connection.info.peer.as_ref().is_none_or(|peer| peer.verify_again(live, true).is_ok())
+        };
         let replaced = || {
             let peer = connection.info.peer.as_ref();
             peer.is_some_and(|peer| live.is_replaced(peer.identity().node, &peer.key()))
@@ -585,7 +591,9 @@ impl PeerReceiver {
         let Ok(permit) = self.events.reserve().await else { return false };
         let mut newest = self.latest.newest.lock();
         match newest.get_mut(&self.from) {
-            Some(latest) if latest.sequence == self.sequence => latest.received += frame.len() as u64,
+            Some(latest) if latest.sequence == self.sequence => {
+                latest.received += frame.len() as u64
+            }
             _ => return false,
         }
         permit.send(PeerEvent::Frame { from: self.from, role: self.role, frame });

@@ -1,5 +1,5 @@
-//! TLS for pages that anyone may read. Clients are not asked for a certificate, and nothing else may
-//! be served on such a listener.
+//! TLS for pages that anyone may read. Clients are not asked for a certificate, and nothing else
+//! may be served on such a listener.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -26,8 +26,8 @@ impl LiveTrust {
         Arc::new(config)
     }
 
-    /// A certificate that nobody trusts, for a listener that is open before its node has one. The key of
-    /// its root is forgotten at once.
+    /// A certificate that nobody trusts, for a listener that is open before its node has one. The
+    /// key of its root is forgotten at once.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if it can't be created.
@@ -38,6 +38,10 @@ impl LiveTrust {
         let name = String::new();
         let hosts = Vec::new();
         let subject = Subject { cluster, node, role: Role::Manager, name, hosts };
-        Self::new(RootKey::generate(cluster, now).issue_credentials(&subject, now, LEAF_VALIDITY)?)
+        Self::new(RootKey::generate(cluster, now).issue_credentials(
+            &subject,
+            now,
+            LEAF_VALIDITY,
+        )?)
     }
 }

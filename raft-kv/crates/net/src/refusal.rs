@@ -1,8 +1,9 @@
 //! How a listener says why it closes a connection.
 //!
-//! QUIC accepts a close in an Initial packet, whose keys are public (RFC 9001, section 5.2). Anyone on the path can
-//! send one, even just after a handshake that it has relayed to a real member. So the reason begins with a tag from
-//! the keys of the TLS session (RFC 8446, section 7.5), and a reason without a valid tag is never read.
+//! QUIC accepts a close in an Initial packet, whose keys are public (RFC 9001, section 5.2). Anyone
+//! on the path can send one, even just after a handshake that it has relayed to a real member. So
+//! the reason begins with a tag from the keys of the TLS session (RFC 8446, section 7.5), and a
+//! reason without a valid tag is never read.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use quinn::{Connection, ConnectionError, VarInt};

@@ -27,7 +27,8 @@ impl ClientConn {
     /// until this value and all of its streams are dropped.
     pub async fn next_stream(&self) -> Option<RequestStream> {
         let is_worker = self.0.identity().is_some_and(|peer| peer.role == Role::Worker);
-        next_stream(&self.0, if is_worker { MAX_JOIN_FRAME_BYTES } else { MAX_REQUEST_FRAME_BYTES }).await
+        next_stream(&self.0, if is_worker { MAX_JOIN_FRAME_BYTES } else { MAX_REQUEST_FRAME_BYTES })
+            .await
     }
 }
 
@@ -39,7 +40,8 @@ pub struct JoinConn {
 }
 
 impl JoinConn {
-    /// The address at which the joining node has received the handshake. A later one could be forged.
+    /// The address at which the joining node has received the handshake. A later one could be
+    /// forged.
     pub fn remote_addr(&self) -> SocketAddr {
         self.from
     }
@@ -105,7 +107,9 @@ impl RequestStream {
 
     async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
         let failed = |error: FrameError| match error {
-            FrameError::TooLarge { len, max } => Error::from(Rejection::RequestTooLarge { len, max }),
+            FrameError::TooLarge { len, max } => {
+                Error::from(Rejection::RequestTooLarge { len, max })
+            }
             FrameError::Truncated => Rejection::Malformed { what: "it is truncated".into() }.into(),
             FrameError::Lost(_) => Error::Unknown(Unknown::ConnectionLost),
         };
@@ -117,12 +121,14 @@ impl RequestStream {
     /// Sends one response. Waits if the client reads too slowly.
     ///
     /// # Errors
-    /// [`Unknown::ConnectionLost`] if the client is gone, or has read nothing for [`CLIENT_SILENCE_TIMEOUT`].
+    /// [`Unknown::ConnectionLost`] if the client is gone, or has read nothing for
+    /// [`CLIENT_SILENCE_TIMEOUT`].
     pub async fn send(&mut self, answer: Bytes) -> Result<(), Error> {
         let mut chunks = framed([answer]);
         let mut rest = &mut chunks[..];
         while !rest.is_empty() {
-            let written = tokio::time::timeout(CLIENT_SILENCE_TIMEOUT, self.send.write_chunks(rest)).await;
+            let written =
+                tokio::time::timeout(CLIENT_SILENCE_TIMEOUT, self.send.write_chunks(rest)).await;
             let Ok(Ok(written)) = written else {
                 // This frees the data that waits. It fails if the stream is closed already.
                 let _ = self.send.reset(0_u32.into());

@@ -1,5 +1,5 @@
-//! Notices the panic of a task that nobody waits for. Otherwise only that task would end, and its owner would
-//! continue without it.
+//! Notices the panic of a task that nobody waits for. Otherwise only that task would end, and its
+//! owner would continue without it.
 
 use tokio::sync::watch;
 
@@ -28,8 +28,8 @@ impl TaskPanics {
     }
 }
 
-/// Runs `task`, and logs an error with its name if it panics. This is for long tasks that belong to no member,
-/// such as those of clients.
+/// Runs `task`, and logs an error with its name if it panics. This is for long tasks that belong to
+/// no member, such as those of clients.
 pub fn log_panic<F: Future>(name: &'static str, task: F) -> impl Future<Output = F::Output> {
     TaskPanics::default().guard(name, task)
 }
@@ -42,7 +42,10 @@ struct ReportOnPanic {
 impl Drop for ReportOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            tracing::error!(task = self.name, "a background task has panicked; restart the program");
+            tracing::error!(
+                task = self.name,
+                "a background task has panicked; restart the program"
+            );
             self.panics.0.send_replace(Some(self.name));
         }
     }

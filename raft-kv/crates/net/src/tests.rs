@@ -19,14 +19,18 @@ use raft_kv_types::{ClusterId, NodeId, NodeStanding, Role};
 
 use super::*;
 use crate::limits;
-use crate::pki::{Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue};
+use crate::pki::{
+    Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue,
+};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const DAY: Duration = Duration::from_secs(86400);
 
 /// The standing of nodes in a cluster that has removed one of them.
 fn only_removed(node: u64) -> impl Fn(&pki::Identity) -> NodeStanding {
-    move |who| if who.node == NodeId(node) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
+    move |who| {
+        if who.node == NodeId(node) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
+    }
 }
 
 /// The CA of a test cluster, which issues certificates and tokens.
@@ -51,8 +55,13 @@ impl TestCa {
     }
 
     fn node_at(&self, node: u64, role: Role, now: SystemTime) -> Credentials {
-        let subject =
-            Subject { cluster: self.cluster, node: NodeId(node), role, name: "tester".into(), hosts: vec![] };
+        let subject = Subject {
+            cluster: self.cluster,
+            node: NodeId(node),
+            role,
+            name: "tester".into(),
+            hosts: vec![],
+        };
         self.root.issue_credentials(&subject, now, LEAF_VALIDITY).unwrap()
     }
 
@@ -127,7 +136,10 @@ async fn dial(
     MemberConnection::connect(&[addr(server)], credentials, purpose).await
 }
 
-async fn dial_client(server: &Endpoint, credentials: &Credentials) -> Result<MemberConnection, Error> {
+async fn dial_client(
+    server: &Endpoint,
+    credentials: &Credentials,
+) -> Result<MemberConnection, Error> {
     dial(server, credentials, ConnectionPurpose::Client).await
 }
 

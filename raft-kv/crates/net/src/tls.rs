@@ -21,14 +21,15 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DistinguishedName, OtherError, SupportedCipherSuite};
 
 use crate::chain_verifier::{
-    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider, verify_signatures,
+    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider,
+    verify_signatures,
 };
 use crate::client_certificate::ClientCertificate;
 use crate::client_policy::ClientPolicy;
 use crate::live_trust::LiveTrust;
 use crate::pki::{
-    ConnectionPurpose, Credentials, Identity, RootDigest, admit, check_server_identity, has_alternative_name,
-    key_digest_of, pinned_root, predecessor_dns_name,
+    ConnectionPurpose, Credentials, Identity, RootDigest, admit, check_server_identity,
+    has_alternative_name, key_digest_of, pinned_root, predecessor_dns_name,
 };
 
 /// A peer whose certificate was verified in the handshake. Its cluster and role are valid for the
@@ -65,11 +66,13 @@ impl VerifiedPeer {
     fn of(connection: &quinn::Connection) -> Result<Option<Self>, Rejection> {
         // rustls has verified this chain with the verifiers below, or there is no chain.
         let Some(chain) = connection.peer_identity() else { return Ok(None) };
-        let chain = chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
+        let chain =
+            chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
         let leaf = chain.first().ok_or_else(|| bad("there is no certificate"))?;
         let identity = Identity::from_cert(leaf)?;
         let key = key_digest_of(leaf)?;
-        let certificate = ClientCertificate::new(identity, key).received_from(connection.remote_address());
+        let certificate =
+            ClientCertificate::new(identity, key).received_from(connection.remote_address());
         Ok(Some(Self { identity, certificate, key, chain: (*chain).into() }))
     }
 
@@ -79,7 +82,8 @@ impl VerifiedPeer {
         connection: &quinn::Connection,
         live: &LiveTrust,
     ) -> Result<(ConnectionPurpose, Option<Self>), Rejection> {
-        let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+        let data =
+            connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
         let purpose = data
             .and_then(|data| data.protocol)
             .and_then(|name| ConnectionPurpose::from_alpn(&name))
@@ -88,7 +92,9 @@ impl VerifiedPeer {
             return Ok((purpose, None));
         }
         let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
-        admit(&peer.identity, purpose, live.identity().cluster, |cluster| live.is_predecessor(cluster))?;
+        admit(&peer.identity, purpose, live.identity().cluster, |cluster| {
+            live.is_predecessor(cluster)
+        })?;
         live.admitted(&peer.identity)?;
         Ok((purpose, Some(peer)))
     }
@@ -143,13 +149,18 @@ pub(crate) fn listener_config(
 pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
     let verifier = ClientVerifier {
         live: live.clone(),
-        // A joining node has no certificate yet. `VerifiedPeer::accept` requires one for all other purposes.
+        // A joining node has no certificate yet. `VerifiedPeer::accept` requires one for all other
+        // purposes.
         is_mandatory: false,
         verify: |live, leaf, others, now| live.current().verifier.verify_client(leaf, others, now),
     };
     let protocols = ConnectionPurpose::ALL.map(ConnectionPurpose::alpn);
-    let config =
-        listener_config(verifier, QuicServerTls(live), &protocols, ClientPolicy::default().cipher_suites);
+    let config = listener_config(
+        verifier,
+        QuicServerTls(live),
+        &protocols,
+        ClientPolicy::default().cipher_suites,
+    );
     let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     quinn::ServerConfig::with_crypto(Arc::new(crypto))
 }
@@ -160,14 +171,19 @@ struct QuicServerTls(LiveTrust);
 impl ResolvesServerCert for QuicServerTls {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let trust = self.0.current();
-        let joins =
-            hello.alpn().is_some_and(|mut names| names.any(|name| name == ConnectionPurpose::Join.alpn()));
+        let joins = hello
+            .alpn()
+            .is_some_and(|mut names| names.any(|name| name == ConnectionPurpose::Join.alpn()));
         Some(if joins { self.0.key_for_joiners() } else { trust.key.clone() })
     }
 }
 
-pub(crate) type VerifyClient =
-    fn(&LiveTrust, &CertificateDer, &[CertificateDer], UnixTime) -> Result<ClientCertVerified, rustls::Error>;
+pub(crate) type VerifyClient = fn(
+    &LiveTrust,
+    &CertificateDer,
+    &[CertificateDer],
+    UnixTime,
+) -> Result<ClientCertVerified, rustls::Error>;
 
 /// Verifies the certificates of a listener's clients.
 #[derive(Debug)]
@@ -203,7 +219,8 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(crate) enum ExpectedServer {
     /// A chain to a trusted root, the same cluster, and this node if given. With `successors`,
-    /// clusters that were restored from this one are accepted too, and with `witness` the witness is.
+    /// clusters that were restored from this one are accepted too, and with `witness` the witness
+    /// is.
     Member {
         trust: Arc<ChainVerifier>,
         cluster: ClusterId,
@@ -231,7 +248,13 @@ impl ExpectedServer {
 
     pub(crate) fn member_of(trust: &TlsCredentials, node: Option<NodeId>) -> Self {
         let cluster = trust.identity.cluster;
-        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false, witness: true }
+        Self::Member {
+            trust: trust.verifier.clone(),
+            cluster,
+            node,
+            successors: false,
+            witness: true,
+        }
     }
 }
 
@@ -266,13 +289,14 @@ impl DialVerifier {
     ) -> Result<(), Rejection> {
         let (trust, cluster, node) = match &self.expect {
             ExpectedServer::Member { trust, cluster, node, successors, .. } => {
-                let succeeds = *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
+                let succeeds =
+                    *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
                 (trust.clone(), Some(*cluster).filter(|_| !succeeds), *node)
             }
             ExpectedServer::Pinned(digest) => {
                 let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
-                    bad("the server does not belong to the token's cluster, or the cluster's root was \
-                         replaced since the token was created; nothing was sent to it")
+                    bad("the server does not belong to the token's cluster, or the cluster's root \
+                         was replaced since the token was created; nothing was sent to it")
                 })?;
                 let roots = vec![root.to_vec()];
                 let pinned = ChainVerifier::new(&Credentials { roots, ..Credentials::default() })?;
@@ -312,10 +336,12 @@ impl ServerCertVerifier for DialVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(leaf, others, now).map(|()| ServerCertVerified::assertion()).map_err(|rejection| {
-            *self.why.lock() = Some(rejection.clone());
-            CertificateError::Other(OtherError(Arc::new(rejection))).into()
-        })
+        self.check(leaf, others, now).map(|()| ServerCertVerified::assertion()).map_err(
+            |rejection| {
+                *self.why.lock() = Some(rejection.clone());
+                CertificateError::Other(OtherError(Arc::new(rejection))).into()
+            },
+        )
     }
 
     verify_signatures!();
@@ -333,12 +359,14 @@ pub(crate) fn client_config(
     Ok(quinn::ClientConfig::new(Arc::new(crypto)))
 }
 
-/// TLS configuration for HTTP/2 to the client port of a manager. It verifies the server as a connection over QUIC
-/// does. Ask for the name [`TLS_NAME`](crate::pki::TLS_NAME).
+/// TLS configuration for HTTP/2 to the client port of a manager. It verifies the server as a
+/// connection over QUIC does. Ask for the name [`TLS_NAME`](crate::pki::TLS_NAME).
 ///
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the credentials can't be used.
-pub fn manager_tls_config(credentials: &Credentials) -> Result<Arc<rustls::ClientConfig>, Rejection> {
+pub fn manager_tls_config(
+    credentials: &Credentials,
+) -> Result<Arc<rustls::ClientConfig>, Rejection> {
     let verifier = DialVerifier::new(ExpectedServer::member(credentials, false)?);
     dial_config(b"h2", Some(credentials), verifier).map(Arc::new)
 }
@@ -369,23 +397,25 @@ fn dial_config(
 }
 
 /// What to do if the cluster's root was replaced.
-const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue NAME --out DIR --data-dir D` \
-    creates a new certificate. To keep the ID instead, run `raft-kv node readmit NODE` there, then `raft-kv \
-    cert renew --token-file FILE`, or for a member `raft-kv start --token-file FILE`";
+const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue NAME --out DIR \
+                                    --data-dir D` creates a new certificate. To keep the ID \
+                                    instead, run `raft-kv node readmit NODE` there, then `raft-kv \
+                                    cert renew --token-file FILE`, or for a member `raft-kv start \
+                                    --token-file FILE`";
 
 /// Translates a TLS alert from the peer into a rejection; `None` if the alert is not about this
 /// side's certificate or protocol.
 pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
     let why = match alert {
         45 => {
-            "it has expired, or a clock is wrong; get a new one with a token: `raft-kv enroll`, for a member \
-             `raft-kv start --token-file FILE`; or use `raft-kv cert issue NAME --out DIR --data-dir D` on a \
-             machine that runs a member"
+            "it has expired, or a clock is wrong; get a new one with a token: `raft-kv enroll`, \
+             for a member `raft-kv start --token-file FILE`; or use `raft-kv cert issue NAME --out \
+             DIR --data-dir D` on a machine that runs a member"
         }
         48 | 51 => {
             return Some(bad(format!(
-                "the peer does not trust its root: it belongs to another cluster, or the cluster's root was \
-                 replaced{REPLACED_ROOT_ADVICE}"
+                "the peer does not trust its root: it belongs to another cluster, or the cluster's \
+                 root was replaced{REPLACED_ROOT_ADVICE}"
             )));
         }
         44 => "it was revoked",

@@ -36,7 +36,11 @@ impl TransferRateLimit {
     /// receiver does not detect a stall.
     pub(crate) fn chunk(&self) -> usize {
         let eighth = usize::try_from(self.rate / 8).unwrap_or(usize::MAX);
-        if self.rate == 0 { BULK_CHUNK_BYTES } else { eighth.clamp(MIN_BULK_CHUNK_BYTES, BULK_CHUNK_BYTES) }
+        if self.rate == 0 {
+            BULK_CHUNK_BYTES
+        } else {
+            eighth.clamp(MIN_BULK_CHUNK_BYTES, BULK_CHUNK_BYTES)
+        }
     }
 
     /// Waits until `bytes` more bytes may be sent.
@@ -243,7 +247,9 @@ mod tests {
 
     #[test]
     fn chunk_size_depends_on_the_rate() {
-        for (rate, chunk) in [(0, 256 << 10), (1, 16 << 10), (1 << 20, 128 << 10), (u64::MAX, 256 << 10)] {
+        for (rate, chunk) in
+            [(0, 256 << 10), (1, 16 << 10), (1 << 20, 128 << 10), (u64::MAX, 256 << 10)]
+        {
             assert_eq!(TransferRateLimit::new(rate).chunk(), chunk, "{rate}");
         }
     }

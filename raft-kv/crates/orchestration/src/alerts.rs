@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse, report};
+use raft_kv_types::{
+    Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse, report,
+};
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
@@ -64,12 +66,19 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         .await
     }
 
-    /// Like [`raise`](Self::raise), but writes nothing if the alert is active. It suits a repeated check.
+    /// Like [`raise`](Self::raise), but writes nothing if the alert is active. It suits a repeated
+    /// check.
     ///
     /// # Errors
     /// As [`raise`](Self::raise).
-    pub async fn keep_active(&self, kind: AlertKind, subject: &str, text: &str) -> Result<(), Error> {
-        let is_it = |alert: &Alert| alert.kind == kind && alert.subject == subject && alert.ended.is_none();
+    pub async fn keep_active(
+        &self,
+        kind: AlertKind,
+        subject: &str,
+        text: &str,
+    ) -> Result<(), Error> {
+        let is_it =
+            |alert: &Alert| alert.kind == kind && alert.subject == subject && alert.ended.is_none();
         if self.all().await?.iter().any(is_it) {
             return Ok(());
         }
@@ -103,8 +112,11 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         let mut open = self.all().await?;
         open.retain(|alert| alert.ended.is_none() && kinds.contains(&alert.kind));
         for ((kind, subject), text) in wanted {
-            let is_current = |alert: &Alert| *kind != AlertKind::ControllerFailing || alert.text == *text;
-            if !open.iter().any(|alert| alert.kind == *kind && alert.subject == *subject && is_current(alert))
+            let is_current =
+                |alert: &Alert| *kind != AlertKind::ControllerFailing || alert.text == *text;
+            if !open
+                .iter()
+                .any(|alert| alert.kind == *kind && alert.subject == *subject && is_current(alert))
             {
                 self.raise(*kind, subject, text).await?;
             }
@@ -123,7 +135,8 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn all(&self) -> Result<Vec<Alert>, Error> {
-        let mut all: Vec<Alert> = self.stored(false).await?.into_iter().map(|(_, alert)| alert).collect();
+        let mut all: Vec<Alert> =
+            self.stored(false).await?.into_iter().map(|(_, alert)| alert).collect();
         all.sort_by(|a, b| (a.last, a.kind, &a.subject).cmp(&(b.last, b.kind, &b.subject)));
         Ok(all)
     }
@@ -134,7 +147,8 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn active_locally(&self) -> Result<BTreeMap<AlertKind, u64>, Error> {
-        let mut open: BTreeMap<AlertKind, u64> = AlertKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
+        let mut open: BTreeMap<AlertKind, u64> =
+            AlertKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
         for (_, alert) in self.stored(true).await? {
             if alert.ended.is_none() {
                 *open.entry(alert.kind).or_default() += 1;
@@ -166,8 +180,10 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
             let unchanged =
                 Compare::mod_revision(key.clone()).equals(old.map_or(0, |(kv, _)| kv.mod_revision));
             let deletes = too_many(&stored, &key).map(|kv| TxnOp::delete(kv.key.clone()));
-            let inner =
-                Txn::new().when([unchanged]).then([TxnOp::put(key.clone(), new.to_bytes())]).then(deletes);
+            let inner = Txn::new()
+                .when([unchanged])
+                .then([TxnOp::put(key.clone(), new.to_bytes())])
+                .then(deletes);
             // The outer transaction distinguishes a stale fence from an interfering write.
             let done = fence::commit(&self.store, self.fence.as_ref(), TxnOp::Txn(inner)).await?;
             let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
@@ -181,8 +197,12 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
 
 /// Selects the alerts to delete so that `key` fits: resolved ones first, then the oldest. At most
 /// 16 are deleted at a time, so that a large excess is removed in several steps.
-fn too_many<'a>(stored: &'a [(KeyValue, Alert)], key: &Bytes) -> impl Iterator<Item = &'a KeyValue> {
-    let mut others: Vec<&(KeyValue, Alert)> = stored.iter().filter(|(kv, _)| kv.key != *key).collect();
+fn too_many<'a>(
+    stored: &'a [(KeyValue, Alert)],
+    key: &Bytes,
+) -> impl Iterator<Item = &'a KeyValue> {
+    let mut others: Vec<&(KeyValue, Alert)> =
+        stored.iter().filter(|(kv, _)| kv.key != *key).collect();
     others.sort_by_key(|(kv, alert)| (alert.ended.is_none(), alert.last, kv.mod_revision));
     let over = (others.len() + 1).saturating_sub(MAX_ALERTS).min(16);
     others.into_iter().take(over).map(|(kv, _)| kv)
@@ -226,12 +246,15 @@ mod tests {
         let (_, alerts) = ring();
         alerts.raise(AlertKind::NoCapacity, "unrelated", "").await.unwrap();
         for step in steps {
-            let wanted = step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
+            let wanted =
+                step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
             alerts.settle(&[AlertKind::NodeDown], &wanted.collect()).await.unwrap();
         }
         let mut all = alerts.all().await.unwrap();
         all.retain(|alert| alert.ended.is_none() && alert.kind == AlertKind::NodeDown);
-        assert!(alerts.all().await.unwrap().iter().any(|alert| alert.kind == AlertKind::NoCapacity));
+        assert!(
+            alerts.all().await.unwrap().iter().any(|alert| alert.kind == AlertKind::NoCapacity)
+        );
         all.sort_by(|a, b| a.subject.cmp(&b.subject));
         all.into_iter().map(|alert| (alert.subject, alert.count)).collect()
     }

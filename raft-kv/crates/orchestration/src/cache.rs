@@ -1,4 +1,5 @@
-//! Keeps a [`CachedState`] current with one listing and one watch. The state only ever shows complete revisions.
+//! Keeps a [`CachedState`] current with one listing and one watch. The state only ever shows
+//! complete revisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,9 +17,9 @@ use crate::{CachedState, ChangedItem, Orchestrator, page};
 /// Maximum number of waiting watch batches that one call of [`Cache::catch_up`] takes.
 const MAX_WAITING_BATCHES: usize = 64;
 
-/// A copy of all objects, tasks and workers in memory, with their status. It changes only during a call of
-/// [`changed`](Self::changed) or [`catch_up`](Self::catch_up). After a compaction it lists everything again, and
-/// reports the differences.
+/// A copy of all objects, tasks and workers in memory, with their status. It changes only during a
+/// call of [`changed`](Self::changed) or [`catch_up`](Self::catch_up). After a compaction it lists
+/// everything again, and reports the differences.
 ///
 /// ```no_run
 /// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator};
@@ -85,8 +86,9 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         self.report().await
     }
 
-    /// Waits until the state shows all writes of the cache's orchestrator and its clones, and takes other changes
-    /// that have arrived. Returns what has changed. Call it between two decisions, or one is made twice. Cancel safe.
+    /// Waits until the state shows all writes of the cache's orchestrator and its clones, and takes
+    /// other changes that have arrived. Returns what has changed. Call it between two decisions, or
+    /// one is made twice. Cancel safe.
     ///
     /// # Errors
     /// As for [`changed`](Self::changed).
@@ -96,7 +98,10 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             self.step().await?;
         }
         for _ in 0..MAX_WAITING_BATCHES {
-            let Some(next) = self.watch.as_mut().and_then(|watch| watch.next().now_or_never()) else { break };
+            let Some(next) = self.watch.as_mut().and_then(|watch| watch.next().now_or_never())
+            else {
+                break;
+            };
             self.receive(next)?;
         }
         self.report().await
@@ -117,7 +122,8 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
             return self.list().await;
         }
         let Some(watch) = &mut self.watch else {
-            let request = WatchRequest::prefix(ORCHESTRATION_PREFIX).from_revision(self.state.revision() + 1);
+            let request =
+                WatchRequest::prefix(ORCHESTRATION_PREFIX).from_revision(self.state.revision() + 1);
             self.held_back.clear();
             self.watch = Some(self.orchestrator.store().watch(request).await?);
             return Ok(());
@@ -176,7 +182,9 @@ impl<S: KeyValueStore, C: Clock> Cache<S, C> {
         if revision <= self.state.revision() {
             return;
         }
-        let write = |event: Event| (event.kv.key.clone(), (event.kind == EventKind::Put).then_some(event.kv));
+        let write = |event: Event| {
+            (event.kv.key.clone(), (event.kind == EventKind::Put).then_some(event.kv))
+        };
         let writes = self.held_back.drain(..).map(write);
         Arc::make_mut(&mut self.state).advance(revision, writes, &mut self.unreported);
     }

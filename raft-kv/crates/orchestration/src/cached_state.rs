@@ -12,8 +12,13 @@ use crate::types::{Availability, Object, ObjectKey, Task, Worker, WorkerState};
 use crate::{Kind, Listing, Typed, layout};
 
 /// The families of the keys that the state is made of. Tasks come before their statuses.
-pub(crate) const FAMILIES: [KeyFamily; 5] =
-    [KeyFamily::Object, KeyFamily::ObjectStatus, KeyFamily::Task, KeyFamily::TaskStatus, KeyFamily::Worker];
+pub(crate) const FAMILIES: [KeyFamily; 5] = [
+    KeyFamily::Object,
+    KeyFamily::ObjectStatus,
+    KeyFamily::Task,
+    KeyFamily::TaskStatus,
+    KeyFamily::Worker,
+];
 
 /// Something that was created, changed or deleted. A change of its status counts.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -38,7 +43,8 @@ pub struct CachedState {
     /// The stored keys of objects and workers. An object and its status come and go independently.
     keys: BTreeMap<Bytes, KeyValue>,
     objects: BTreeMap<ObjectKey, Object>,
-    /// The secrets that have changed, as they are stored. The cache decrypts them before it reports them.
+    /// The secrets that have changed, as they are stored. The cache decrypts them before it reports
+    /// them.
     pub(crate) sealed: BTreeMap<ObjectKey, Object>,
     pub(crate) tasks: CachedTasks,
     workers: BTreeMap<NodeId, Worker>,
@@ -52,7 +58,9 @@ impl ChangedItem {
     /// The object or worker that a key of one of them belongs to.
     fn of_key(key: &[u8]) -> Option<Self> {
         match (KeyFamily::of(key)?, &layout::parts(key)?[1..]) {
-            (KeyFamily::Worker, [id]) => u64::from_str_radix(id, 16).ok().map(NodeId).map(Self::Worker),
+            (KeyFamily::Worker, [id]) => {
+                u64::from_str_radix(id, 16).ok().map(NodeId).map(Self::Worker)
+            }
             (KeyFamily::Object | KeyFamily::ObjectStatus, [kind, id]) => {
                 Some(Self::Object(ObjectKey::new(kind, id)))
             }
@@ -70,8 +78,8 @@ impl CachedState {
     /// Returns the object with this ID.
     ///
     /// # Errors
-    /// [`Invalid`](raft_kv_types::error::Rejection::Invalid) if its spec can't be decoded. So such an object is
-    /// never taken for a deleted one.
+    /// [`Invalid`](raft_kv_types::error::Rejection::Invalid) if its spec can't be decoded. So such
+    /// an object is never taken for a deleted one.
     pub fn get<K: Kind>(&self, id: &str) -> Result<Option<Typed<K>>, Error> {
         self.object(&ObjectKey::new(K::NAME, id)).cloned().map(Typed::decode).transpose()
     }
@@ -117,13 +125,15 @@ impl CachedState {
         self.tasks.load(worker)
     }
 
-    /// A worker for each new task: the ready and active one with the least [load](Self::load), counting those returned
-    /// before. It has no end, unless there is no such worker. Each step takes constant time.
+    /// A worker for each new task: the ready and active one with the least [load](Self::load),
+    /// counting those returned before. It has no end, unless there is no such worker. Each step
+    /// takes constant time.
     pub fn least_loaded(&self) -> impl Iterator<Item = NodeId> {
         let mut unused = self.tasks.available.iter().copied().peekable();
         let mut used = VecDeque::<(usize, NodeId)>::new();
         std::iter::from_fn(move || {
-            let next = unused.next_if(|(load, _)| used.front().is_none_or(|(least, _)| load <= least));
+            let next =
+                unused.next_if(|(load, _)| used.front().is_none_or(|(least, _)| load <= least));
             let (load, worker) = next.or_else(|| used.pop_front())?;
             used.push_back((load + 1, worker));
             Some(worker)
@@ -153,7 +163,8 @@ impl CachedState {
         keys.filter_map(|kv| ChangedItem::of_key(&kv.key)).chain(tasks.map(ChangedItem::of_task))
     }
 
-    /// Applies the writes of `revision`, and adds what they change to `changed`. A key without a value was deleted.
+    /// Applies the writes of `revision`, and adds what they change to `changed`. A key without a
+    /// value was deleted.
     pub(crate) fn advance(
         &mut self,
         revision: Revision,
@@ -162,12 +173,15 @@ impl CachedState {
     ) {
         self.revision = revision;
         let family_of = |key: &[u8]| KeyFamily::of(key).filter(|family| FAMILIES.contains(family));
-        let mut writes = Vec::from_iter(writes.filter_map(|(key, kv)| Some((family_of(&key)?, key, kv))));
+        let mut writes =
+            Vec::from_iter(writes.filter_map(|(key, kv)| Some((family_of(&key)?, key, kv))));
         writes.sort_by_key(|(family, ..)| *family == KeyFamily::TaskStatus);
         for (family, key, kv) in writes {
             match self.write(family, key, kv) {
                 Ok(item) => changed.extend(item),
-                Err(error) => tracing::error!(%error, "the cache ignores a value that it can't read"),
+                Err(error) => {
+                    tracing::error!(%error, "the cache ignores a value that it can't read")
+                }
             }
         }
     }
@@ -181,7 +195,9 @@ impl CachedState {
     ) -> Result<Option<ChangedItem>, Error> {
         let id = || layout::last_part(&key);
         Ok(match (family, kv) {
-            (KeyFamily::Task, Some(kv)) => Some(ChangedItem::of_task(self.tasks.put(task_of(&kv, None)?))),
+            (KeyFamily::Task, Some(kv)) => {
+                Some(ChangedItem::of_task(self.tasks.put(task_of(&kv, None)?)))
+            }
             (KeyFamily::Task, None) => {
                 id().and_then(|id| self.tasks.remove(&id)).as_ref().map(ChangedItem::of_task)
             }
@@ -193,7 +209,8 @@ impl CachedState {
                 self.keys.remove(&key);
                 if let Some(kv) = kv {
                     // As parts of a log entry, they would keep all of it in memory.
-                    let [key, value] = [&kv.key, &kv.value].map(|part| Bytes::copy_from_slice(part));
+                    let [key, value] =
+                        [&kv.key, &kv.value].map(|part| Bytes::copy_from_slice(part));
                     self.keys.insert(key.clone(), KeyValue { key, value, ..kv });
                 }
                 match ChangedItem::of_key(&key) {

@@ -1,4 +1,5 @@
-//! The tasks of a [`CachedState`](crate::CachedState), with indexes by ID, by service and by worker.
+//! The tasks of a [`CachedState`](crate::CachedState), with indexes by ID, by service and by
+//! worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +74,8 @@ impl CachedTasks {
             task.status = before.status;
         }
         let place = self.all.vacant_key();
-        let ServiceTasks { slots, specs } = self.by_service.entry(task.service.clone()).or_default();
+        let ServiceTasks { slots, specs } =
+            self.by_service.entry(task.service.clone()).or_default();
         if !specs.contains(&task.spec) {
             // The spec is a part of a log entry or a response, which it would keep in memory.
             *specs = [Bytes::copy_from_slice(&task.spec), specs[0].clone()];
@@ -103,7 +105,8 @@ impl CachedTasks {
     pub fn remove(&mut self, id: &str) -> Option<Task> {
         let place = self.by_id.remove(id)?;
         let task = self.all.remove(place);
-        let slots = &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
+        let slots =
+            &mut self.by_service.get_mut(&task.service).expect("each task is in the index").slots;
         slots.remove(&(task.slot, place));
         if slots.is_empty() {
             self.by_service.remove(&task.service);

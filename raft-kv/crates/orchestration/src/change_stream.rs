@@ -1,5 +1,5 @@
-//! A stream of objects, tasks or workers: first all existing ones, then every change. Each step contains the
-//! state of a single revision.
+//! A stream of objects, tasks or workers: first all existing ones, then every change. Each step
+//! contains the state of a single revision.
 //!
 //! The last change of an object or task is never missed, whatever fails in between. Memory is
 //! limited to one page or one watch batch.
@@ -104,8 +104,8 @@ struct PendingChanges {
 }
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Follows objects, tasks or workers. The stream continues after the revision `after`, or starts with
-    /// all existing ones if it is 0.
+    /// Follows objects, tasks or workers. The stream continues after the revision `after`, or
+    /// starts with all existing ones if it is 0.
     pub fn follow(&self, subject: FollowTarget, after: Revision) -> ChangeStream<S, C> {
         let listing = (after <= 0).then(|| Page::first(MAX_OBJECTS_PER_WATCH_STEP));
         ChangeStream {
@@ -145,7 +145,8 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         }
     }
 
-    /// Continues through another orchestrator of the same cluster, for example one with renewed permissions.
+    /// Continues through another orchestrator of the same cluster, for example one with renewed
+    /// permissions.
     pub fn set_orchestrator(&mut self, orchestrator: Orchestrator<S, C>) {
         self.orchestrator = orchestrator;
     }
@@ -177,7 +178,8 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         followed.more = next.is_some();
         followed.revision = if followed.more { 0 } else { revision };
         self.complete_to = followed.revision;
-        self.listing = next.map(|after| Page { after: Some(after), limit: MAX_OBJECTS_PER_WATCH_STEP });
+        self.listing =
+            next.map(|after| Page { after: Some(after), limit: MAX_OBJECTS_PER_WATCH_STEP });
         Ok(followed)
     }
 
@@ -189,7 +191,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             none => {
                 let range = self.subject.range();
                 let start_revision = self.complete_to + 1;
-                none.insert(store.watch(WatchRequest { range, start_revision, ..Default::default() }).await?)
+                none.insert(
+                    store
+                        .watch(WatchRequest { range, start_revision, ..Default::default() })
+                        .await?,
+                )
             }
         };
         let (changes, more) = match watch.next().await {
@@ -198,7 +204,8 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             Ok(Some(WatchBatch::Progress(revision))) => {
                 match self.revision_incomplete {
                     true => {
-                        self.changed = Some(PendingChanges { revision, more: false, ids: BTreeSet::new() })
+                        self.changed =
+                            Some(PendingChanges { revision, more: false, ids: BTreeSet::new() })
                     }
                     false => self.complete_to = self.complete_to.max(revision),
                 }
@@ -206,9 +213,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
             }
             Ok(Some(WatchBatch::Compacted(oldest))) => {
                 self.watch = None;
-                return Err(
-                    Rejection::Compacted { requested: self.complete_to + 1, compacted: oldest }.into()
-                );
+                return Err(Rejection::Compacted {
+                    requested: self.complete_to + 1,
+                    compacted: oldest,
+                }
+                .into());
             }
             Ok(None) => {
                 self.watch = None;
@@ -228,7 +237,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
     }
 
     /// Reads as many of the first `ids` as fit into a step, and returns their number.
-    async fn read(&mut self, at: Revision, ids: &BTreeSet<String>) -> Result<(ChangeStep, usize), Error> {
+    async fn read(
+        &mut self,
+        at: Revision,
+        ids: &BTreeSet<String>,
+    ) -> Result<(ChangeStep, usize), Error> {
         let mut followed = ChangeStep::default();
         let store = self.orchestrator.store();
         let count = match &self.subject {
@@ -239,9 +252,9 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
                 for (id, pair) in ids.iter().zip(&found) {
                     match pair {
-                        [Some(kv), status] => {
-                            followed.objects.push(opened(store, object_of(kv, status.as_ref())?).await?)
-                        }
+                        [Some(kv), status] => followed
+                            .objects
+                            .push(opened(store, object_of(kv, status.as_ref())?).await?),
                         _ => followed.removed_objects.push(of(id)),
                     }
                 }
@@ -260,8 +273,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 found.len()
             }
             FollowTarget::Workers => {
-                let ids: Vec<_> =
-                    ids.iter().filter_map(|id| u64::from_str_radix(id, 16).ok()).map(NodeId).collect();
+                let ids: Vec<_> = ids
+                    .iter()
+                    .filter_map(|id| u64::from_str_radix(id, 16).ok())
+                    .map(NodeId)
+                    .collect();
                 let keys: Vec<_> = ids.iter().map(|id| [layout::node(*id)]).collect();
                 let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
                 for (id, [kv]) in ids.into_iter().zip(&found) {

@@ -1,5 +1,5 @@
-//! Runs a transaction until it commits: again after a conflict, and, if its outcome is unknown, as the
-//! same request until the store tells the outcome.
+//! Runs a transaction until it commits: again after a conflict, and, if its outcome is unknown, as
+//! the same request until the store tells the outcome.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(1);
 const IMMEDIATE_ATTEMPTS: usize = 3;
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Runs `body` until its changes are committed. Returns the revision of the commit, or that of the reads if
-    /// there were no changes.
+    /// Runs `body` until its changes are committed. Returns the revision of the commit, or that of
+    /// the reads if there were no changes.
     // With `AsyncFnMut`, the compiler can't prove that the future is `Send`.
     pub(crate) async fn run<T>(
         &self,
@@ -93,15 +93,17 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     async fn send_until_known(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         let key = self.commits.take_key(&self.clock);
         let result = match self.store.txn_once(key, request.clone()).await {
-            Err(unknown @ Error::Unknown(_)) => Ok(self.repeat(key, request).await.ok_or(unknown)?),
+            Err(unknown @ Error::Unknown(_)) => {
+                Ok(self.repeat(key, request).await.ok_or(unknown)?)
+            }
             known => known,
         };
         self.commits.return_key(key);
         result
     }
 
-    /// Returns the response to a request that may have been executed. An error of a repeat says nothing about
-    /// the first attempt, because it can occur before the key is looked up.
+    /// Returns the response to a request that may have been executed. An error of a repeat says
+    /// nothing about the first attempt, because it can occur before the key is looked up.
     async fn repeat(&self, key: IdempotencyKey, request: Txn) -> Option<(Header, TxnResponse)> {
         let deadline = self.clock.now() + UNKNOWN_OUTCOME_TIMEOUT;
         loop {

@@ -22,9 +22,11 @@ pub enum OnUnknown {
 pub struct CommitState {
     /// The revision of the latest commit that changed a reserved key.
     last: AtomicI64,
-    /// Keys that no call is using. They are reused because the store remembers a limited number of clients.
+    /// Keys that no call is using. They are reused because the store remembers a limited number of
+    /// clients.
     idle_keys: Mutex<Vec<IdempotencyKey>>,
-    /// Limits the transactions of all large batches, so that other writes don't wait long behind them.
+    /// Limits the transactions of all large batches, so that other writes don't wait long behind
+    /// them.
     pub pipeline: Semaphore,
 }
 

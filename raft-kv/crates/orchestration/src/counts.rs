@@ -78,12 +78,15 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let mut from = layout::all_objects();
         let end = from.upper().unwrap_or_default();
         while counts.objects.len() < MAX_COUNTED_KINDS {
-            let first = RangeRequest::new(from.clone()).at_revision(counts.revision).limit(1).keys_only();
+            let first =
+                RangeRequest::new(from.clone()).at_revision(counts.revision).limit(1).keys_only();
             let (header, found) = self.store().range(first).await?;
             if counts.revision == 0 {
                 counts.revision = header.revision;
             }
-            let Some(parts) = found.kvs.first().and_then(|kv| layout::parts(&kv.key)) else { break };
+            let Some(parts) = found.kvs.first().and_then(|kv| layout::parts(&kv.key)) else {
+                break;
+            };
             let Some(kind) = parts.get(1) else { break };
             let range = layout::objects(kind);
             let all = RangeRequest::new(range.clone()).at_revision(counts.revision).count_only();

@@ -11,16 +11,17 @@ use serde_json::{Value, json};
 use crate::stored::{node_of, object_of, task_of};
 use crate::types::{Labels, ObjectKey, TaskStatus};
 
-/// The fields of a value below `_rk/`, as one line of JSON. Returns `None` for other keys, and for values that have
-/// no fields or can't be decoded.
+/// The fields of a value below `_rk/`, as one line of JSON. Returns `None` for other keys, and for
+/// values that have no fields or can't be decoded.
 ///
-/// A spec is shown as JSON if it is JSON, and otherwise as text. That of a secret is left out. Times are in
-/// milliseconds since 1970.
+/// A spec is shown as JSON if it is JSON, and otherwise as text. That of a secret is left out.
+/// Times are in milliseconds since 1970.
 pub fn describe(kv: &KeyValue) -> Option<String> {
     let fields = match KeyFamily::of(&kv.key)? {
         KeyFamily::Object => {
             let object = object_of(kv, None).ok()?;
-            let spec = if object.key.is_secret() { json!("(hidden)") } else { content(&object.spec) };
+            let spec =
+                if object.key.is_secret() { json!("(hidden)") } else { content(&object.spec) };
             json!({
                 "name": object.name,
                 "labels": labels(object.labels),
@@ -67,9 +68,10 @@ pub fn describe(kv: &KeyValue) -> Option<String> {
             })
         }
         KeyFamily::Alert => {
-            let Alert { text, first, last, count, ended, .. } = Wire::from_bytes(kv.value.clone()).ok()?;
-            let [first, last, ended] =
-                [Some(first), Some(last), ended].map(|time: Option<SystemTime>| time.map(to_millis));
+            let Alert { text, first, last, count, ended, .. } =
+                Wire::from_bytes(kv.value.clone()).ok()?;
+            let [first, last, ended] = [Some(first), Some(last), ended]
+                .map(|time: Option<SystemTime>| time.map(to_millis));
             json!({ "text": text, "first": first, "last": last, "count": count, "ended": ended })
         }
         KeyFamily::Fence => {
@@ -84,13 +86,18 @@ pub fn describe(kv: &KeyValue) -> Option<String> {
 /// Whether a key is an entry of an index. It only repeats a part of an object or a task.
 pub fn is_index_key(key: &[u8]) -> bool {
     use KeyFamily::{ObjectIndex, TaskByDesired, TaskByLabel, TaskByNode, TaskBySlot};
-    matches!(KeyFamily::of(key), Some(ObjectIndex | TaskByNode | TaskBySlot | TaskByDesired | TaskByLabel))
+    matches!(
+        KeyFamily::of(key),
+        Some(ObjectIndex | TaskByNode | TaskBySlot | TaskByDesired | TaskByLabel)
+    )
 }
 
 fn content(bytes: &[u8]) -> Value {
     match serde_json::from_slice(bytes) {
         Ok(structured @ (Value::Object(_) | Value::Array(_))) => structured,
-        _ => str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned).into(),
+        _ => str::from_utf8(bytes)
+            .map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
+            .into(),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it in
-//! each transaction, so that writes of a former leader are rejected however late they arrive.
+//! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it
+//! in each transaction, so that writes of a former leader are rejected however late they arrive.
 //!
 //! Only an administrator can reset a fence. A restore or a recovery closes all of them.
 
@@ -12,8 +12,9 @@ use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
 use crate::store::KeyValueStore;
 use crate::{layout, rules};
 
-/// A leader's fencing token. It is valid until a later leader acquires the fence with the same name, or
-/// until the cluster is restored or recovered. Fences with different names are independent.
+/// A leader's fencing token. It is valid until a later leader acquires the fence with the same
+/// name, or until the cluster is restored or recovered. Fences with different names are
+/// independent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fence {
     /// The leader's term.
@@ -23,23 +24,32 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Acquires the fence `name` for `term`, a number above 0 that grows with each leader. A second call
-    /// for the same term returns the same fence. Use one name for each election.
+    /// Acquires the fence `name` for `term`, a number above 0 that grows with each leader. A second
+    /// call for the same term returns the same fence. Use one name for each election.
     ///
     /// # Errors
-    /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if this term
-    /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, one that
-    /// exceeds the revision by more than a billion, or a
-    /// name that is empty or too long; [`Rejection::TooManyFences`]; errors of the store.
-    pub async fn acquire<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
+    /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if
+    /// this term or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for
+    /// the term 0, one that exceeds the revision by more than a billion, or a name that is empty or
+    /// too long; [`Rejection::TooManyFences`]; errors of the store.
+    pub async fn acquire<S: KeyValueStore>(
+        store: &S,
+        name: &str,
+        term: u64,
+    ) -> Result<Self, Error> {
         raise(store, key_of(name, term)?, term).await
     }
 
     /// Returns the fence `name` if `term` has acquired it and still holds it. Changes nothing.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] also for a term that has not acquired it.
-    pub async fn held_by<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
+    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] also for a term that has not
+    /// acquired it.
+    pub async fn held_by<S: KeyValueStore>(
+        store: &S,
+        name: &str,
+        term: u64,
+    ) -> Result<Self, Error> {
         let key = key_of(name, term)?;
         match held(store, &key).await? {
             (record, revision) if record.term == term && !record.is_closed => {
@@ -49,7 +59,8 @@ impl Fence {
         }
     }
 
-    /// A condition that holds as long as the fence is valid. Add it to the leader's own transactions.
+    /// A condition that holds as long as the fence is valid. Add it to the leader's own
+    /// transactions.
     pub fn compare(&self) -> Compare {
         Compare::mod_revision(self.key.clone()).equals(self.revision)
     }
@@ -61,7 +72,8 @@ impl Fence {
     }
 }
 
-/// Acquires the fence of the store's own loops for a term of Raft. It has no name, so no manager shares it.
+/// Acquires the fence of the store's own loops for a term of Raft. It has no name, so no manager
+/// shares it.
 ///
 /// # Errors
 /// As [`Fence::acquire`].
@@ -72,7 +84,10 @@ pub async fn acquire_store_fence<S: KeyValueStore>(store: &S, term: u64) -> Resu
 fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
     rules::check_name("fence name", name)?;
     if term == 0 {
-        return Err(Rejection::invalid("term", "it is 0; use a number that grows with each leader"));
+        return Err(Rejection::invalid(
+            "term",
+            "it is 0; use a number that grows with each leader",
+        ));
     }
     Ok(layout::fence(name))
 }
@@ -100,8 +115,12 @@ async fn raise<S: KeyValueStore>(store: &S, key: Bytes, term: u64) -> Result<Fen
 
 /// Why a fence of `term` is invalid. Only a restore or a recovery can lose a term.
 fn outdated(term: u64, FenceRecord { term: held, is_closed }: FenceRecord) -> Error {
-    if is_closed || held <= term { Rejection::FenceClosed { held } } else { Rejection::Fenced { term, held } }
-        .into()
+    if is_closed || held <= term {
+        Rejection::FenceClosed { held }
+    } else {
+        Rejection::Fenced { term, held }
+    }
+    .into()
 }
 
 /// Executes `op`, unless the fence is no longer valid.

@@ -1,5 +1,5 @@
-//! Indexes of objects. The store has their definitions, and each writer derives the entries from the spec. A rollback
-//! restores definitions and entries together with the objects.
+//! Indexes of objects. The store has their definitions, and each writer derives the entries from
+//! the spec. A rollback restores definitions and entries together with the objects.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,9 +16,9 @@ use crate::{layout, rules};
 
 /// Finds the objects of a kind by a field of their specs, which must be JSON.
 ///
-/// The path is a JSON pointer (RFC 6901) in which an array stands for each of its items: `/ports/published` selects that
-/// field of all ports. Strings, numbers and booleans are indexed. An object can have [64 entries](MAX_INDEX_ENTRIES) in all
-/// indexes together, of 256 bytes each.
+/// The path is a JSON pointer (RFC 6901) in which an array stands for each of its items:
+/// `/ports/published` selects that field of all ports. Strings, numbers and booleans are indexed.
+/// An object can have [64 entries](MAX_INDEX_ENTRIES) in all indexes together, of 256 bytes each.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Index {
     name: Cow<'static, str>,
@@ -33,14 +33,16 @@ impl Index {
         Self::reference(name, path, "")
     }
 
-    /// An object is also rejected as [`InUse`](Rejection::InUse) if another one has one of its values.
+    /// An object is also rejected as [`InUse`](Rejection::InUse) if another one has one of its
+    /// values.
     pub const fn unique(name: &'static str, path: &'static str) -> Self {
         let mut index = Self::new(name, path);
         index.is_unique = true;
         index
     }
 
-    /// The values are also [references](Object::refs): IDs of objects of this kind, which must exist and can't be deleted.
+    /// The values are also [references](Object::refs): IDs of objects of this kind, which must
+    /// exist and can't be deleted.
     pub const fn reference(name: &'static str, path: &'static str, kind: &'static str) -> Self {
         Self {
             name: Cow::Borrowed(name),
@@ -138,11 +140,14 @@ impl StoredIndex {
         (!self.refers_to.is_empty()).then(|| ObjectKey::new(&self.refers_to, value))
     }
 
-    /// The keys of the entries of an object. One that is older than the index has none beyond the limits.
+    /// The keys of the entries of an object. One that is older than the index has none beyond the
+    /// limits.
     pub fn keys(&self, key: &ObjectKey, spec: &Value) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        let values =
-            self.values(spec).into_iter().filter(|value| value.len() <= MAX_ORCHESTRATION_NAME_BYTES);
+        let values = self
+            .values(spec)
+            .into_iter()
+            .filter(|value| value.len() <= MAX_ORCHESTRATION_NAME_BYTES);
         for value in values.take(MAX_INDEX_ENTRIES) {
             keys.push(layout::index_entry(key, &self.name, &value));
             keys.extend(self.target(&value).map(|to| layout::object_ref(key, &to)));
@@ -151,7 +156,8 @@ impl StoredIndex {
     }
 }
 
-/// A spec as its indexes see it. One that is older than they are may be no JSON, and then has no values.
+/// A spec as its indexes see it. One that is older than they are may be no JSON, and then has no
+/// values.
 pub(crate) fn parsed(spec: &[u8]) -> Value {
     serde_json::from_slice(spec).unwrap_or(Value::Null)
 }
@@ -169,13 +175,18 @@ fn collect(json: &Value, path: &[String], values: &mut BTreeSet<String>) {
 }
 
 /// Rejects an object whose entries exceed a limit.
-pub(crate) fn check_entries(indexes: &[StoredIndex], object: &Object, spec: &Value) -> Result<(), Rejection> {
+pub(crate) fn check_entries(
+    indexes: &[StoredIndex],
+    object: &Object,
+    spec: &Value,
+) -> Result<(), Rejection> {
     let values = Vec::from_iter(indexes.iter().flat_map(|index| index.values(spec)));
     if values.len() > MAX_INDEX_ENTRIES
         || values.iter().any(|value| value.len() > MAX_ORCHESTRATION_NAME_BYTES)
     {
         let why = format!(
-            "its indexed fields can have {MAX_INDEX_ENTRIES} values of {MAX_ORCHESTRATION_NAME_BYTES} bytes; use fewer or shorter ones"
+            "its indexed fields can have {MAX_INDEX_ENTRIES} values of \
+             {MAX_ORCHESTRATION_NAME_BYTES} bytes; use fewer or shorter ones"
         );
         return Err(Rejection::invalid(format!("{} {}", object.key.kind, object.name), why));
     }

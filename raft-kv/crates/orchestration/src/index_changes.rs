@@ -1,5 +1,5 @@
-//! Adds and removes indexes, in transactions of a few objects. Each write of an object first completes any pending
-//! index change of its kind.
+//! Adds and removes indexes, in transactions of a few objects. Each write of an object first
+//! completes any pending index change of its kind.
 //!
 //! **Property:** an index that is ready has exactly the entries that a scan of the objects gives.
 
@@ -25,18 +25,19 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Adds those of the indexes that a kind lacks, for its existing objects, too. The
     /// [indexes of a type](crate::Kind::INDEXES) need no such call.
     ///
-    /// Returns a sentence for each conflict with older objects: a unique value that several have, a reference to nothing,
-    /// or an exceeded limit.
+    /// Returns a sentence for each conflict with older objects: a unique value that several have, a
+    /// reference to nothing, or an exceeded limit.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if another index has one of the names; errors of the store. If it is cancelled, the next
-    /// write completes it.
+    /// [`Rejection::Invalid`] if another index has one of the names; errors of the store. If it is
+    /// cancelled, the next write completes it.
     pub async fn add_indexes(&self, kind: &str, indexes: &[Index]) -> Result<Vec<String>, Error> {
         self.ensure_indexes(kind, indexes).await?;
         let indexes = Vec::from_iter(indexes.iter().map(|index| index.stored(IndexState::Ready)));
         let objects = self.objects(kind, ObjectBy::All, Page::all()).await?.items;
-        let too_large =
-            objects.iter().filter_map(|object| check_entries(&indexes, object, &parsed(&object.spec)).err());
+        let too_large = objects
+            .iter()
+            .filter_map(|object| check_entries(&indexes, object, &parsed(&object.spec)).err());
         let mut conflicts = Vec::from_iter(too_large.map(|why| why.to_string()));
         for index in &indexes {
             let mut holders = BTreeMap::<String, Vec<&str>>::new();
@@ -90,7 +91,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                     {
                         continue;
                     }
-                    Some(_) => "it exists with another definition; give the new one another name".into(),
+                    Some(_) => {
+                        "it exists with another definition; give the new one another name".into()
+                    }
                 };
                 return Err(Rejection::invalid(format!("index {} of {kind}", new.name), why));
             }
@@ -108,7 +111,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let key = layout::indexes(kind);
         let mut has_worked = false;
         let mut edits = 0;
-        // Why a step was rejected, such as the quota. What is being built is then removed, so that objects can be deleted.
+        // Why a step was rejected, such as the quota. What is being built is then removed, so that
+        // objects can be deleted.
         let mut rejection: Option<Rejection> = None;
         while edits < MAX_ORCHESTRATION_ATTEMPTS {
             let mut txn = TxnBuilder::new(&self.store);
@@ -138,15 +142,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 }
 
-/// Writes or removes the entries of the next objects in one index. Its progress is stored with them, so a rollback to any
-/// revision restores both.
+/// Writes or removes the entries of the next objects in one index. Its progress is stored with
+/// them, so a rollback to any revision restores both.
 async fn plan_step<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     kind: &str,
     all: &mut Vec<StoredIndex>,
     at: usize,
 ) -> Result<(), Error> {
-    let remaining = Vec::from_iter(all.iter().filter(|index| index.state != IndexState::Removing).cloned());
+    let remaining =
+        Vec::from_iter(all.iter().filter(|index| index.state != IndexState::Removing).cloned());
     let index = &mut all[at];
     let mut rest = layout::objects(kind);
     rest.key = rest.key.max(page::behind(&index.done_up_to));

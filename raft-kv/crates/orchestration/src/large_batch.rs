@@ -10,19 +10,21 @@ use crate::store::{Clock, KeyValueStore};
 use crate::{Change, Orchestrator};
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
-    /// Applies any number of changes that don't depend on each other, in no certain order and in few transactions.
-    /// Returns the highest revision of these; 0 if there are no changes.
+    /// Applies any number of changes that don't depend on each other, in no certain order and in
+    /// few transactions. Returns the highest revision of these; 0 if there are no changes.
     ///
     /// # Errors
-    /// Those of [`batch`](Self::batch). If a change is malformed, none is made. After any other error, and if the call
-    /// is cancelled, some may have been made.
+    /// Those of [`batch`](Self::batch). If a change is malformed, none is made. After any other
+    /// error, and if the call is cancelled, some may have been made.
     pub async fn apply_all(&self, mut changes: Vec<Change>) -> Result<Revision, Error> {
         for change in &mut changes {
             self.prepare(change)?;
         }
         let waiting = Mutex::new(divide(&changes));
-        // Each runs to its end, also if another has failed. So a controller knows of all its writes.
-        let results = join_all([(); MAX_PIPELINED_TXNS].map(|()| self.commit_groups(&waiting))).await;
+        // Each runs to its end, also if another has failed. So a controller knows of all its
+        // writes.
+        let results =
+            join_all([(); MAX_PIPELINED_TXNS].map(|()| self.commit_groups(&waiting))).await;
         results.into_iter().try_fold(0, |highest, result| Ok(highest.max(result?)))
     }
 
@@ -33,9 +35,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let _turn = self.commits.pipeline.acquire().await;
             match self.batch(group.to_vec()).await {
                 Ok((revision, _)) => last = revision,
-                Err(Error::Rejected(Rejection::BatchTooLarge { .. } | Rejection::RequestTooLarge { .. }))
-                    if group.len() > 1 =>
-                {
+                Err(Error::Rejected(
+                    Rejection::BatchTooLarge { .. } | Rejection::RequestTooLarge { .. },
+                )) if group.len() > 1 => {
                     waiting.lock().extend(group.chunks(group.len().div_ceil(2)).rev());
                 }
                 Err(error) => {

@@ -14,8 +14,9 @@ use crate::types::{ObjectKey, TaskState};
 /// Builds the key of a family with these further parts. The family gives the key its class.
 pub fn key(family: KeyFamily, parts: &[&str]) -> Bytes {
     let start = [ORCHESTRATION_PREFIX, family.name()];
-    let mut out =
-        String::with_capacity(start.iter().chain(parts).map(|part| part.len()).sum::<usize>() + parts.len());
+    let mut out = String::with_capacity(
+        start.iter().chain(parts).map(|part| part.len()).sum::<usize>() + parts.len(),
+    );
     out.extend(start);
     for part in parts {
         out.push('/');
@@ -55,7 +56,9 @@ fn node_in(key: &[u8], family: KeyFamily, len: usize) -> Option<NodeId> {
 fn escape(part: &str, out: &mut String) {
     for symbol in part.chars() {
         match symbol {
-            '%' | '/' | '=' | '\0'..='\x1f' | '\x7f' => out.push_str(&format!("%{:02X}", u32::from(symbol))),
+            '%' | '/' | '=' | '\0'..='\x1f' | '\x7f' => {
+                out.push_str(&format!("%{:02X}", u32::from(symbol)))
+            }
             symbol => out.push(symbol),
         }
     }
@@ -105,7 +108,8 @@ pub fn all_objects() -> KeyRange {
     KeyFamily::Object.keys()
 }
 pub fn object_key_of(key: &[u8]) -> Option<ObjectKey> {
-    let mut parts = parts(key).filter(|parts| parts.len() == 3 && parts[0] == KeyFamily::Object.name())?;
+    let mut parts =
+        parts(key).filter(|parts| parts.len() == 3 && parts[0] == KeyFamily::Object.name())?;
     let id = parts.pop()?;
     Some(ObjectKey { kind: parts.pop()?, id })
 }

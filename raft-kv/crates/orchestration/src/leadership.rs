@@ -35,8 +35,8 @@ pub struct LeaderContext {
 /// `leadership` is dropped, which happens when the node stops.
 ///
 /// The future must not spawn tasks that outlive it. The fence decides about writes already sent
-/// when it is dropped. If it completes or panics, it is run again in the same term after 200 ms, so wait
-/// forever if there is nothing left to do.
+/// when it is dropped. If it completes or panics, it is run again in the same term after 200 ms, so
+/// wait forever if there is nothing left to do.
 ///
 /// A [`Controller`](crate::Controller) does this for you, and adds a cache, a queue and retries.
 pub async fn run_while_leader<S, C, F, Fut>(
@@ -193,8 +193,14 @@ mod tests {
 
     #[test]
     fn control_loops_run_while_the_member_leads_and_is_ready() {
-        let words =
-            [says(1, false), says(2, true), says(3, false), says(4, true), says(5, true), says(5, false)];
+        let words = [
+            says(1, false),
+            says(2, true),
+            says(3, false),
+            says(4, true),
+            says(5, true),
+            says(5, false),
+        ];
         assert_eq!(run(running_after(&words)), [0, 1, 0, 1, 1, 0]);
     }
 

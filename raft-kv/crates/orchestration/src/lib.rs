@@ -1,5 +1,5 @@
-//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions. Users
-//! get it as `raft_kv::orchestration`, which has the examples.
+//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions.
+//! Users get it as `raft_kv::orchestration`, which has the examples.
 //!
 //! | module | content |
 //! |---|---|
@@ -92,4 +92,6 @@ pub use task_records::task_with_status;
 pub use tasks::Reported;
 pub use transaction::Transaction;
 pub use typed::{Kind, Listing, Typed};
-pub use types::{Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState};
+pub use types::{
+    Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState,
+};

@@ -24,8 +24,8 @@ pub const MAX_INDEX_ENTRIES: usize = 64;
 pub const MAX_SPEC_BYTES: usize = 512 * 1024;
 /// Maximum size of an object's status, in bytes.
 pub const MAX_OBJECT_STATUS_BYTES: usize = 128 * 1024;
-/// Maximum length of the message and of the error in a task's status, in bytes each. Those of a worker are
-/// truncated.
+/// Maximum length of the message and of the error in a task's status, in bytes each. Those of a
+/// worker are truncated.
 pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
 /// Maximum number of statuses in one report of a worker.
 pub const MAX_STATUSES_PER_REPORT: usize = 100;
@@ -50,8 +50,8 @@ pub const MAX_PIPELINED_TXNS: usize = 6;
 pub const MAX_ORCHESTRATION_READ_KEYS: usize = 64;
 /// Maximum number of keys in one step of a listing.
 pub const MAX_KEYS_PER_LIST_STEP: usize = 1000;
-/// A page of a listing, a step of a watch and an update for a worker end with the item that reaches this size, in
-/// bytes.
+/// A page of a listing, a step of a watch and an update for a worker end with the item that reaches
+/// this size, in bytes.
 pub const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// Minimum interval between two transactions with which a member writes the reports of its workers.
 pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
@@ -92,10 +92,12 @@ pub const MAX_NODE_TASK_SCAN: usize = 4096;
 
 /// Default interval between the heartbeats of a worker.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(5);
-/// Number of missed heartbeats after which a worker is down. One whose member is lost can miss twice as many.
+/// Number of missed heartbeats after which a worker is down. One whose member is lost can miss
+/// twice as many.
 pub const MISSED_HEARTBEATS: u32 = 3;
-/// From this number of ready workers on, the leader waits one more heartbeat before a worker is down. If more than half are
-/// missing by then, it suspects the network, and marks only one each second.
+/// From this number of ready workers on, the leader waits one more heartbeat before a worker is
+/// down. If more than half are missing by then, it suspects the network, and marks only one each
+/// second.
 pub const LARGE_FLEET_WORKERS: usize = 100;
 /// Random variation of the heartbeat interval, in percent.
 pub const HEARTBEAT_JITTER_PERCENT: u32 = 10;
@@ -112,7 +114,8 @@ const _: () = {
     assert!(heartbeat + 2 * attempt < session);
     // After an outage, a session has its whole time, in which the worker can try three managers.
     assert!(3 * attempt < session);
-    // The leader finds a lost member, with one pause and one timeout, before a session of that member ends.
+    // The leader finds a lost member, with one pause and one timeout, before a session of that
+    // member ends.
     assert!(heartbeat + 2 * MANAGER_TIMEOUT_PERCENT < session);
 };
 
@@ -120,10 +123,15 @@ const _: () = {
     // An escaped byte takes three bytes. Changing an object writes its labels and references and
     // removes the previous ones.
     assert!(
-        3 * (MAX_LABEL_NAME_BYTES + MAX_LABEL_VALUE_BYTES + 5 * MAX_ORCHESTRATION_NAME_BYTES) < MAX_KEY_BYTES
+        3 * (MAX_LABEL_NAME_BYTES + MAX_LABEL_VALUE_BYTES + 5 * MAX_ORCHESTRATION_NAME_BYTES)
+            < MAX_KEY_BYTES
     );
-    assert!(MAX_REFS + 4 <= MAX_BATCH_COMPARES && 4 * MAX_LABELS + 2 * MAX_REFS + 8 <= MAX_BATCH_WRITES);
-    assert!(MAX_REPORTS_PER_TXN < MAX_BATCH_COMPARES && MAX_TRIMMED_PER_TXN * 2 <= MAX_BATCH_COMPARES);
+    assert!(
+        MAX_REFS + 4 <= MAX_BATCH_COMPARES && 4 * MAX_LABELS + 2 * MAX_REFS + 8 <= MAX_BATCH_WRITES
+    );
+    assert!(
+        MAX_REPORTS_PER_TXN < MAX_BATCH_COMPARES && MAX_TRIMMED_PER_TXN * 2 <= MAX_BATCH_COMPARES
+    );
     assert!(
         2 * MAX_REPORTS_PER_TXN * MAX_STATUS_TEXT_BYTES + MAX_SPEC_BYTES + MAX_OBJECT_STATUS_BYTES
             < MAX_REQUEST_BYTES

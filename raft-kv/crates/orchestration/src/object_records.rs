@@ -30,7 +30,10 @@ pub async fn read<S: KeyValueStore>(
     object_of(&kv, status.as_ref()).map(Some)
 }
 
-pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, key: &ObjectKey) -> Result<Object, Error> {
+pub async fn needed<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    key: &ObjectKey,
+) -> Result<Object, Error> {
     read(txn, key).await?.ok_or_else(|| Rejection::ObjectNotFound { what: what(key) }.into())
 }
 
@@ -39,10 +42,16 @@ pub fn index_keys(indexes: &[StoredIndex], object: &Object) -> Vec<Bytes> {
     let labels = object.labels.iter().map(|label| layout::object_label(&object.key, label));
     let refs = object.refs.iter().map(|to| layout::object_ref(&object.key, to));
     let spec = LazyCell::new(|| parsed(&object.spec));
-    labels.chain(refs).chain(indexes.iter().flat_map(|index| index.keys(&object.key, &spec))).collect()
+    labels
+        .chain(refs)
+        .chain(indexes.iter().flat_map(|index| index.keys(&object.key, &spec)))
+        .collect()
 }
 
-async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
+async fn reserve_name<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    object: &Object,
+) -> Result<(), Error> {
     let key = layout::object_name(&object.key.kind, &object.name);
     if txn.get(&key).await?.is_some() {
         let kind = object.key.kind.clone();
@@ -83,7 +92,8 @@ async fn check_unique<S: KeyValueStore>(
 ) -> Result<(), Error> {
     let kind = &object.key.kind;
     for value in index.new_values(before, after) {
-        let (holders, _) = txn.list_unchanged(layout::index_entries(kind, &index.name, &value), 1).await?;
+        let (holders, _) =
+            txn.list_unchanged(layout::index_entries(kind, &index.name, &value), 1).await?;
         if let Some(id) = holders.first().and_then(|key| layout::last_part(key)) {
             let holder = needed(txn, &ObjectKey::new(kind, id)).await?;
             return Err(Rejection::InUse {
@@ -158,9 +168,11 @@ pub async fn create<S: KeyValueStore>(
     now: SystemTime,
 ) -> Result<Object, Error> {
     if object.unreadable.take().is_some() && object.spec.is_empty() {
-        return Err(
-            Rejection::invalid("spec", "it is that of a secret that was not readable; give one").into()
-        );
+        return Err(Rejection::invalid(
+            "spec",
+            "it is that of a secret that was not readable; give one",
+        )
+        .into());
     }
     let key = layout::object(&object.key);
     if txn.get(&key).await?.is_some() {

@@ -28,8 +28,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_object(Change::Create(object)).await
     }
 
-    /// Changes everything except the status of an object. Its `version` must be the stored one. Writes
-    /// nothing if the object is unchanged.
+    /// Changes everything except the status of an object. Its `version` must be the stored one.
+    /// Writes nothing if the object is unchanged.
     ///
     /// # Errors
     /// [`Rejection::VersionConflict`], and the errors of [`create`](Self::create).
@@ -67,20 +67,31 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ///
     /// # Errors
     /// [`Rejection::Compacted`], and errors of the store.
-    pub async fn object_at(&self, key: &ObjectKey, revision: Revision) -> Result<Option<Object>, Error> {
-        let request =
-            RangeRequest { range: KeyRange::key(layout::object(key)), revision, ..RangeRequest::default() };
+    pub async fn object_at(
+        &self,
+        key: &ObjectKey,
+        revision: Revision,
+    ) -> Result<Option<Object>, Error> {
+        let request = RangeRequest {
+            range: KeyRange::key(layout::object(key)),
+            revision,
+            ..RangeRequest::default()
+        };
         let (_, found) = self.store.range(request).await?;
         let Some(kv) = found.kvs.first() else { return Ok(None) };
         opened(&self.store, object_of(kv, None)?).await.map(Some)
     }
 
-    /// Whether a secret had another encryption key at `revision` than it has now. Its content from then is older than
-    /// a theft or a restore, and was replaced afterwards.
+    /// Whether a secret had another encryption key at `revision` than it has now. Its content from
+    /// then is older than a theft or a restore, and was replaced afterwards.
     ///
     /// # Errors
     /// As for [`object_at`](Self::object_at).
-    pub async fn has_newer_key(&self, secret: &ObjectKey, revision: Revision) -> Result<bool, Error> {
+    pub async fn has_newer_key(
+        &self,
+        secret: &ObjectKey,
+        revision: Revision,
+    ) -> Result<bool, Error> {
         let mut numbers = Vec::new();
         for revision in [revision, 0] {
             let request = RangeRequest::key(layout::object(secret)).at_revision(revision);
@@ -104,7 +115,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`Rejection::Invalid`] for a cursor of another listing, [`Rejection::Compacted`] if its
     /// revision has been compacted, and errors of the store.
-    pub async fn objects(&self, kind: &str, by: ObjectBy, page: Page) -> Result<ListPage<Object>, Error> {
+    pub async fn objects(
+        &self,
+        kind: &str,
+        by: ObjectBy,
+        page: Page,
+    ) -> Result<ListPage<Object>, Error> {
         let keys_of = |key: &Bytes| {
             let key = ObjectKey { kind: kind.into(), id: layout::last_part(key)? };
             Some([layout::object(&key), layout::object_status(&key)])
@@ -112,7 +128,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let ListPage { items: found, revision, next } =
             page::items(&self.store, by.clone().range(kind), page, keys_of).await?;
         if let ObjectBy::Index(..) = by {
-            let (_, mut indexes) = read_keys(&self.store, &[layout::indexes(kind)], revision, false).await?;
+            let (_, mut indexes) =
+                read_keys(&self.store, &[layout::indexes(kind)], revision, false).await?;
             by.check(kind, &StoredIndex::all_in(indexes.remove(0))?)?;
         }
         let mut items = Vec::with_capacity(found.len());

@@ -24,8 +24,8 @@ pub struct Orchestrator<S, C> {
     pub(crate) clock: C,
     pub(crate) fence: Option<Fence>,
     pub(crate) commits: Arc<CommitState>,
-    /// Whether every write resolves an unknown outcome, as a closure does. A controller would otherwise decide again
-    /// on a cache that lacks the write.
+    /// Whether every write resolves an unknown outcome, as a closure does. A controller would
+    /// otherwise decide again on a cache that lacks the write.
     pub(crate) always_resolves: bool,
 }
 
@@ -108,8 +108,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ///
     /// # Errors
     /// The error of the first rejected change;
-    /// [`BatchTooLarge`](raft_kv_types::error::Rejection::BatchTooLarge); [`Busy`](raft_kv_types::error::NotDone::Busy) if other
-    /// writers keep changing the same keys; errors of the store.
+    /// [`BatchTooLarge`](raft_kv_types::error::Rejection::BatchTooLarge);
+    /// [`Busy`](raft_kv_types::error::NotDone::Busy) if other writers keep changing the same keys;
+    /// errors of the store.
     pub async fn batch(&self, mut changes: Vec<Change>) -> Result<(Revision, Vec<Changed>), Error> {
         for change in &mut changes {
             self.prepare(change)?;

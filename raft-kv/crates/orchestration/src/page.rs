@@ -14,8 +14,8 @@ use crate::txn_builder::read_keys;
 pub struct Page {
     /// [`ListPage::next`] of the previous page; `None` for the first page.
     pub after: Option<Bytes>,
-    /// Maximum number of items; at least 1. A page also ends at [`MAX_PAGE_BYTES`], except with [`all`](Self::all)
-    /// and [`at`](Self::at).
+    /// Maximum number of items; at least 1. A page also ends at [`MAX_PAGE_BYTES`], except with
+    /// [`all`](Self::all) and [`at`](Self::at).
     pub limit: usize,
 }
 
@@ -88,8 +88,11 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
     loop {
         let wanted = (page.limit - kvs.len()).min(MAX_KEYS_PER_LIST_STEP);
         let rest = KeyRange { key: from.clone(), end: range.end.clone() };
-        let request =
-            RangeRequest { revision, keys_only: true, ..RangeRequest::new(rest).limit(wanted as i64) };
+        let request = RangeRequest {
+            revision,
+            keys_only: true,
+            ..RangeRequest::new(rest).limit(wanted as i64)
+        };
         let (header, found) = store.range(request).await?;
         if revision == 0 {
             revision = header.revision;
@@ -107,7 +110,8 @@ pub async fn keys<S: KeyValueStore>(store: &S, range: KeyRange, page: Page) -> R
     }
 }
 
-/// Reads one page of items. Each key in `range` names one, and `keys_of` returns the keys of its records.
+/// Reads one page of items. Each key in `range` names one, and `keys_of` returns the keys of its
+/// records.
 pub async fn items<S: KeyValueStore, const N: usize>(
     store: &S,
     range: KeyRange,
@@ -135,10 +139,12 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     let mut items = Vec::new();
     let mut bytes = 0;
     for wanted in wanted.chunks(MAX_ORCHESTRATION_READ_KEYS / N) {
-        let mut found = read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
+        let mut found =
+            read_keys(store, wanted.as_flattened(), revision, false).await?.1.into_iter();
         for keys in wanted {
             let records = std::array::from_fn(|_| found.next().flatten());
-            bytes += keys[0].len() + records.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
+            bytes +=
+                keys[0].len() + records.iter().flatten().map(|kv| kv.value.len()).sum::<usize>();
             items.push(records);
             if bytes >= max_bytes {
                 return Ok(items);
@@ -148,8 +154,8 @@ pub async fn read_within<S: KeyValueStore, const N: usize>(
     Ok(items)
 }
 
-/// Passes all keys of a range with their values to `take`, some at a time. Reads at `revision`, or at the current one if
-/// it is 0, and returns that revision.
+/// Passes all keys of a range with their values to `take`, some at a time. Reads at `revision`, or
+/// at the current one if it is 0, and returns that revision.
 pub async fn scan<S: KeyValueStore>(
     store: &S,
     mut range: KeyRange,

@@ -5,8 +5,9 @@ use raft_kv_types::time::whole_millis;
 use raft_kv_types::{NodeId, Revision};
 
 use crate::limits::{
-    MAX_DESCRIPTION_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABEL_VALUE_BYTES, MAX_LABELS, MAX_OBJECT_STATUS_BYTES,
-    MAX_ORCHESTRATION_NAME_BYTES, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES,
+    MAX_DESCRIPTION_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABEL_VALUE_BYTES, MAX_LABELS,
+    MAX_OBJECT_STATUS_BYTES, MAX_ORCHESTRATION_NAME_BYTES, MAX_REFS, MAX_SPEC_BYTES,
+    MAX_STATUS_TEXT_BYTES,
 };
 use crate::mutation;
 use crate::types::{Labels, Object, ObjectKey, Task, TaskState, TaskStatus};
@@ -49,9 +50,10 @@ pub fn labels(labels: &mut Labels) -> Result<(), Rejection> {
         bytes("label value", value.len(), MAX_LABEL_VALUE_BYTES)?;
     }
     match labels.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        Some(pair) => {
-            Err(Rejection::invalid("labels", format!("{:?} is given twice; give each name once", pair[0].0)))
-        }
+        Some(pair) => Err(Rejection::invalid(
+            "labels",
+            format!("{:?} is given twice; give each name once", pair[0].0),
+        )),
         None => Ok(()),
     }
 }
@@ -69,7 +71,9 @@ fn refs(refs: &mut Vec<ObjectKey>) -> Result<(), Rejection> {
 /// Validates an object and brings it into its stored form.
 pub fn object(object: &mut Object) -> Result<(), Rejection> {
     object_key(&object.key)?;
-    if !object.key.is_secret() && matches!(&*object.key.kind.trim().to_lowercase(), "secret" | "secrets") {
+    if !object.key.is_secret()
+        && matches!(&*object.key.kind.trim().to_lowercase(), "secret" | "secrets")
+    {
         return Err(Rejection::invalid(
             "kind",
             "it would be stored in plain text; only the kind `secret` is encrypted",
@@ -87,7 +91,11 @@ pub fn object_status(status: &[u8]) -> Result<(), Rejection> {
 }
 
 /// Checks that the given version is the stored one.
-pub fn version(what: impl Fn() -> String, given: Revision, stored: Revision) -> Result<(), Rejection> {
+pub fn version(
+    what: impl Fn() -> String,
+    given: Revision,
+    stored: Revision,
+) -> Result<(), Rejection> {
     if given == stored {
         return Ok(());
     }
@@ -135,7 +143,10 @@ pub fn desired(id: &str, before: TaskState, after: TaskState) -> Result<(), Reje
         return Err(task_rule(id, "this can't be a desired state; choose another one"));
     }
     if after < before {
-        let why = format!("its desired state is {} and can't go back; create another task", before.as_str());
+        let why = format!(
+            "its desired state is {} and can't go back; create another task",
+            before.as_str()
+        );
         return Err(task_rule(id, why));
     }
     Ok(())
@@ -154,13 +165,19 @@ pub fn manager_status(task: &Task, given: &TaskStatus) -> Result<(), Rejection> 
         };
     }
     if after > TaskState::Assigned || before > TaskState::Assigned {
-        return Err(task_rule(&task.id, "after it was assigned, only its node can report its state"));
+        return Err(task_rule(
+            &task.id,
+            "after it was assigned, only its node can report its state",
+        ));
     }
     if after == TaskState::Assigned && task.node.is_none() {
         return Err(task_rule(&task.id, "it has no node; assign it to one"));
     }
     if !may_follow(before, after) {
-        return Err(task_rule(&task.id, format!("its state is {} and can't go back", before.as_str())));
+        return Err(task_rule(
+            &task.id,
+            format!("its state is {} and can't go back", before.as_str()),
+        ));
     }
     Ok(())
 }
@@ -170,7 +187,8 @@ pub fn may_follow(before: TaskState, after: TaskState) -> bool {
     after >= before || mutation!(StatusGoesBack)
 }
 
-/// Rejects a status that a node can't report for any task, and brings others into their stored form.
+/// Rejects a status that a node can't report for any task, and brings others into their stored
+/// form.
 pub fn reported(given: &mut TaskStatus) -> Result<(), Rejection> {
     given.truncate();
     given.at = whole_millis(given.at);
@@ -186,10 +204,13 @@ pub fn assigned(task: &Task, node: NodeId) -> Result<bool, Rejection> {
     match task.node {
         _ if node == NodeId(0) => Err(Rejection::invalid("node", "it must not be 0")),
         Some(has) if has == node => Ok(task.status.state < TaskState::Assigned),
-        Some(has) => {
-            Err(task_rule(&task.id, format!("it is on node {has} and can't move; create another task")))
+        Some(has) => Err(task_rule(
+            &task.id,
+            format!("it is on node {has} and can't move; create another task"),
+        )),
+        None if task.status.state.is_final() => {
+            Err(task_rule(&task.id, "it has ended; create another task"))
         }
-        None if task.status.state.is_final() => Err(task_rule(&task.id, "it has ended; create another task")),
         None => Ok(true),
     }
 }

@@ -26,7 +26,8 @@ impl ObjectBy {
         Self::Index(name.into(), value.to_string())
     }
 
-    /// Rejects an index that is not among the ready ones of the kind, because it would find too little.
+    /// Rejects an index that is not among the ready ones of the kind, because it would find too
+    /// little.
     pub(crate) fn check(&self, kind: &str, indexes: &[StoredIndex]) -> Result<(), Error> {
         let Self::Index(name, _) = self else { return Ok(()) };
         match indexes.iter().find(|index| index.name == *name).map(|index| index.state) {

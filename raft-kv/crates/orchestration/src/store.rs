@@ -6,15 +6,15 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, Unreadable, WatchBatch,
-    WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, Unreadable,
+    WatchBatch, WatchRequest,
 };
 
 /// The key-value store that holds the objects and tasks: a `Client`, or the store of
 /// a simulated member. Implement it to change or count the requests, or for tests.
 ///
-/// The methods behave like those of the client, including their errors. Clones are cheap and use the
-/// same store.
+/// The methods behave like those of the client, including their errors. Clones are cheap and use
+/// the same store.
 pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// What [`watch`](Self::watch) returns.
     type Watch: WatchStream;
@@ -26,7 +26,10 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<(Header, RangeResponse), Error>> + Send;
 
     /// Runs a transaction: compares and writes atomically at one revision.
-    fn txn(&self, request: Txn) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
+    fn txn(
+        &self,
+        request: Txn,
+    ) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
 
     /// Runs a transaction at most once for each `key`. A repeat gets the first response again.
     fn txn_once(
@@ -39,20 +42,32 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     fn hand_over(&self) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Watches keys.
-    fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
+    fn watch(
+        &self,
+        request: WatchRequest,
+    ) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
 
-    /// Grants the lease of a worker's session, also while space is lacking. The store chooses the ID.
-    fn session_lease_grant(&self, ttl: Duration) -> impl Future<Output = Result<LeaseId, Error>> + Send;
+    /// Grants the lease of a worker's session, also while space is lacking. The store chooses the
+    /// ID.
+    fn session_lease_grant(
+        &self,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<LeaseId, Error>> + Send;
 
-    /// Renews a lease. Returns [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if
-    /// it has ended.
+    /// Renews a lease. Returns
+    /// [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if it has
+    /// ended.
     fn lease_keep_alive(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Revokes a lease and deletes its keys.
     fn lease_revoke(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Encrypts the spec of the [secret](crate::ObjectKey::is_secret) with this ID.
-    fn seal_secret(&self, id: &str, plain: Bytes) -> impl Future<Output = Result<Bytes, Error>> + Send;
+    fn seal_secret(
+        &self,
+        id: &str,
+        plain: Bytes,
+    ) -> impl Future<Output = Result<Bytes, Error>> + Send;
 
     /// Decrypts it, or says why that is not possible.
     fn open_secret(

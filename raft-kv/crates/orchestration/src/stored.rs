@@ -38,7 +38,9 @@ struct StoredTask {
     created: SystemTime,
     updated: SystemTime,
 }
-wire_struct!(StoredTask { id, service, slot, node, labels, refs, spec, desired, created as millis, updated as millis });
+wire_struct!(StoredTask {
+    id, service, slot, node, labels, refs, spec, desired, created as millis, updated as millis
+});
 
 struct StoredNode {
     id: NodeId,
@@ -105,18 +107,33 @@ pub fn object_bytes(object: &Object) -> Bytes {
 /// # Errors
 /// [`Rejection::Malformed`] if the value was not written by this software.
 pub fn task_of(kv: &KeyValue, status: Option<&KeyValue>) -> Result<Task, Error> {
-    let StoredTask { id, service, slot, node, labels, refs, spec, desired, created, updated } = read(kv)?;
+    let StoredTask { id, service, slot, node, labels, refs, spec, desired, created, updated } =
+        read(kv)?;
     at(kv, &layout::task(&id))?;
     let status = match status {
         Some(kv) => read(kv)?,
         None => TaskStatus::new(TaskState::New, created),
     };
     let version = kv.mod_revision;
-    Ok(Task { id, service, slot, node, labels, refs, spec, desired, status, version, created, updated })
+    Ok(Task {
+        id,
+        service,
+        slot,
+        node,
+        labels,
+        refs,
+        spec,
+        desired,
+        status,
+        version,
+        created,
+        updated,
+    })
 }
 
 pub fn task_bytes(task: &Task) -> Bytes {
-    let Task { id, service, slot, node, labels, refs, spec, desired, created, updated, .. } = task.clone();
+    let Task { id, service, slot, node, labels, refs, spec, desired, created, updated, .. } =
+        task.clone();
     StoredTask { id, service, slot, node, labels, refs, spec, desired, created, updated }.to_bytes()
 }
 
@@ -127,7 +144,16 @@ pub fn task_bytes(task: &Task) -> Bytes {
 pub fn node_of(kv: &KeyValue) -> Result<Worker, Error> {
     let StoredNode { id, name, labels, availability, description, state, since } = read(kv)?;
     at(kv, &layout::node(id))?;
-    Ok(Worker { id, name, labels, availability, description, state, since, version: kv.mod_revision })
+    Ok(Worker {
+        id,
+        name,
+        labels,
+        availability,
+        description,
+        state,
+        since,
+        version: kv.mod_revision,
+    })
 }
 
 pub fn node_bytes(record: &Worker) -> Bytes {

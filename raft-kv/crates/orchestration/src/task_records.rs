@@ -25,28 +25,38 @@ pub fn draw_id<C: Clock>(clock: &C) -> String {
     id
 }
 
-pub async fn read<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<Option<Task>, Error> {
+pub async fn read<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    id: &str,
+) -> Result<Option<Task>, Error> {
     let Some(kv) = txn.get(&layout::task(id)).await? else { return Ok(None) };
     let status = txn.get(&layout::task_status(id)).await?;
     task_of(&kv, status.as_ref()).map(Some)
 }
 
-pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<Task, Error> {
+pub async fn needed<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    id: &str,
+) -> Result<Task, Error> {
     rules::check_name("task ID", id)?;
-    read(txn, id).await?.ok_or_else(|| Rejection::ObjectNotFound { what: format!("task {id}") }.into())
+    read(txn, id)
+        .await?
+        .ok_or_else(|| Rejection::ObjectNotFound { what: format!("task {id}") }.into())
 }
 
 fn indexes(task: &Task) -> Vec<Bytes> {
     let id = &task.id;
-    let mut keys =
-        vec![layout::task_by_slot(&task.service, task.slot, id), layout::task_by_desired(task.desired, id)];
+    let mut keys = vec![
+        layout::task_by_slot(&task.service, task.slot, id),
+        layout::task_by_desired(task.desired, id),
+    ];
     keys.extend(task.node.map(|node| layout::task_by_node(node, id)));
     keys.extend(task.labels.iter().map(|label| layout::task_by_label(label, id)));
     keys
 }
 
-/// The value in the index by node, unless the task has no references. With it, a session resumes without reading
-/// the tasks.
+/// The value in the index by node, unless the task has no references. With it, a session resumes
+/// without reading the tasks.
 #[derive(Default)]
 pub struct IndexedRefs {
     pub refs: Vec<ObjectKey>,
@@ -60,7 +70,9 @@ fn notify_worker<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task) {
     let Some(node) = task.node else { return };
     let value = match task.refs.is_empty() {
         true => Bytes::new(),
-        false => IndexedRefs { refs: task.refs.clone(), are_needed: task.needs_objects() }.to_bytes(),
+        false => {
+            IndexedRefs { refs: task.refs.clone(), are_needed: task.needs_objects() }.to_bytes()
+        }
     };
     txn.put(layout::task_by_node(node, &task.id), value);
 }
@@ -185,7 +197,8 @@ pub async fn trim<S: KeyValueStore>(
 ) -> Result<usize, Error> {
     let (keys, _) = txn.list(layout::tasks_of_slot(service, slot), MAX_SLOT_SCAN).await?;
     let ids: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
-    txn.fetch(ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+    txn.fetch(ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
+        .await?;
     let mut ended = Vec::new();
     for id in ids {
         if let Some(task) = read(txn, &id).await?.filter(Task::has_ended) {
@@ -209,7 +222,9 @@ pub async fn task_with_status(
     status: &raft_kv_types::KeyValue,
 ) -> Result<Option<Task>, Error> {
     let Some(id) = layout::last_part(&status.key) else { return Ok(None) };
-    match crate::txn_builder::read_keys(store, &[layout::task(&id)], status.mod_revision, true).await {
+    match crate::txn_builder::read_keys(store, &[layout::task(&id)], status.mod_revision, true)
+        .await
+    {
         Err(Error::Rejected(Rejection::Compacted { .. })) => Ok(None),
         found => found?.1.remove(0).map(|kv| task_of(&kv, Some(status))).transpose(),
     }

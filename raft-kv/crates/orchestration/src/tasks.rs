@@ -105,8 +105,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// As [`objects`](Self::objects).
     pub async fn tasks(&self, by: TaskBy, page: Page) -> Result<ListPage<Task>, Error> {
-        let keys_of =
-            |key: &Bytes| layout::last_part(key).map(|id| [layout::task(&id), layout::task_status(&id)]);
+        let keys_of = |key: &Bytes| {
+            layout::last_part(key).map(|id| [layout::task(&id), layout::task_status(&id)])
+        };
         let ListPage { items: found, revision, next } =
             page::items(&self.store, by.range(), page, keys_of).await?;
         let mut items = Vec::with_capacity(found.len());
@@ -142,8 +143,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     pub(crate) async fn report_of_many(&self, all: &[NodeReport]) -> Result<Vec<Reported>, Error> {
         let mut answers = Vec::with_capacity(all.len());
         for reports in all.chunks(MAX_REPORTS_PER_TXN * MAX_PIPELINED_TXNS) {
-            let commits =
-                Vec::from_iter(reports.chunks(MAX_REPORTS_PER_TXN).map(|some| self.report_some(some)));
+            let commits = Vec::from_iter(
+                reports.chunks(MAX_REPORTS_PER_TXN).map(|some| self.report_some(some)),
+            );
             answers.extend(try_join_all(commits).await?.concat());
         }
         Ok(answers)
@@ -157,9 +159,11 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             // this. If everything is already stored, nothing is written. Reports that would be
             // rejected are checked again with current data.
             let local = attempt == 0;
-            let mut txn = if local { TxnBuilder::local(&self.store) } else { TxnBuilder::new(&self.store) };
+            let mut txn =
+                if local { TxnBuilder::local(&self.store) } else { TxnBuilder::new(&self.store) };
             let ids = reports.iter().map(|report| report.id.as_str()).filter(|id| possible(id));
-            txn.fetch(ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+            txn.fetch(ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
+                .await?;
             let mut answers = Vec::with_capacity(reports.len());
             let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
             for NodeReport { node, id, status } in reports {
@@ -169,7 +173,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
                     continue;
                 };
                 let known = newest.entry(id).or_insert_with(|| task.status.clone());
-                if status.state < TaskState::Accepted || !rules::may_follow(known.state, status.state) {
+                if status.state < TaskState::Accepted
+                    || !rules::may_follow(known.state, status.state)
+                {
                     answers.push(Reported::Outdated);
                     continue;
                 }
@@ -189,15 +195,16 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Err(Error::NotDone(NotDone::Busy))
     }
 
-    /// Deletes the [ended](Task::has_ended) tasks of a slot except for the newest `keep`. Returns the number of
-    /// deleted tasks.
+    /// Deletes the [ended](Task::has_ended) tasks of a slot except for the newest `keep`. Returns
+    /// the number of deleted tasks.
     ///
     /// # Errors
     /// [`NotDone::Busy`], and errors of the store.
     pub async fn trim(&self, service: &str, slot: u64, keep: usize) -> Result<usize, Error> {
         let mut total = 0;
         loop {
-            let step = self.run(OnUnknown::Fail, async |tx| trim(&mut tx.builder, service, slot, keep).await);
+            let step = self
+                .run(OnUnknown::Fail, async |tx| trim(&mut tx.builder, service, slot, keep).await);
             let (_, deleted) = step.await?;
             total += deleted;
             if deleted < MAX_TRIMMED_PER_TXN {

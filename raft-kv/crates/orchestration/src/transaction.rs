@@ -1,5 +1,5 @@
-//! Transactions as closures. Each read adds a condition to the commit, so a transaction takes effect as if
-//! nothing else had run at the same time.
+//! Transactions as closures. Each read adds a condition to the commit, so a transaction takes
+//! effect as if nothing else had run at the same time.
 
 use std::time::SystemTime;
 
@@ -19,12 +19,14 @@ use crate::{ObjectBy, TaskBy, layout, object_records, rules, task_records};
 
 /// The reads and changes of one call of [`Orchestrator::transact`].
 ///
-/// All reads show one revision, with the transaction's own changes. Nothing is written before the closure
-/// returns. If a change is rejected, the transaction fails, even if the closure ignores the error.
+/// All reads show one revision, with the transaction's own changes. Nothing is written before the
+/// closure returns. If a change is rejected, the transaction fails, even if the closure ignores the
+/// error.
 ///
-/// A transaction that changes something can have [96 conditions](crate::limits::MAX_BATCH_COMPARES). Each key,
-/// object or worker that it reads or changes needs one, each task two, and each list, kind, new name, reference and
-/// unique value one more. A new task with a generated ID needs none. The status of an object has no version, so its
+/// A transaction that changes something can have [96
+/// conditions](crate::limits::MAX_BATCH_COMPARES). Each key, object or worker that it reads or
+/// changes needs one, each task two, and each list, kind, new name, reference and unique value one
+/// more. A new task with a generated ID needs none. The status of an object has no version, so its
 /// change is no conflict.
 pub struct Transaction<'a, S, C> {
     pub(crate) orchestrator: &'a Orchestrator<S, C>,
@@ -39,8 +41,9 @@ pub struct Transaction<'a, S, C> {
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Runs `body`, and commits its changes at one revision. Returns what `body` returns.
     ///
-    /// If another writer has changed what `body` has read, it runs again, so it must have no other effects. If
-    /// the response is lost, the store is asked for the outcome. The changes are never made twice.
+    /// If another writer has changed what `body` has read, it runs again, so it must have no other
+    /// effects. If the response is lost, the store is asked for the outcome. The changes are never
+    /// made twice.
     ///
     /// ```no_run
     /// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator, Task};
@@ -62,8 +65,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ///
     /// # Errors
     /// That of `body`; [`Rejection::BatchTooLarge`]; [`Rejection::Fenced`];
-    /// [`Busy`](raft_kv_types::error::NotDone::Busy) after 32 conflicts; errors of the store. Nothing was changed
-    /// in these cases. [`Error::Unknown`] if the store has not told the outcome within 30 seconds.
+    /// [`Busy`](raft_kv_types::error::NotDone::Busy) after 32 conflicts; errors of the store.
+    /// Nothing was changed in these cases. [`Error::Unknown`] if the store has not told the outcome
+    /// within 30 seconds.
     pub async fn transact<T>(
         &self,
         body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
@@ -80,7 +84,8 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         Ok(found.map(|kv| kv.value))
     }
 
-    /// Returns the keys that start with `prefix`, sorted. A new key with the prefix is a conflict, too.
+    /// Returns the keys that start with `prefix`, sorted. A new key with the prefix is a conflict,
+    /// too.
     pub async fn get_prefix(&mut self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>, Error> {
         let keys = self.keys_in(KeyRange::prefix(Bytes::copy_from_slice(prefix.as_ref()))).await?;
         self.builder.fetch(keys.clone()).await?;
@@ -119,7 +124,9 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     pub async fn object(&mut self, key: &ObjectKey) -> Result<Option<Object>, Error> {
         self.builder.fetch(vec![layout::object(key), layout::object_status(key)]).await?;
         self.builder.require_unchanged(&layout::object(key)).await?;
-        let Some(object) = object_records::read(&mut self.builder, key).await? else { return Ok(None) };
+        let Some(object) = object_records::read(&mut self.builder, key).await? else {
+            return Ok(None);
+        };
         object_records::opened(self.builder.store(), object).await.map(Some)
     }
 
@@ -128,7 +135,9 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         let index = layout::object_name(kind, name);
         match self.builder.get(&index).await? {
             // The name is a part of the object, so the object's condition covers it.
-            Some(id) => self.object(&ObjectKey::new(kind, String::from_utf8_lossy(&id.value))).await,
+            Some(id) => {
+                self.object(&ObjectKey::new(kind, String::from_utf8_lossy(&id.value))).await
+            }
             None => self.builder.require_unchanged(&index).await.map(|()| None),
         }
     }
@@ -140,7 +149,8 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         }
         let ids = self.ids_in(by.range(kind)).await?;
         let keys: Vec<ObjectKey> = ids.into_iter().map(|id| ObjectKey::new(kind, id)).collect();
-        let wanted = keys.iter().flat_map(|key| [layout::object(key), layout::object_status(key)]).collect();
+        let wanted =
+            keys.iter().flat_map(|key| [layout::object(key), layout::object_status(key)]).collect();
         self.builder.fetch(wanted).await?;
         let mut objects = Vec::with_capacity(keys.len());
         for key in &keys {
@@ -150,7 +160,11 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     }
 
     /// Like [`Orchestrator::set_status`].
-    pub async fn set_status(&mut self, key: &ObjectKey, status: impl Into<Bytes>) -> Result<(), Error> {
+    pub async fn set_status(
+        &mut self,
+        key: &ObjectKey,
+        status: impl Into<Bytes>,
+    ) -> Result<(), Error> {
         let planned = object_records::set_status(&mut self.builder, key, status.into()).await;
         self.record(planned)
     }
@@ -171,7 +185,8 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     /// Lists tasks, in the order of [`Orchestrator::tasks`].
     pub async fn tasks(&mut self, by: TaskBy) -> Result<Vec<Task>, Error> {
         let ids = self.ids_in(by.range()).await?;
-        let wanted = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
+        let wanted =
+            ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
         self.builder.fetch(wanted).await?;
         let mut tasks = Vec::with_capacity(ids.len());
         for id in &ids {
@@ -234,7 +249,13 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
 impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
     pub(crate) fn new(orchestrator: &'a Orchestrator<S, C>) -> Self {
         let builder = TxnBuilder::new(orchestrator.store());
-        Self { orchestrator, builder, now: orchestrator.now(), failure: None, missing_indexes: None }
+        Self {
+            orchestrator,
+            builder,
+            now: orchestrator.now(),
+            failure: None,
+            missing_indexes: None,
+        }
     }
 
     /// Makes any change of a [batch](Orchestrator::batch).
@@ -273,7 +294,9 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
             Change::CreateTask(task, history) => {
                 task_records::create(txn, task, history, now).await.map(Changed::Task)
             }
-            Change::Assign { id, node } => task_records::assign(txn, &id, node, now).await.map(Changed::Task),
+            Change::Assign { id, node } => {
+                task_records::assign(txn, &id, node, now).await.map(Changed::Task)
+            }
             Change::SetDesired { id, desired } => {
                 task_records::set_desired(txn, &id, desired, now).await.map(Changed::Task)
             }
@@ -309,7 +332,8 @@ impl<'a, S: KeyValueStore, C: Clock> Transaction<'a, S, C> {
         self.failure.map_or(Ok(self.builder), Err)
     }
 
-    /// Lists a range, and makes a new key in it a conflict. For a deleted key to be one, the caller must read it.
+    /// Lists a range, and makes a new key in it a conflict. For a deleted key to be one, the caller
+    /// must read it.
     async fn keys_in(&mut self, range: KeyRange) -> Result<Vec<Bytes>, Error> {
         let (keys, _) = self.builder.list_unchanged(range, MAX_KEYS_PER_LIST_STEP + 1).await?;
         bound("or more items in one list", keys.len(), MAX_KEYS_PER_LIST_STEP)?;

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest, RangeRequest, Revision,
-    Txn, TxnOp, TxnOpResponse,
+    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest, RangeRequest,
+    Revision, Txn, TxnOp, TxnOpResponse,
 };
 
 use crate::layout;
 use crate::limits::{
-    MAX_BATCH_COMPARES, MAX_BATCH_WRITES, MAX_ORCHESTRATION_READ_KEYS, MAX_TXN_OPS, ORCHESTRATION_NESTED_OPS,
+    MAX_BATCH_COMPARES, MAX_BATCH_WRITES, MAX_ORCHESTRATION_READ_KEYS, MAX_TXN_OPS,
+    ORCHESTRATION_NESTED_OPS,
 };
 use crate::store::KeyValueStore;
 
@@ -76,11 +77,13 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
 
     /// Reads keys in advance, with as few requests as possible.
     pub async fn fetch(&mut self, keys: Vec<Bytes>) -> Result<(), Error> {
-        let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| !self.read.contains_key(key)).collect();
+        let mut keys: Vec<Bytes> =
+            keys.into_iter().filter(|key| !self.read.contains_key(key)).collect();
         keys.sort();
         keys.dedup();
         for keys in keys.chunks(MAX_ORCHESTRATION_READ_KEYS) {
-            let (revision, found) = read_keys(self.store, keys, self.revision, self.serializable).await?;
+            let (revision, found) =
+                read_keys(self.store, keys, self.revision, self.serializable).await?;
             self.revision = revision;
             self.read.extend(keys.iter().cloned().zip(found));
         }
@@ -122,8 +125,16 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
 
     /// Lists the keys of a range with the planned writes applied, without values. Returns at most
     /// `limit` keys, and whether there are more.
-    pub async fn list(&mut self, range: KeyRange, limit: usize) -> Result<(Vec<Bytes>, bool), Error> {
-        let ours = self.writes.range(range.key.clone()..).take_while(|(key, _)| range.contains(key)).count();
+    pub async fn list(
+        &mut self,
+        range: KeyRange,
+        limit: usize,
+    ) -> Result<(Vec<Bytes>, bool), Error> {
+        let ours = self
+            .writes
+            .range(range.key.clone()..)
+            .take_while(|(key, _)| range.contains(key))
+            .count();
         let request = RangeRequest {
             range: range.clone(),
             limit: i64::try_from(limit + ours + 1).unwrap_or(i64::MAX),
@@ -137,7 +148,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         }
         let mut keys: Vec<Bytes> = found.kvs.into_iter().map(|kv| kv.key).collect();
         keys.retain(|key| !matches!(self.writes.get(key), Some(None)));
-        let added = self.writes.iter().filter(|(key, value)| value.is_some() && range.contains(key));
+        let added =
+            self.writes.iter().filter(|(key, value)| value.is_some() && range.contains(key));
         keys.extend(added.map(|(key, _)| key.clone()));
         keys.sort();
         keys.dedup();
@@ -146,7 +158,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         Ok((keys, more))
     }
 
-    /// Like [`get`](Self::get), and requires that the key is unchanged when the transaction is committed.
+    /// Like [`get`](Self::get), and requires that the key is unchanged when the transaction is
+    /// committed.
     pub async fn get_unchanged(&mut self, key: &Bytes) -> Result<Option<KeyValue>, Error> {
         self.require_unchanged(key).await?;
         self.get(key).await
@@ -198,7 +211,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     /// [`Rejection::BatchTooLarge`].
     pub fn request(self, further: Option<Compare>) -> Result<Txn, Error> {
         let next = self.revision + 1;
-        let unchanged_keys = self.unchanged_keys.into_iter().filter(|(key, _)| !self.fresh.contains(key));
+        let unchanged_keys =
+            self.unchanged_keys.into_iter().filter(|(key, _)| !self.fresh.contains(key));
         let unchanged_keys = unchanged_keys.map(|(key, target)| Compare {
             range: KeyRange::key(key),
             op: CompareOp::Equal,
@@ -213,7 +227,8 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         let compares: Vec<Compare> = own.chain(further).collect();
         bound("conditions", compares.len(), MAX_BATCH_COMPARES)?;
         bound("keys", self.writes.len(), MAX_BATCH_WRITES)?;
-        let mut ops: Vec<TxnOp> = self.writes.into_iter().map(|(key, value)| op_of(key, value)).collect();
+        let mut ops: Vec<TxnOp> =
+            self.writes.into_iter().map(|(key, value)| op_of(key, value)).collect();
         if ops.len() > MAX_TXN_OPS {
             let mut groups = Vec::new();
             while !ops.is_empty() {

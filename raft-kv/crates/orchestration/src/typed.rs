@@ -35,8 +35,9 @@ pub trait Kind: Serialize + DeserializeOwned + Send + Sync {
     /// The kind of the objects.
     const NAME: &'static str;
 
-    /// They are added to the cluster by the first transaction or controller that uses the type. From then on they
-    /// hold for all writers, until they are [removed](Orchestrator::remove_index).
+    /// They are added to the cluster by the first transaction or controller that uses the type.
+    /// From then on they hold for all writers, until they are
+    /// [removed](Orchestrator::remove_index).
     const INDEXES: &'static [Index] = &[];
 }
 
@@ -69,7 +70,9 @@ impl<K: Kind> Typed<K> {
         if let Some(unreadable) = unreadable {
             let why = match unreadable {
                 Unreadable::Forbidden => "only managers can read it",
-                Unreadable::Lost => "a restore without the keys has lost its content; write it again",
+                Unreadable::Lost => {
+                    "a restore without the keys has lost its content; write it again"
+                }
                 Unreadable::Omitted => "its content was left out; read it again",
             };
             return Err(Rejection::invalid(format!("{} {name}", K::NAME), why).into());
@@ -77,7 +80,8 @@ impl<K: Kind> Typed<K> {
         let spec = serde_json::from_slice(&spec).map_err(|error| {
             // The message of the parser can quote the input.
             let why = if key.is_secret() { "it is a secret".into() } else { error.to_string() };
-            let why = format!("its spec is no JSON of the manager's type ({why}); write a valid one");
+            let why =
+                format!("its spec is no JSON of the manager's type ({why}); write a valid one");
             Rejection::invalid(format!("{} {name}", K::NAME), why)
         })?;
         Ok(Self { id: key.id, name, spec, status, version, updated })
@@ -124,7 +128,8 @@ impl<K> IntoIterator for Listing<K> {
     }
 }
 
-/// Objects of a [`Kind`]. The read of a single one fails with [`Rejection::Invalid`] if its spec can't be decoded.
+/// Objects of a [`Kind`]. The read of a single one fails with [`Rejection::Invalid`] if its spec
+/// can't be decoded.
 impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     /// Returns the object with this name.
     pub async fn named<K: Kind>(&mut self, name: &str) -> Result<Option<Typed<K>>, Error> {
@@ -137,12 +142,12 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
         self.objects(K::NAME, by).await.map(Listing::from_iter)
     }
 
-    /// Creates the object with this name, or replaces its spec, and returns its ID. Writes nothing if the object
-    /// is unchanged. Stored fields that the type lacks are kept.
+    /// Creates the object with this name, or replaces its spec, and returns its ID. Writes nothing
+    /// if the object is unchanged. Stored fields that the type lacks are kept.
     ///
     /// # Errors
-    /// [`Rejection::InUse`] if another object has one of its unique values, [`Rejection::Invalid`] if a field can't be
-    /// kept, and those of [`Orchestrator::create`].
+    /// [`Rejection::InUse`] if another object has one of its unique values, [`Rejection::Invalid`]
+    /// if a field can't be kept, and those of [`Orchestrator::create`].
     pub async fn save<K: Kind>(&mut self, name: &str, spec: &K) -> Result<String, Error> {
         let saved = self.plan_save(name, spec).await;
         self.record(saved)
@@ -193,14 +198,20 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ///
     /// # Errors
     /// [`Rejection::Compacted`], and errors of the store.
-    pub async fn list_at<K: Kind>(&self, by: ObjectBy, revision: Revision) -> Result<Listing<K>, Error> {
+    pub async fn list_at<K: Kind>(
+        &self,
+        by: ObjectBy,
+        revision: Revision,
+    ) -> Result<Listing<K>, Error> {
         self.select::<K>(by, Page::at(revision)).await.map(Listing::from_iter)
     }
 
     /// Scans the objects if the cluster lacks an index of the type at that revision.
     async fn select<K: Kind>(&self, by: ObjectBy, page: Page) -> Result<Vec<Object>, Error> {
         let found = self.objects(K::NAME, by.clone(), page.clone()).await;
-        if let Err(Error::Rejected(Rejection::ObjectNotFound { .. }) | Error::NotDone(NotDone::Busy)) = found
+        if let Err(
+            Error::Rejected(Rejection::ObjectNotFound { .. }) | Error::NotDone(NotDone::Busy),
+        ) = found
             && let ObjectBy::Index(name, value) = by
             && let Some(index) = K::INDEXES
                 .iter()

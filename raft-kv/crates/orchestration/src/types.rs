@@ -25,8 +25,9 @@ wire_struct!(ObjectKey { kind, id });
 pub(crate) const SECRET_KIND: &str = "secret";
 
 impl ObjectKey {
-    /// Whether its kind is `secret`. The spec of such an object is stored encrypted. Only managers, and workers
-    /// whose tasks refer to it, get it; for others it is empty. An update with an empty spec keeps it.
+    /// Whether its kind is `secret`. The spec of such an object is stored encrypted. Only managers,
+    /// and workers whose tasks refer to it, get it; for others it is empty. An update with an empty
+    /// spec keeps it.
     pub fn is_secret(&self) -> bool {
         self.kind == SECRET_KIND
     }
@@ -74,7 +75,10 @@ impl std::fmt::Debug for Object {
         if !self.key.is_secret() {
             fields.field("spec", &self.spec);
         }
-        fields.field("labels", &self.labels).field("refs", &self.refs).field("status", &self.status);
+        fields
+            .field("labels", &self.labels)
+            .field("refs", &self.refs)
+            .field("status", &self.status);
         fields.finish_non_exhaustive()
     }
 }
@@ -133,8 +137,20 @@ pub enum TaskState {
     Orphaned,
 }
 wire_enum!(TaskState {
-    0 => New, 1 => Pending, 2 => Assigned, 3 => Accepted, 4 => Preparing, 5 => Ready, 6 => Starting,
-    7 => Running, 8 => Complete, 9 => Shutdown, 10 => Failed, 11 => Rejected, 12 => Remove, 13 => Orphaned,
+    0 => New,
+    1 => Pending,
+    2 => Assigned,
+    3 => Accepted,
+    4 => Preparing,
+    5 => Ready,
+    6 => Starting,
+    7 => Running,
+    8 => Complete,
+    9 => Shutdown,
+    10 => Failed,
+    11 => Rejected,
+    12 => Remove,
+    13 => Orphaned,
 });
 
 impl TaskState {
@@ -245,12 +261,13 @@ impl TaskStatus {
         Self { state, message: String::new(), error: String::new(), exit_code: None, at }
     }
 
-    /// Shortens the message and the error to [`MAX_STATUS_TEXT_BYTES`] each. A shortened text ends with `…`.
+    /// Shortens the message and the error to [`MAX_STATUS_TEXT_BYTES`] each. A shortened text ends
+    /// with `…`.
     pub fn truncate(&mut self) {
         for text in [&mut self.message, &mut self.error] {
             if text.len() > MAX_STATUS_TEXT_BYTES {
-                let end =
-                    (0..=MAX_STATUS_TEXT_BYTES - '…'.len_utf8()).rfind(|end| text.is_char_boundary(*end));
+                let end = (0..=MAX_STATUS_TEXT_BYTES - '…'.len_utf8())
+                    .rfind(|end| text.is_char_boundary(*end));
                 text.replace_range(end.unwrap_or(0).., "…");
             }
         }
@@ -304,8 +321,8 @@ impl Task {
         self.status.state.is_final() || (self.node.is_none() && self.desired >= TaskState::Shutdown)
     }
 
-    /// Whether its worker gets the objects that it refers to. As in SwarmKit, that ends when the desired or the
-    /// reported state is past [`Running`](TaskState::Running).
+    /// Whether its worker gets the objects that it refers to. As in SwarmKit, that ends when the
+    /// desired or the reported state is past [`Running`](TaskState::Running).
     pub(crate) fn needs_objects(&self) -> bool {
         !self.refs.is_empty() && self.desired.max(self.status.state) <= TaskState::Running
     }

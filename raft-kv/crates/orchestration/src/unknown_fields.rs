@@ -1,17 +1,24 @@
-//! Keeps the fields of a stored spec that a manager's type lacks, because a newer manager has written them.
+//! Keeps the fields of a stored spec that a manager's type lacks, because a newer manager has
+//! written them.
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The spec to store for `new`, in the place of `stored`. That is `stored` itself if it means the same.
+/// The spec to store for `new`, in the place of `stored`. That is `stored` itself if it means the
+/// same.
 ///
 /// # Errors
 /// Why a field would be lost.
-pub(crate) fn encode<K: Serialize + DeserializeOwned>(new: &K, stored: &Bytes) -> Result<Bytes, String> {
+pub(crate) fn encode<K: Serialize + DeserializeOwned>(
+    new: &K,
+    stored: &Bytes,
+) -> Result<Bytes, String> {
     let plain = serde_json::to_vec(new).map_err(|error| error.to_string())?;
-    let (Ok(old), Ok(new)) = (serde_json::from_slice::<Value>(stored), serde_json::from_slice(&plain)) else {
+    let (Ok(old), Ok(new)) =
+        (serde_json::from_slice::<Value>(stored), serde_json::from_slice(&plain))
+    else {
         return Ok(plain.into());
     };
     let as_known = |json: &Value| {
@@ -29,21 +36,26 @@ pub(crate) fn encode<K: Serialize + DeserializeOwned>(new: &K, stored: &Bytes) -
     if keeps_all && as_known(&merged).is_some_and(|read| read == new) {
         return Ok(merged.to_string().into());
     }
-    // What seemed unknown may be another name of a field, or a default that the type does not write.
+    // What seemed unknown may be another name of a field, or a default that the type does not
+    // write.
     let mut ignored = Vec::new();
-    let is_read = serde_ignored::deserialize::<_, _, K>(&old, |path| ignored.push(path.to_string())).is_ok();
+    let is_read =
+        serde_ignored::deserialize::<_, _, K>(&old, |path| ignored.push(path.to_string())).is_ok();
     // Nothing is reported from within tagged enums and flattened fields.
-    let loses_only_zeros = merge(&without_zeros(&old), known.as_ref().unwrap_or(&new), &mut new.clone());
+    let loses_only_zeros =
+        merge(&without_zeros(&old), known.as_ref().unwrap_or(&new), &mut new.clone());
     match ignored.first() {
         None if is_read && loses_only_zeros => Ok(plain.into()),
         field => Err(format!(
-            "this manager does not know the stored {}, and can't keep it; use a newer manager, or `raft-kv state update`",
+            "this manager does not know the stored {}, and can't keep it; use a newer manager, or \
+             `raft-kv state update`",
             field.map_or("form".into(), |field| format!("field {field}"))
         )),
     }
 }
 
-/// Adds to `new` what `old` has beyond the `known` part of it. Returns `false` if some of that has no place.
+/// Adds to `new` what `old` has beyond the `known` part of it. Returns `false` if some of that has
+/// no place.
 fn merge(old: &Value, known: &Value, new: &mut Value) -> bool {
     match (old, known, new) {
         (Value::Object(old), Value::Object(known), Value::Object(new)) => {
@@ -84,7 +96,8 @@ fn agree(old: &Value, known: &Value) -> bool {
 }
 
 fn without_zeros(json: &Value) -> Value {
-    let is_zero = |value: &Value| ["null", "false", "0", r#""""#, "[]", "{}"].contains(&&*value.to_string());
+    let is_zero =
+        |value: &Value| ["null", "false", "0", r#""""#, "[]", "{}"].contains(&&*value.to_string());
     match json {
         Value::Object(fields) => {
             let fields = fields.iter().filter(|(_, value)| !is_zero(value));
@@ -133,7 +146,11 @@ mod tests {
 
     #[test]
     fn what_the_type_knows_can_be_removed() {
-        check(r#"{"n":1,"map":{"a":1,"b":2}}"#, r#"{"n":1,"map":{"a":1}}"#, Some(r#"{"n":1,"map":{"a":1}}"#));
+        check(
+            r#"{"n":1,"map":{"a":1,"b":2}}"#,
+            r#"{"n":1,"map":{"a":1}}"#,
+            Some(r#"{"n":1,"map":{"a":1}}"#),
+        );
         check(r#"{"former":1}"#, r#"{"n":2}"#, Some(r#"{"n":2}"#));
         check("no JSON", r#"{"n":2}"#, Some(r#"{"n":2}"#));
     }
@@ -146,7 +163,8 @@ mod tests {
             Tcp { n: u8 },
         }
         let stored = Bytes::from(r#"[{"t":"Tcp","n":2,"x":7},{"t":"Tcp","n":1}]"#);
-        let save = |ports: [u8; 2]| encode(&BTreeSet::from(ports.map(|n| Port::Tcp { n })), &stored);
+        let save =
+            |ports: [u8; 2]| encode(&BTreeSet::from(ports.map(|n| Port::Tcp { n })), &stored);
         assert_eq!(serde_json::from_slice::<Value>(&save([2, 3]).unwrap()).unwrap()[0]["x"], 7);
         save([1, 3]).unwrap_err();
     }

@@ -33,13 +33,20 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     pub async fn workers(&self, page: Page) -> Result<ListPage<Worker>, Error> {
         if page == Page::all() {
             let mut all = Vec::new();
-            let revision =
-                page::scan(&self.store, layout::nodes(), 0, |_, kvs| all.extend(kvs.iter().map(node_of)))
-                    .await?;
-            return Ok(ListPage { items: all.into_iter().collect::<Result<_, _>>()?, revision, next: None });
+            let revision = page::scan(&self.store, layout::nodes(), 0, |_, kvs| {
+                all.extend(kvs.iter().map(node_of))
+            })
+            .await?;
+            return Ok(ListPage {
+                items: all.into_iter().collect::<Result<_, _>>()?,
+                revision,
+                next: None,
+            });
         }
-        let found = page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
-        let items = found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
+        let found =
+            page::items(&self.store, layout::nodes(), page, |key| Some([key.clone()])).await?;
+        let items =
+            found.items.iter().flatten().flatten().map(node_of).collect::<Result<_, _>>()?;
         Ok(ListPage { items, revision: found.revision, next: found.next })
     }
 
@@ -53,12 +60,17 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.change_worker(record.id, |before| {
             let before = before.ok_or_else(|| not_there(record.id))?;
             rules::version(|| what(record.id), record.version, before.version)?;
-            Ok(Worker { labels: record.labels.clone(), availability: record.availability, ..before })
+            Ok(Worker {
+                labels: record.labels.clone(),
+                availability: record.availability,
+                ..before
+            })
         })
         .await
     }
 
-    /// Stores the name and description that a worker reports. Creates the worker's record if necessary.
+    /// Stores the name and description that a worker reports. Creates the worker's record if
+    /// necessary.
     ///
     /// # Errors
     /// [`Rejection::Invalid`], and errors of the store.
@@ -70,7 +82,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     ) -> Result<Worker, Error> {
         rules::description(&name, &description)?;
         self.change_worker(id, |before| {
-            let before = before.unwrap_or_else(|| Worker { since: self.now(), ..Worker::new(id, "") });
+            let before =
+                before.unwrap_or_else(|| Worker { since: self.now(), ..Worker::new(id, "") });
             Ok(Worker { name: name.clone(), description: description.clone(), ..before })
         })
         .await
@@ -85,7 +98,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.worker(id).await?.ok_or_else(|| not_there(id).into())
     }
 
-    /// The same for up to [`MAX_ORCHESTRATION_READ_KEYS`](crate::limits::MAX_ORCHESTRATION_READ_KEYS) workers. Returns
+    /// The same for up to
+    /// [`MAX_ORCHESTRATION_READ_KEYS`](crate::limits::MAX_ORCHESTRATION_READ_KEYS) workers. Returns
     /// those that have a record, and since when they have the state.
     pub(crate) async fn set_worker_states(
         &self,
@@ -145,7 +159,8 @@ async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Re
     txn.get_unchanged(&key).await?.ok_or_else(|| not_there(id))?;
     let (keys, more) = txn.list_unchanged(layout::tasks_of_node(id), MAX_NODE_TASK_SCAN).await?;
     let tasks: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
-    txn.fetch(tasks.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+    txn.fetch(tasks.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
+        .await?;
     for task in &tasks {
         let task = task_records::read(txn, task).await?;
         if let Some(task) = task.filter(|task| !task.status.state.is_final()) {

@@ -16,8 +16,8 @@ pub fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials,
 
 /// Like [`credentials_from`], for the next certificate of the node that has `old`.
 ///
-/// Only the ID of the node stays the same. The root changes with a rotation, and the cluster's ID with a
-/// restore. The handshake has verified that the response comes from the right cluster.
+/// Only the ID of the node stays the same. The root changes with a rotation, and the cluster's ID
+/// with a restore. The handshake has verified that the response comes from the right cluster.
 pub fn next_credentials_from(
     reply: CaResponse,
     key: &NodeKey,

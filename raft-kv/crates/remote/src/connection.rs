@@ -37,12 +37,13 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 /// A warning is logged when this many of those requests in a row have failed.
 const MEMBERS_FAILURES: u64 = 3;
-/// A lease renewal without a response goes to the next endpoint after this time, which then doubles.
+/// A lease renewal without a response goes to the next endpoint after this time, which then
+/// doubles.
 const LEASE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The size of the requests that are sent at the same time. The rest of a burst waits here, because a member has
-/// limited memory for it. Requests below one unit never wait.
+/// The size of the requests that are sent at the same time. The rest of a burst waits here, because
+/// a member has limited memory for it. Requests below one unit never wait.
 const SENT_UNITS: usize = 1024;
 const SENT_UNIT_BYTES: usize = 16 * 1024;
 
@@ -85,7 +86,9 @@ pub struct OpenStream {
 /// Converts `https://host:port` or `host:port` to `host:port`.
 fn host_port(endpoint: &str) -> Result<String, Rejection> {
     let plain = endpoint.strip_prefix("https://").unwrap_or(endpoint).trim_end_matches('/');
-    if plain.contains("://") || plain.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err()) {
+    if plain.contains("://")
+        || plain.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
+    {
         return Err(Rejection::invalid(
             "endpoint",
             format!("{endpoint:?} is not https://HOST:PORT or HOST:PORT"),
@@ -142,7 +145,8 @@ impl RemoteConnection {
         }
         let endpoints = self.endpoints.lock().clone();
         let credentials = self.credentials();
-        let dialer = MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
+        let dialer =
+            MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
         self.reorder_endpoints(dialer.endpoint(), false);
         let dialer = Arc::new(dialer);
         // If the certificate was replaced in the meantime, use this connection only once.
@@ -216,7 +220,8 @@ impl RemoteConnection {
         drop(exclusive);
     }
 
-    /// Registers the task that keeps the certificate current. It is aborted when this value is dropped.
+    /// Registers the task that keeps the certificate current. It is aborted when this value is
+    /// dropped.
     pub fn set_renewer(&self, renewer: AbortHandle, renewals: watch::Receiver<RenewalStatus>) {
         *self.renewer.lock() = Some((renewer, renewals));
     }
@@ -231,7 +236,9 @@ impl RemoteConnection {
     fn should_retry(&self, error: &Error, since: &mut Option<Instant>) -> bool {
         match error {
             Error::NotDone(_) => true,
-            Error::Rejected(why) if why.needs_new_credentials() && self.renewer.lock().is_some() => {
+            Error::Rejected(why)
+                if why.needs_new_credentials() && self.renewer.lock().is_some() =>
+            {
                 since.get_or_insert_with(Instant::now).elapsed() < RENEWAL_TIMEOUT
             }
             _ => false,
@@ -248,7 +255,8 @@ impl RemoteConnection {
             .await
             .map_err(|_| Error::NotDone(NotDone::Busy))?;
         let mut first_rejection = None;
-        // The number of members that were too far behind, or a witness. Each endpoint is asked once.
+        // The number of members that were too far behind, or a witness. Each endpoint is asked
+        // once.
         let mut unfit = 0;
         let has_alternative = self.endpoints.lock().len() > 1;
         // The lease could end before the request times out.
@@ -256,7 +264,8 @@ impl RemoteConnection {
         let mut attempt_timeout = if is_urgent { LEASE_ATTEMPT_TIMEOUT } else { timeout };
         loop {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
-            let in_progress = timeout_at(deadline, self.in_progress.read()).await.map_err(timed_out)?;
+            let in_progress =
+                timeout_at(deadline, self.in_progress.read()).await.map_err(timed_out)?;
             let dialer = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
                 Ok(dialer) => dialer,
                 Err(error) if self.should_retry(&error, &mut first_rejection) => {
@@ -270,52 +279,53 @@ impl RemoteConnection {
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
             let answer = timeout_at(attempt_end, self.ask(&dialer, &request, repeatable)).await;
             drop(in_progress);
-            let error = match answer {
-                Ok(Ok(bytes)) => match decode_response(bytes) {
-                    // That member is shutting down; send the request to another one.
-                    Err(error @ Error::NotDone(NotDone::ShuttingDown)) => error,
-                    Err(error @ Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness))
-                        if unfit < self.endpoints.lock().len() - 1 =>
-                    {
-                        unfit += 1;
-                        error
-                    }
-                    Err(error @ (Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown)))
-                        if repeatable =>
-                    {
-                        error
-                    }
-                    // The member may be cut off from the others. Later requests try another one.
-                    Err(error @ Error::NotDone(NotDone::NoLeader)) => {
-                        self.discard(&dialer);
-                        return Err(error);
-                    }
-                    Err(error @ (Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline)))
-                        if has_alternative =>
-                    {
-                        self.discard(&dialer);
-                        return Err(error);
-                    }
-                    answered => return answered,
-                },
-                Ok(Err(error @ Error::NotDone(_))) => error,
-                Ok(Err(error @ Error::Unknown(_))) if repeatable => error,
-                Ok(Err(error)) => return Err(error),
-                Err(_) if attempt_end < deadline => {
-                    attempt_timeout *= 2;
-                    Error::NotDone(NotDone::Deadline)
-                }
-                Err(_) => {
-                    if has_alternative {
-                        self.discard(&dialer);
-                    }
-                    return Err(if repeatable {
+            let error =
+                match answer {
+                    Ok(Ok(bytes)) => match decode_response(bytes) {
+                        // That member is shutting down; send the request to another one.
+                        Err(error @ Error::NotDone(NotDone::ShuttingDown)) => error,
+                        Err(error @ Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness))
+                            if unfit < self.endpoints.lock().len() - 1 =>
+                        {
+                            unfit += 1;
+                            error
+                        }
+                        Err(
+                            error @ (Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown)),
+                        ) if repeatable => error,
+                        // The member may be cut off from the others. Later requests try another
+                        // one.
+                        Err(error @ Error::NotDone(NotDone::NoLeader)) => {
+                            self.discard(&dialer);
+                            return Err(error);
+                        }
+                        Err(
+                            error @ (Error::NotDone(NotDone::Deadline)
+                            | Error::Unknown(Unknown::Deadline)),
+                        ) if has_alternative => {
+                            self.discard(&dialer);
+                            return Err(error);
+                        }
+                        answered => return answered,
+                    },
+                    Ok(Err(error @ Error::NotDone(_))) => error,
+                    Ok(Err(error @ Error::Unknown(_))) if repeatable => error,
+                    Ok(Err(error)) => return Err(error),
+                    Err(_) if attempt_end < deadline => {
+                        attempt_timeout *= 2;
                         Error::NotDone(NotDone::Deadline)
-                    } else {
-                        Error::Unknown(Unknown::Deadline)
-                    });
-                }
-            };
+                    }
+                    Err(_) => {
+                        if has_alternative {
+                            self.discard(&dialer);
+                        }
+                        return Err(if repeatable {
+                            Error::NotDone(NotDone::Deadline)
+                        } else {
+                            Error::Unknown(Unknown::Deadline)
+                        });
+                    }
+                };
             self.discard(&dialer);
             self.pause(deadline, error).await?;
         }
@@ -341,7 +351,12 @@ impl RemoteConnection {
 
     /// Like [`call`](Self::call), for a request that changes nothing. Gives up once the member has
     /// had no leader for `limit`.
-    pub async fn read_with_leader(&self, call: Request, timeout: Duration, limit: Duration) -> ServiceResult {
+    pub async fn read_with_leader(
+        &self,
+        call: Request,
+        timeout: Duration,
+        limit: Duration,
+    ) -> ServiceResult {
         let leaderless = async {
             let mut since = None;
             while since.is_none_or(|since: Instant| since.elapsed() < limit) {
@@ -360,8 +375,8 @@ impl RemoteConnection {
         }
     }
 
-    /// The witness is asked only for its status. It would reject the rest, but a hostile one would have read it.
-    /// Nor are its root certificates used: an operator would install them.
+    /// The witness is asked only for its status. It would reject the rest, but a hostile one would
+    /// have read it. Nor are its root certificates used: an operator would install them.
     fn check_server(&self, dialer: &Arc<MemberConnection>, call: &Request) -> Result<(), Error> {
         let needs_manager = || {
             call.policy().needs_keys
@@ -405,7 +420,9 @@ impl RemoteConnection {
                         Ok((stream, header, first)) => {
                             return Ok(OpenStream { stream, header, first, dialer });
                         }
-                        Err(error @ Error::NotDone(NotDone::Witness)) if self.endpoints.lock().len() == 1 => {
+                        Err(error @ Error::NotDone(NotDone::Witness))
+                            if self.endpoints.lock().len() == 1 =>
+                        {
                             return Err(error);
                         }
                         Err(error) if error.is_transient() => {
@@ -447,8 +464,10 @@ pub fn follow_members(remote: &Arc<RemoteConnection>) {
                 other => {
                     failures += 1;
                     if failures == MEMBERS_FAILURES {
-                        let error = other.map_or_else(|error| error, |(_, response)| unexpected(&response));
-                        tracing::warn!(%error, "failed to ask for the addresses of the members; retrying");
+                        let error =
+                            other.map_or_else(|error| error, |(_, response)| unexpected(&response));
+                        tracing::warn!(%error, "failed to ask for the addresses of the members; \
+                                                retrying");
                     }
                 }
             }
@@ -489,7 +508,8 @@ async fn begin(
     request: &bytes::Bytes,
 ) -> Result<(ResponseStream, Header, Response), Error> {
     let mut stream = send(dialer, request).await?;
-    let first = stream.next().await.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))?;
+    let first =
+        stream.next().await.ok().flatten().ok_or(Error::Unknown(Unknown::ConnectionLost))?;
     let (header, reply) = decode_response(first)?;
     Ok((stream, header, reply))
 }
@@ -512,8 +532,8 @@ mod tests {
     use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
     use raft_kv_types::{
-        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, MemberRole, NodeId,
-        QuotaRequest, Role,
+        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, MemberRole,
+        NodeId, QuotaRequest, Role,
     };
 
     use super::*;
@@ -524,7 +544,12 @@ mod tests {
         let root = RootKey::generate(cluster, now);
         move |node, role| {
             let (node, name, hosts) = (NodeId(node), "tester".into(), Vec::new());
-            root.issue_credentials(&Subject { cluster, node, role, name, hosts }, now, LEAF_VALIDITY).unwrap()
+            root.issue_credentials(
+                &Subject { cluster, node, role, name, hosts },
+                now,
+                LEAF_VALIDITY,
+            )
+            .unwrap()
         }
     }
 
@@ -588,20 +613,24 @@ mod tests {
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let own = credentials(1, Role::Manager);
         std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let (endpoint, addr) = listen(own);
                 sender.send(addr).unwrap();
-                let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await else { return };
+                let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await else {
+                    return;
+                };
                 let _request = connection.next_stream().await;
                 // Blocks the only thread of this member until the test ends.
                 let _ = ended.recv();
             });
         });
         let hanging = receiver.recv().unwrap();
-        let remote = RemoteConnection::connect(std::slice::from_ref(&hanging), credentials(2, Role::Client))
-            .await
-            .unwrap();
+        let remote =
+            RemoteConnection::connect(std::slice::from_ref(&hanging), credentials(2, Role::Client))
+                .await
+                .unwrap();
         let (endpoint, addr) = listen(credentials(3, Role::Manager));
         tokio::spawn(async move {
             while let Some(accepted) = endpoint.accept().await {
@@ -615,7 +644,8 @@ mod tests {
             }
         });
         remote.endpoints.lock().push(addr.clone());
-        let response = remote.call(Request::Quota(QuotaRequest::Show), DEFAULT_REQUEST_TIMEOUT).await;
+        let response =
+            remote.call(Request::Quota(QuotaRequest::Show), DEFAULT_REQUEST_TIMEOUT).await;
         assert_eq!(response, Ok((Header::default(), Response::Done)));
         assert_eq!(*remote.endpoints.lock(), [addr, hanging], "a member that failed is tried last");
         drop(end);
@@ -633,8 +663,13 @@ mod tests {
             addresses.iter().enumerate().map(record).map(member).collect()
         };
         let check = |endpoints: &[&str], after: &[&str], expect: &[&str]| {
-            let endpoints: Vec<String> = endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
-            let got = endpoints_after_moves(&endpoints, &members(&["a:1", "b:1", "c:1"]), &members(after));
+            let endpoints: Vec<String> =
+                endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
+            let got = endpoints_after_moves(
+                &endpoints,
+                &members(&["a:1", "b:1", "c:1"]),
+                &members(after),
+            );
             assert_eq!(got, expect);
         };
         check(&["a:1", "b:1"], &["a:1", "b:2", "c:1"], &["a:1", "b:2"]);
@@ -645,7 +680,8 @@ mod tests {
 
     #[test]
     fn endpoints() {
-        let check = |text: &str, expect: Option<&str>| assert_eq!(host_port(text).ok().as_deref(), expect);
+        let check =
+            |text: &str, expect: Option<&str>| assert_eq!(host_port(text).ok().as_deref(), expect);
         check("https://127.0.0.1:2380", Some("127.0.0.1:2380"));
         check("https://a.example:1/", Some("a.example:1"));
         check("[::1]:7", Some("[::1]:7"));

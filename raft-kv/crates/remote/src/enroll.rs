@@ -1,7 +1,7 @@
 //! Requests with a token: for a first certificate, or for a new one under the same ID.
 //!
-//! The secret of a token is sent only to a member of its cluster, so no trust on first use is needed.
-//! The token must never appear in errors or logs.
+//! The secret of a token is sent only to a member of its cluster, so no trust on first use is
+//! needed. The token must never appear in errors or logs.
 
 use std::path::Path;
 
@@ -21,21 +21,21 @@ use crate::renewal::{forget_key, next_key};
 use crate::renewal_status::RenewalStatus;
 
 /// Requests the first certificate of a client or worker with a token of that role, from a member at
-/// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The key
-/// is generated locally.
+/// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The
+/// key is generated locally.
 ///
 /// Pass the result to `Client::connect`, or store it with `write_credentials`.
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::Invalid`] for an invalid name or the name of a
-/// user; [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
-/// [`Error::Unknown`] one use of the token may have been consumed.
+/// user; [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures).
+/// After [`Error::Unknown`] one use of the token may have been consumed.
 pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Credentials, Error> {
     enroll_unlocked(token, None, endpoints, name).await
 }
 
-/// Like [`enroll`]. While autolock is on, the cluster token is only valid together with the `unlock` key, which
-/// is not sent.
+/// Like [`enroll`]. While autolock is on, the cluster token is only valid together with the
+/// `unlock` key, which is not sent.
 ///
 /// # Errors
 /// Those of [`enroll`].
@@ -64,8 +64,9 @@ pub async fn enroll_unlocked(
 /// from a lost response.
 ///
 /// # Errors
-/// [`Rejection::InvalidJoinToken`]; [`Rejection::NodeRemoved`]; [`Rejection::CertificateRejected`] for a node that is unknown,
-/// has a newer certificate, or was excluded by a CA rotation and not readmitted;
+/// [`Rejection::InvalidJoinToken`]; [`Rejection::NodeRemoved`]; [`Rejection::CertificateRejected`]
+/// for a node that is unknown, has a newer certificate, or was excluded by a CA rotation and not
+/// readmitted;
 /// [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
 /// [`Error::Unknown`] the cluster may have recorded a key that is lost.
 pub async fn readmit(
@@ -81,7 +82,11 @@ pub async fn readmit(
 ///
 /// # Errors
 /// Those of [`readmit`]; [`Error::Stopped`] if files can't be written.
-pub async fn readmit_in(dir: &Path, token: &str, endpoints: &[String]) -> Result<RenewalStatus, Error> {
+pub async fn readmit_in(
+    dir: &Path,
+    token: &str,
+    endpoints: &[String],
+) -> Result<RenewalStatus, Error> {
     let unwritable = |failed: StorageFailure| Error::Stopped(failed.to_string());
     let old = read_credentials_in(dir)?;
     let key = next_key(dir, &old).map_err(unwritable)?;
@@ -99,5 +104,11 @@ pub async fn request_readmission(
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
     let token: MemberToken = token.parse()?;
-    send_readmission(old, key, token.secret().to_text().into(), connect_with_token(&token, endpoints)).await
+    send_readmission(
+        old,
+        key,
+        token.secret().to_text().into(),
+        connect_with_token(&token, endpoints),
+    )
+    .await
 }

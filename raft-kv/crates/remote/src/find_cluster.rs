@@ -52,8 +52,8 @@ pub struct Announcement<'a> {
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`] if the server's cluster does not know the secret,
-/// [`NotDone::Unreachable`] if there is no response that can be trusted, or the server waits with another
-/// secret.
+/// [`NotDone::Unreachable`] if there is no response that can be trusted, or the server waits with
+/// another secret.
 pub async fn find_cluster(
     secret: &dyn Prover,
     endpoint: &str,
@@ -64,11 +64,13 @@ pub async fn find_cluster(
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
         let new_member =
-            new_member.map(|Announcement { endpoints, position, can_create, is_searching }| WaitingMember {
-                endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
-                position: position as u64,
-                can_create,
-                is_searching,
+            new_member.map(|Announcement { endpoints, position, can_create, is_searching }| {
+                WaitingMember {
+                    endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
+                    position: position as u64,
+                    can_create,
+                    is_searching,
+                }
             });
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;
@@ -78,7 +80,9 @@ pub async fn find_cluster(
                 .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))
         };
         match response {
-            Response::FoundCluster { proof } => verify(proof).map(|()| FoundServer::Member(connection)),
+            Response::FoundCluster { proof } => {
+                verify(proof).map(|()| FoundServer::Member(connection))
+            }
             Response::Converting { proof, directory } => {
                 verify(proof).map(|()| FoundServer::Converting(directory))
             }
@@ -92,8 +96,8 @@ pub async fn find_cluster(
     tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response).map_err(untrusted)
 }
 
-/// The error of a server that is not trusted yet. It can only claim not to know the token, and its text must not
-/// forge a line of the log.
+/// The error of a server that is not trusted yet. It can only claim not to know the token, and its
+/// text must not forge a line of the log.
 fn untrusted(error: Error) -> Error {
     let text = error.to_string();
     let is_expected =
@@ -131,7 +135,8 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
     };
     connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect).await.map_err(|errors| {
         let rejected = errors.iter().find(|error| matches!(error, Error::Rejected(_)));
-        let none = || Rejection::invalid("endpoints", "none is given; give at least one host:port").into();
+        let none =
+            || Rejection::invalid("endpoints", "none is given; give at least one host:port").into();
         rejected.or(errors.first()).cloned().unwrap_or_else(none)
     })
 }
@@ -145,12 +150,14 @@ mod tests {
 
     /// Whether a node trusts a member that it reaches directly, or through a man in the middle.
     fn ask(through_middle: bool) -> Result<(), Error> {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let secret = ClusterToken::generate().secret();
-            let member = serve(Server::Member(secret.clone()));
-            let server = if through_middle { serve(Server::Middle(member)) } else { member };
-            find_cluster(&secret, &server, None).await.map(drop)
-        })
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(
+            async {
+                let secret = ClusterToken::generate().secret();
+                let member = serve(Server::Member(secret.clone()));
+                let server = if through_middle { serve(Server::Middle(member)) } else { member };
+                find_cluster(&secret, &server, None).await.map(drop)
+            },
+        )
     }
 
     #[test]

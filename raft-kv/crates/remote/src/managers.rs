@@ -1,5 +1,5 @@
-//! The managers that a worker has learned. They are kept in a file beside its certificate, with the two addresses
-//! of one manager on each line. Workers in other languages read that file.
+//! The managers that a worker has learned. They are kept in a file beside its certificate, with the
+//! two addresses of one manager on each line. Workers in other languages read that file.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +14,8 @@ pub const MAX_NAMED_ENDPOINTS: usize = 32;
 /// How long [`with_resolved`] waits for names.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The managers that were last stored in `dir`. An unreadable file is logged: the given endpoints may still work.
+/// The managers that were last stored in `dir`. An unreadable file is logged: the given endpoints
+/// may still work.
 pub fn read(dir: &Path) -> Vec<ManagerAddress> {
     let manager = |line: &str| {
         let (member_addr, client_addr) = line.split_once(' ')?;
@@ -33,7 +34,8 @@ pub fn read(dir: &Path) -> Vec<ManagerAddress> {
 }
 
 pub(crate) fn write(dir: &Path, managers: &[ManagerAddress]) -> Result<(), StorageFailure> {
-    let line = |ManagerAddress { member_addr, client_addr }: &_| format!("{member_addr} {client_addr}\n");
+    let line =
+        |ManagerAddress { member_addr, client_addr }: &_| format!("{member_addr} {client_addr}\n");
     let _lock = lock_credentials(dir)?;
     write_private(&dir.join(FILE), managers.iter().map(line).collect::<String>().as_bytes())
 }

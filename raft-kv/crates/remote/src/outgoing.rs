@@ -36,7 +36,8 @@ pub async fn send_with_proof<C: Call>(
     tokio::time::timeout(timeout, asked).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
 }
 
-/// Decodes a response of a member. One that can't be decoded is never taken for a rejection, unless it says so.
+/// Decodes a response of a member. One that can't be decoded is never taken for a rejection, unless
+/// it says so.
 pub fn decode_response(bytes: Bytes) -> ServiceResult {
     ServiceResult::from_bytes(bytes.clone()).unwrap_or_else(|_| match &bytes[..] {
         [0, error @ ..] => Err(Error::of_newer_build(error)),
@@ -44,8 +45,8 @@ pub fn decode_response(bytes: Bytes) -> ServiceResult {
     })
 }
 
-/// The error for a response of the wrong kind to a request that changes nothing. The other side has a bug or
-/// a newer version.
+/// The error for a response of the wrong kind to a request that changes nothing. The other side has
+/// a bug or a newer version.
 pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
     let what = format!("unexpected response: {reply:?}");
     Error::Rejected(Rejection::Malformed { what: what.chars().take(200).collect() })
@@ -54,7 +55,10 @@ pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
 /// The header and the content of a response, or the error for a response of another kind.
 pub fn content_of<T: FromResponse>(answered: ServiceResult) -> Result<(Header, T), Error> {
     let (header, response) = answered?;
-    Ok((header, T::from_response(response).map_err(|_| Error::Unknown(Unknown::UnreadableResponse))?))
+    Ok((
+        header,
+        T::from_response(response).map_err(|_| Error::Unknown(Unknown::UnreadableResponse))?,
+    ))
 }
 
 #[cfg(test)]

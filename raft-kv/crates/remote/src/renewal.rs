@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{BACK_DATE, Credentials, NodeKey, certificate_validity};
 use raft_kv_net::{
-    MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in,
-    update_credentials, write_private,
+    MemberConnection, ResponseStream, direct_root_of, lock_credentials, log_panic,
+    read_credentials_in, update_credentials, write_private,
 };
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse, ManagerAddress, Role};
@@ -45,7 +45,8 @@ const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// First pause after a failure. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The workers of a lost member connect to another one within this time; sooner after a short connection.
+/// The workers of a lost member connect to another one within this time; sooner after a short
+/// connection.
 const RECONNECT_SPREAD: Duration = Duration::from_secs(8);
 /// Clients renew at random times within this period after the root has changed.
 const SPREAD: Duration = Duration::from_millis(200);
@@ -53,8 +54,8 @@ const SPREAD: Duration = Duration::from_millis(200);
 /// Renews the certificate in `dir` once, through a member at one of `endpoints`.
 ///
 /// # Errors
-/// [`Error::Rejected`] if the certificate or an endpoint is invalid; [`Error::NotDone`] if no endpoint
-/// responds; [`Error::Stopped`] if files can't be written.
+/// [`Error::Rejected`] if the certificate or an endpoint is invalid; [`Error::NotDone`] if no
+/// endpoint responds; [`Error::Stopped`] if files can't be written.
 pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatus, Error> {
     let credentials = read_credentials_in(dir)?;
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
@@ -69,12 +70,17 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 /// Renews the certificate of `remote` in the files in `dir` until `remote` is dropped.
 pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
-    let status = RenewalStatus { managers: managers::read(&dir), ..RenewalStatus::of(&credentials, 0)? };
+    let status =
+        RenewalStatus { managers: managers::read(&dir), ..RenewalStatus::of(&credentials, 0)? };
     let (status, renewals) = watch::channel(status);
     let pause = FIRST_PAUSE;
     let due = renewal_time(&credentials)?;
     let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
-    let task = tokio::spawn(log_panic("certificate-renewal", async move { while renewer.round().await {} }));
+    let task =
+        tokio::spawn(log_panic(
+            "certificate-renewal",
+            async move { while renewer.round().await {} },
+        ));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
 }
@@ -101,7 +107,8 @@ pub fn reload(
                 }
                 Err(_) if unusable.as_ref() == Some(&new) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the new certificate can't be used; the previous one stays in use");
+                    tracing::warn!(%error, "the new certificate can't be used; the previous one \
+                                            stays in use");
                     unusable = Some(new);
                 }
             }
@@ -127,7 +134,11 @@ fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
 }
 
 /// Requests a new certificate from the cluster and writes it to the files.
-async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Result<Credentials, Error> {
+async fn renewed(
+    remote: &RemoteConnection,
+    old: &Credentials,
+    dir: &Path,
+) -> Result<Credentials, Error> {
     let key = stored_next_key(dir, old).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
     let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
@@ -171,7 +182,9 @@ async fn store(
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageFailure> + Send + 'static,
 ) -> Result<T, Error> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(|error| Error::Stopped(error.to_string()))?;
+    let done = tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Error::Stopped(error.to_string()))?;
     done.map_err(|failed| Error::Stopped(failed.to_string()))
 }
 
@@ -239,7 +252,8 @@ impl ClientRenewer {
     }
 
     async fn sleep_up_to(&self, time: Duration) {
-        let factor = self.remote.upgrade().map_or(0, |remote| remote.pause_factor.load(Ordering::Relaxed));
+        let factor =
+            self.remote.upgrade().map_or(0, |remote| remote.pause_factor.load(Ordering::Relaxed));
         tokio::time::sleep(random_part_of(time * factor)).await;
     }
 
@@ -276,11 +290,16 @@ impl ClientRenewer {
             }
             drop(remote);
             match self.next(&mut stream, message.clone(), interval).await? {
-                Some(Response::Trust(CaResponse::Managers(managers))) => self.learn(managers).await?,
+                Some(Response::Trust(CaResponse::Managers(managers))) => {
+                    self.learn(managers).await?
+                }
                 Some(next) => message = next,
                 None => {
-                    let spread =
-                        if is_worker { (since.elapsed() / 10).min(RECONNECT_SPREAD) } else { Duration::ZERO };
+                    let spread = if is_worker {
+                        (since.elapsed() / 10).min(RECONNECT_SPREAD)
+                    } else {
+                        Duration::ZERO
+                    };
                     tokio::time::sleep(FIRST_PAUSE).await;
                     self.sleep_up_to(spread).await;
                     return Ok(());
@@ -305,16 +324,20 @@ impl ClientRenewer {
 
     /// Uses these managers from now on, and after a restart.
     async fn learn(&self, managers: Vec<ManagerAddress>) -> Result<(), Error> {
-        let Some(remote) = self.remote.upgrade().filter(|_| !managers.is_empty()) else { return Ok(()) };
-        let addrs =
-            |managers: &[ManagerAddress]| Vec::from_iter(managers.iter().map(|it| it.member_addr.clone()));
+        let Some(remote) = self.remote.upgrade().filter(|_| !managers.is_empty()) else {
+            return Ok(());
+        };
+        let addrs = |managers: &[ManagerAddress]| {
+            Vec::from_iter(managers.iter().map(|it| it.member_addr.clone()))
+        };
         remote.update_endpoints(&addrs(&self.status.borrow().managers), addrs(&managers));
-        self.status
-            .send_if_modified(|status| std::mem::replace(&mut status.managers, managers.clone()) != managers);
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.managers, managers.clone()) != managers
+        });
         let dir = self.dir.clone();
-        on_disk(
-            move || if managers::read(&dir) == managers { Ok(()) } else { managers::write(&dir, &managers) },
-        )
+        on_disk(move || {
+            if managers::read(&dir) == managers { Ok(()) } else { managers::write(&dir, &managers) }
+        })
         .await
     }
 
@@ -375,7 +398,8 @@ impl ClientRenewer {
         let here = remote.credentials();
         let there = read_credentials_in(&self.dir);
         let Ok(there) = there else { return Ok(false) };
-        let same_node = matches!((here.identity(), there.identity()), (Ok(a), Ok(b)) if a.node == b.node);
+        let same_node =
+            matches!((here.identity(), there.identity()), (Ok(a), Ok(b)) if a.node == b.node);
         if here.chain == there.chain || !same_node {
             return Ok(false);
         }
@@ -414,7 +438,8 @@ mod tests {
 
     fn leaf(root: &RootKey, role: Role, public_key: &[u8], now: SystemTime) -> Vec<u8> {
         let node = NodeId(if role == Role::Manager { 1 } else { 2 });
-        let subject = Subject { cluster: ClusterId(1), node, role, name: "tool".into(), hosts: Vec::new() };
+        let subject =
+            Subject { cluster: ClusterId(1), node, role, name: "tool".into(), hosts: Vec::new() };
         issue(root, &subject, public_key, now, LEAF_VALIDITY, &mut rand::rng()).unwrap()
     }
 
@@ -427,13 +452,20 @@ mod tests {
             Credentials::new(&key, &[leaf(&root, role, &key.public(), now)], &[root.cert_der()])
         };
         let (member, old) = (credentials(Role::Manager), credentials(Role::Client));
-        let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::new(member).unwrap()).unwrap();
+        let endpoint =
+            Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::new(member).unwrap()).unwrap();
         let addr = endpoint.local_addr().to_string();
         let respond = move |request| {
             let chain = match request {
                 Request::Trust(CaRequest::Renew { request }) => {
                     vec![
-                        leaf(&root, Role::Client, &request_public_key(&request).unwrap(), now + ahead).into(),
+                        leaf(
+                            &root,
+                            Role::Client,
+                            &request_public_key(&request).unwrap(),
+                            now + ahead,
+                        )
+                        .into(),
                     ]
                 }
                 Request::Trust(CaRequest::Watch { .. }) => Vec::new(),
@@ -446,7 +478,8 @@ mod tests {
         tokio::spawn(async move {
             while let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await {
                 while let Some(mut stream) = connection.next_stream().await {
-                    let request = Request::from_bytes(stream.recv().await.unwrap().unwrap()).unwrap();
+                    let request =
+                        Request::from_bytes(stream.recv().await.unwrap().unwrap()).unwrap();
                     stream.send(respond(request)).await.unwrap();
                     stream.finish();
                     stream.stopped().await;

@@ -10,9 +10,10 @@ use raft_kv_types::{ManagerAddress, RootDigest};
 use serde::Serialize;
 
 /// Advice for an expired certificate.
-pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with `raft-kv cert \
-                                issue NAME --out DIR --data-dir D` on the machine of a member; `raft-kv \
-                                cert renew --watch` then renews it automatically";
+pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with \
+                                  `raft-kv cert issue NAME --out DIR --data-dir D` on the machine \
+                                  of a member; `raft-kv cert renew --watch` then renews it \
+                                  automatically";
 
 /// The status of a certificate that is renewed automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

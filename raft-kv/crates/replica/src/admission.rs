@@ -30,11 +30,14 @@ impl<L: LogView> Replica<L> {
             out.answers.push((ticket, Err(error)));
             return;
         }
-        // A cluster version that is applied here precedes in the log everything proposed from now on.
+        // A cluster version that is applied here precedes in the log everything proposed from now
+        // on.
         let version = self.supported_versions.cluster;
         let admitted = match &request {
             // It would never learn the result.
-            NodeRequest::Command { command, .. } if self.is_witness() && !witness::applies(command) => {
+            NodeRequest::Command { command, .. }
+                if self.is_witness() && !witness::applies(command) =>
+            {
                 Err(Error::NotDone(NotDone::Witness))
             }
             NodeRequest::Command { command, origin } => check_command(command, version)
@@ -97,7 +100,8 @@ impl<L: LogView> Replica<L> {
         to: Option<NodeId>,
         out: &mut ReplicaOutput<L::Write>,
     ) {
-        let voter = |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
+        let voter =
+            |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
         if let Some(id) = to.filter(|id| !voter(*id)) {
             let why = "is not a voter with data, so it can't lead; choose another member".into();
             out.answers.push((ticket, Err(Rejection::InvalidMemberChange { id, why }.into())));
@@ -105,7 +109,9 @@ impl<L: LogView> Replica<L> {
         }
         match self.leadership.leader {
             None => out.answers.push((ticket, Err(Error::NotDone(NotDone::NoLeader)))),
-            Some(leader) if Some(leader) == to => out.answers.push((ticket, Ok(NodeResponse::Done))),
+            Some(leader) if Some(leader) == to => {
+                out.answers.push((ticket, Ok(NodeResponse::Done)))
+            }
             Some(leader) if leader != self.me => {
                 out.frames.push((leader, PeerFrame::Transfer { to }));
                 self.transfers.push(PendingTransfer { ticket, deadline, to });

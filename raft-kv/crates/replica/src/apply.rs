@@ -4,11 +4,13 @@
 //! No request is answered and no watcher is notified before the batch is in the store.
 
 use raft_kv_store::archive::Journal;
-use raft_kv_store::{ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore};
+use raft_kv_store::{
+    ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore,
+};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    ClusterVersion, CommittedEntry, Index, Member, MemberKinds, MemberRun, NodeId, Revision, RevisionEvents,
-    SnapshotMeta, SpaceStatus,
+    ClusterVersion, CommittedEntry, Index, Member, MemberKinds, MemberRun, NodeId, Revision,
+    RevisionEvents, SnapshotMeta, SpaceStatus,
 };
 
 use crate::limits::ROLLBACK_STEP_KEYS;
@@ -156,9 +158,9 @@ impl<S: StateStore> Applier<S> {
         let Some(machine) = &self.machine else {
             return Ok(ApplyReport::default());
         };
-        let (leases, members) = self
-            .store
-            .view(|view| (raft_kv_store::read::lease_grants(view), raft_kv_store::read::members(view)));
+        let (leases, members) = self.store.view(|view| {
+            (raft_kv_store::read::lease_grants(view), raft_kv_store::read::members(view))
+        });
         Ok(ApplyReport {
             applied: machine.applied(),
             revision: machine.revision(),
@@ -242,8 +244,11 @@ impl<S: StateStore> Applier<S> {
         applied: raft_kv_store::ApplyOutput,
         bytes: usize,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
-        let members =
-            if applied.members_changed { Some(self.store.view(raft_kv_store::read::members)?) } else { None };
+        let members = if applied.members_changed {
+            Some(self.store.view(raft_kv_store::read::members)?)
+        } else {
+            None
+        };
         let kinds = if applied.members_changed {
             self.store.view(raft_kv_store::read::kinds)?
         } else {
@@ -256,17 +261,22 @@ impl<S: StateStore> Applier<S> {
             None
         };
         let auth = if applied.auth_changed.is_some() { Some(self.auth()?) } else { None };
-        let runs =
-            if applied.runs_changed { Some(self.store.view(raft_kv_store::read::runs)?) } else { None };
+        let runs = if applied.runs_changed {
+            Some(self.store.view(raft_kv_store::read::runs)?)
+        } else {
+            None
+        };
         if applied.alarms_changed {
             self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
         }
         let trust = applied.trust_changed;
-        let erase_to = if applied.forget_log { self.store.view(raft_kv_store::read::erase_to)? } else { 0 };
+        let erase_to =
+            if applied.forget_log { self.store.view(raft_kv_store::read::erase_to)? } else { 0 };
         let machine = self.machine.as_ref().expect("it has just applied");
         let me = self.me;
         let boot = self.boot;
-        let ours = |outcome: &ProposalResult| outcome.request.member == me && outcome.request.boot == boot;
+        let ours =
+            |outcome: &ProposalResult| outcome.request.member == me && outcome.request.boot == boot;
         let report = ApplyReport {
             applied: machine.applied(),
             revision: machine.revision(),

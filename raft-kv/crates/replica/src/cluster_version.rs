@@ -36,7 +36,13 @@ pub(crate) struct SupportedVersions {
 
 impl SupportedVersions {
     pub(crate) fn new(cluster: ClusterVersion) -> Self {
-        Self { own: cluster_version::supported(), cluster, reports: BTreeMap::new(), last: None, due: false }
+        Self {
+            own: cluster_version::supported(),
+            cluster,
+            reports: BTreeMap::new(),
+            last: None,
+            due: false,
+        }
     }
 
     /// The highest version that all `members` support, and the runs in which they reported it.
@@ -75,7 +81,11 @@ mod tests {
 
     /// Checks which version the leader chooses. `reports` are the reports of members 2 and 3:
     /// member, run, version, and age in milliseconds.
-    fn check(reports: &[(u64, u64, ClusterVersion, u64)], newest: [u64; 2], expect: Option<ClusterVersion>) {
+    fn check(
+        reports: &[(u64, u64, ClusterVersion, u64)],
+        newest: [u64; 2],
+        expect: Option<ClusterVersion>,
+    ) {
         let now = Duration::from_secs(60);
         let mut supported_versions = SupportedVersions { own: 8, ..SupportedVersions::new(6) };
         for (id, number, version, ago) in reports {

@@ -1,11 +1,14 @@
-//! The leader slows down writers while every member that could succeed it applies more slowly than it does. Otherwise
-//! the backlog of the next leader would grow without a bound, and with it the pause after a failure.
+//! The leader slows down writers while every member that could succeed it applies more slowly than
+//! it does. Otherwise the backlog of the next leader would grow without a bound, and with it the
+//! pause after a failure.
 //!
-//! A follower that lags may have a backlog of about one second. With a larger one, the leader appends half as many
-//! entries as the follower applies. However slow it is, one entry passes after [`MAX_WRITE_PAUSE`].
-//! Acknowledgements are never withheld instead: the witness would then get ahead of the only successor.
+//! A follower that lags may have a backlog of about one second. With a larger one, the leader
+//! appends half as many entries as the follower applies. However slow it is, one entry passes after
+//! [`MAX_WRITE_PAUSE`]. Acknowledgements are never withheld instead: the witness would then get
+//! ahead of the only successor.
 //!
-//! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass then.
+//! Only the follower can tell slow from hung: one entry can take minutes. A few entries still pass
+//! then.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -48,7 +51,8 @@ struct FollowerSpeed {
 }
 
 impl FlowControl {
-    /// Takes a follower's report. The leader's log ends at `last_index`, and its own entries wait `own_delay`.
+    /// Takes a follower's report. The leader's log ends at `last_index`, and its own entries wait
+    /// `own_delay`.
     pub(crate) fn report(
         &mut self,
         now: Duration,

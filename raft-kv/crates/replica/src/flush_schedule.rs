@@ -1,5 +1,5 @@
-//! When the state is flushed: after enough bytes or time, after a change that must survive a crash, and to
-//! erase data that is sealed with a retired key.
+//! When the state is flushed: after enough bytes or time, after a change that must survive a crash,
+//! and to erase data that is sealed with a retired key.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ pub struct LogRetention {
     pub flush_bytes: usize,
     /// The longest time before unflushed entries are flushed.
     pub flush_after: Duration,
-    /// Log entries kept behind the flushed state, for followers that lag slightly. The quota limits their size.
+    /// Log entries kept behind the flushed state, for followers that lag slightly. The quota limits
+    /// their size.
     pub keep_for_followers: Index,
     /// The most entries kept for a follower that is far behind but responds.
     pub keep_at_most: Index,

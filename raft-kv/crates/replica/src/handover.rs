@@ -1,7 +1,9 @@
-//! A leader whose disk, state machine or threads for clients stall still sends heartbeats, so nobody would replace it.
-//! It hands over by itself, to a member whose [health](crate::health) is better.
+//! A leader whose disk, state machine or threads for clients stall still sends heartbeats, so
+//! nobody would replace it. It hands over by itself, to a member whose [health](crate::health) is
+//! better.
 //!
-//! If all members are slow, or all apply a large entry, it stays: an election would only add to the delay.
+//! If all members are slow, or all apply a large entry, it stays: an election would only add to the
+//! delay.
 //!
 //! A planned handover also passes on the [times of leases](crate::lease_handover).
 
@@ -19,7 +21,8 @@ use crate::wire::PeerFrame;
 use crate::{limits, mutation};
 
 impl<L: LogView> Replica<L> {
-    /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or votes.
+    /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or
+    /// votes.
     pub(crate) fn report_health(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
         if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
             && (self.kinds.get(&self.me) != Some(&MemberKind::Replica) || mutation!(PromoteReplica))
@@ -32,7 +35,13 @@ impl<L: LogView> Replica<L> {
     pub(crate) fn handle_health(&mut self, now: Duration, from: NodeId, health: Health) {
         if self.leads() && self.members.iter().any(|member| member.record.id == from) {
             self.health_reports.insert(from, (now, health));
-            self.flow_control.report(now, from, health, self.health.apply_delay(now), self.core.last_index());
+            self.flow_control.report(
+                now,
+                from,
+                health,
+                self.health.apply_delay(now),
+                self.core.last_index(),
+            );
         }
     }
 
@@ -42,20 +51,26 @@ impl<L: LogView> Replica<L> {
         (now < *at + self.election_timeout / 2).then_some(*health)
     }
 
-    /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all writes.
+    /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all
+    /// writes.
     pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
-        let is_fit = |health: Health| !health.is_disk_low && health.apply_delay < self.election_timeout;
+        let is_fit =
+            |health: Health| !health.is_disk_low && health.apply_delay < self.election_timeout;
         self.health_of(now, id).is_some_and(is_fit)
     }
 
     /// Of the voters with data whose health is `accepted`, the one that has the most of the log.
     fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
         let voters = self.other_leaders().filter(|id| self.applied.conf.voters.contains(id));
-        let healthy = voters.filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
-        healthy.max_by_key(|(id, health)| (self.core.matched(*id), health.applied)).map(|(id, _)| id)
+        let healthy =
+            voters.filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
+        healthy
+            .max_by_key(|(id, health)| (self.core.matched(*id), health.applied))
+            .map(|(id, _)| id)
     }
 
-    /// Moves the leadership to `to`, or else to the best successor. Without reports, Raft chooses by the logs.
+    /// Moves the leadership to `to`, or else to the best successor. Without reports, Raft chooses
+    /// by the logs.
     pub(crate) fn transfer_to(
         &mut self,
         now: Duration,
@@ -69,7 +84,8 @@ impl<L: LogView> Replica<L> {
         Ok(())
     }
 
-    /// On each tick: measures this member's delays. A leader hands over if they exceed the election timeout.
+    /// On each tick: measures this member's delays. A leader hands over if they exceed the election
+    /// timeout.
     pub(crate) fn check_health(
         &mut self,
         now: Duration,
@@ -82,14 +98,20 @@ impl<L: LogView> Replica<L> {
         let client_delay = self.health.client_delay(now);
         let delay = sync_delay.max(apply_delay).max(client_delay);
         self.health.note_delay(now, delay, self.election_timeout);
-        if !self.leads() || delay <= self.election_timeout || self.core.status().transfer_to.is_some() {
+        if !self.leads()
+            || delay <= self.election_timeout
+            || self.core.status().transfer_to.is_some()
+        {
             return Ok(());
         }
         // The successor can't count on a vote that this member would have to sync.
-        let can_be_elected = sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
+        let can_be_elected =
+            sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
         // While this member still applies the writes of others, every report is behind it.
-        let least_applied = if client_delay > self.election_timeout { 0 } else { self.applied.index };
-        let is_better = |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
+        let least_applied =
+            if client_delay > self.election_timeout { 0 } else { self.applied.index };
+        let is_better =
+            |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
         let successor = self.best_successor(now, is_better).filter(|_| can_be_elected);
         let Some(to) = successor.filter(|_| !mutation!(StalledLeaderStays)) else {
             if let Some(omitted) = STALLED.admit() {
@@ -106,7 +128,8 @@ impl<L: LogView> Replica<L> {
         if let Some(omitted) = HANDED_OVER.admit() {
             tracing::warn!(
                 ?sync_delay, ?apply_delay, ?client_delay, %to, omitted,
-                "this leader has stalled, and hands over to another member; check its disk and its load"
+                "this leader has stalled, and hands over to another member; check its disk and its \
+                 load"
             );
         }
         // Leases get their full time, because the clients of this member have to find another one.
@@ -116,7 +139,8 @@ impl<L: LogView> Replica<L> {
     /// This member has just ceased to be the leader of `term`.
     pub(crate) fn send_lease_times(&mut self, term: Term, out: &mut ReplicaOutput<L::Write>) {
         let Some(to) = self.lease_handover.successor.take() else { return };
-        let in_millis = |(id, left): (LeaseId, Duration)| (id, left.as_nanos().div_ceil(1_000_000) as u64);
+        let in_millis =
+            |(id, left): (LeaseId, Duration)| (id, left.as_nanos().div_ceil(1_000_000) as u64);
         let all: Vec<_> = self.leases.remaining(self.lease_clock.now()).map(in_millis).collect();
         for some in all.chunks(LEASES_PER_FRAME) {
             let times = LeaseTimes { term, applied: self.applied.index, remaining: some.to_vec() };

@@ -1,5 +1,5 @@
-//! How well a member keeps up with its log. Raft only knows what is on a member's disk, so followers report this to
-//! their leader with the responses to its heartbeats.
+//! How well a member keeps up with its log. Raft only knows what is on a member's disk, so
+//! followers report this to their leader with the responses to its heartbeats.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use raft_kv_types::{Index, wire_report};
 
 use crate::limits::TICK;
 
-/// The least time between two reports. Heartbeats for reads come much more often than the regular ones.
+/// The least time between two reports. Heartbeats for reads come much more often than the regular
+/// ones.
 const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
 /// What a follower reports.
@@ -20,7 +21,8 @@ pub struct Health {
     pub apply_delay: Duration,
     /// For how much of that time the state machine has not completed a step.
     pub apply_pause: Duration,
-    /// The longest wait for the disk, the state machine or the threads for clients within the last election timeout.
+    /// The longest wait for the disk, the state machine or the threads for clients within the last
+    /// election timeout.
     pub worst_delay: Duration,
     /// Whether its disk is nearly full.
     pub is_disk_low: bool,
@@ -84,6 +86,12 @@ impl HealthMeter {
         let apply_delay = self.apply_delay(now);
         let worst_delay = self.worst_delay.max(apply_delay);
         let apply_pause = apply_delay.min(now.saturating_sub(self.stepped_at));
-        Some(Health { applied, apply_delay, apply_pause, worst_delay, is_disk_low: self.is_disk_low })
+        Some(Health {
+            applied,
+            apply_delay,
+            apply_pause,
+            worst_delay,
+            is_disk_low: self.is_disk_low,
+        })
     }
 }

@@ -21,7 +21,10 @@ impl<L: LogView> Replica<L> {
                 "writes are held back only for a snapshot that is not applied",
                 self.held_writes.is_empty() || self.applied.index < raft.handed_out,
             ),
-            ("a member that may be an old copy does not lead", !leads || !self.directory_check.is_passive()),
+            (
+                "a member that may be an old copy does not lead",
+                !leads || !self.directory_check.is_passive(),
+            ),
         ];
         invariants.into_iter().find(|(_, holds)| !holds).map(|(invariant, _)| invariant)
     }

@@ -1,5 +1,5 @@
-//! The lease requests of this member's clients that were sent to the leader, or must be sent again. A request
-//! or its response may be lost. Renewing twice has the same effect as renewing once.
+//! The lease requests of this member's clients that were sent to the leader, or must be sent again.
+//! A request or its response may be lost. Renewing twice has the same effect as renewing once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +55,8 @@ impl LeaseCalls {
     /// Takes the calls to send again, among them those without a response within `timeout`.
     pub(crate) fn take_due(&mut self, now: Duration, timeout: Duration) -> Vec<LeaseCall> {
         let is_late = |sent: Duration| now.saturating_sub(sent) >= timeout;
-        self.retries.extend(self.sent.values().filter(|(_, sent)| is_late(*sent)).map(|(call, _)| *call));
+        self.retries
+            .extend(self.sent.values().filter(|(_, sent)| is_late(*sent)).map(|(call, _)| *call));
         self.sent.retain(|_, (_, sent)| !is_late(*sent));
         std::mem::take(&mut self.retries)
     }

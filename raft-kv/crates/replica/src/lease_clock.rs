@@ -1,5 +1,5 @@
-//! The clock by which leases expire. It runs only while clients can renew them, so no lease expires because the
-//! cluster was too busy. It never runs faster than the member's own clock.
+//! The clock by which leases expire. It runs only while clients can renew them, so no lease expires
+//! because the cluster was too busy. It never runs faster than the member's own clock.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use raft_kv_types::Index;
 
 use crate::limits;
 
-/// The most that the clock advances at once. A leader that runs sends heartbeats more often, so after a longer
-/// pause, renewals may wait in its inbox.
+/// The most that the clock advances at once. A leader that runs sends heartbeats more often, so
+/// after a longer pause, renewals may wait in its inbox.
 const MAX_STEP: Duration = limits::TICK.saturating_mul(2 * limits::HEARTBEAT_TICKS as u32);
 
 /// The time for the timers of leases.
@@ -27,8 +27,14 @@ impl LeaseClock {
         self.now
     }
 
-    /// Takes note of the progress through the log. Returns for how long entries have waited without any.
-    pub(crate) fn apply_pause(&mut self, now: Duration, applied: Index, last_index: Index) -> Duration {
+    /// Takes note of the progress through the log. Returns for how long entries have waited without
+    /// any.
+    pub(crate) fn apply_pause(
+        &mut self,
+        now: Duration,
+        applied: Index,
+        last_index: Index,
+    ) -> Duration {
         if applied != self.applied || applied >= last_index {
             self.applied = applied;
             self.progressed_at = now;

@@ -1,8 +1,9 @@
-//! A leader that hands over as planned tells its successor how much time each lease has left. Otherwise every
-//! rolling restart would renew all leases.
+//! A leader that hands over as planned tells its successor how much time each lease has left.
+//! Otherwise every rolling restart would renew all leases.
 //!
-//! It sends the times after it has stepped down, so they include each renewal that it has confirmed. They count only
-//! in the next term, because a leader in between may have confirmed others. Without them, leases get their full time.
+//! It sends the times after it has stepped down, so they include each renewal that it has
+//! confirmed. They count only in the next term, because a leader in between may have confirmed
+//! others. Without them, leases get their full time.
 
 use raft_kv_types::{Index, LeaseId, NodeId, Term, wire_struct};
 

@@ -2,8 +2,8 @@
 //! decides when a lease expires, and its decision carries its term.
 //!
 //! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
-//! A new leader gives every lease its full time to live, unless `lease_handover` knows better. All times here are
-//! those of `lease_clock`.
+//! A new leader gives every lease its full time to live, unless `lease_handover` knows better. All
+//! times here are those of `lease_clock`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,8 @@ struct LeaseDeadlines {
     expiring: BTreeMap<LeaseId, Duration>,
     /// The same, ordered by time, so that expiries to propose again are found without a search.
     proposed: BTreeSet<(Duration, LeaseId)>,
-    /// Leases whose revocation is proposed and not applied yet, with an index that is not before its entry.
+    /// Leases whose revocation is proposed and not applied yet, with an index that is not before
+    /// its entry.
     revoking: BTreeMap<LeaseId, Index>,
     /// The number of leases examined to find expired ones.
     #[cfg(test)]
@@ -141,19 +142,23 @@ impl LeaseTimers {
         self.deadlines = Some(LeaseDeadlines::default());
         self.granted.values_mut().for_each(|grant| grant.is_renewed = false);
         for (id, Grant { ttl, .. }) in self.granted.clone() {
-            let time = if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
+            let time =
+                if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
             self.set(id, now + time);
         }
     }
 
     /// The time that each lease has left; nothing if this member does not lead.
     pub fn remaining(&self, now: Duration) -> impl Iterator<Item = (LeaseId, Duration)> {
-        let all = self.deadlines.iter().flat_map(|deadlines| deadlines.due.iter().chain(&deadlines.expiring));
+        let all = self
+            .deadlines
+            .iter()
+            .flat_map(|deadlines| deadlines.due.iter().chain(&deadlines.expiring));
         all.map(move |(id, due)| (*id, due.saturating_sub(now)))
     }
 
-    /// Lets a lease expire at `due`, as the previous leader would have. That one knew neither of grants after the
-    /// index `known`, nor of this member's renewals.
+    /// Lets a lease expire at `due`, as the previous leader would have. That one knew neither of
+    /// grants after the index `known`, nor of this member's renewals.
     pub fn shorten(&mut self, id: LeaseId, known: Index, due: Duration) {
         let is_unchanged =
             self.granted.get(&id).is_some_and(|grant| grant.index <= known && !grant.is_renewed);
@@ -207,8 +212,11 @@ impl LeaseTimers {
             grant.is_renewed = true;
             self.set(id, now + time_of(ttl));
         }
-        let due =
-            self.deadlines.as_ref().and_then(|deadlines| deadlines.due.get(&id).copied()).unwrap_or(now);
+        let due = self
+            .deadlines
+            .as_ref()
+            .and_then(|deadlines| deadlines.due.get(&id).copied())
+            .unwrap_or(now);
         let left = due.saturating_sub(now).as_secs_f64().ceil() as u64;
         let remaining = Some(Duration::from_secs(left));
         let granted = time_of(ttl);
@@ -294,7 +302,11 @@ mod tests {
         let mut leases = leading(&[(1, 5), (2, 10)]);
         assert_eq!(leases.expire(s(105) - Duration::from_nanos(1)), NONE);
         assert_eq!(leases.expire(s(105)), vec![1]);
-        assert_eq!(leases.expire(s(110)), vec![1, 2], "an expiry that is not applied yet is proposed again");
+        assert_eq!(
+            leases.expire(s(110)),
+            vec![1, 2],
+            "an expiry that is not applied yet is proposed again"
+        );
         leases.stop_leading();
         assert_eq!(leases.expire(s(1_000)), NONE);
         leases.start_leading(s(2_000));
@@ -333,7 +345,11 @@ mod tests {
         assert_eq!(left(leases.lookup(1, true, s(104))), (Some(s(5)), s(5)));
         assert_eq!(leases.expire(s(108)), NONE);
         assert_eq!(leases.expire(s(109)), vec![1]);
-        assert_eq!(leases.lookup(1, true, s(109)), LeaseLookup::Expiring, "it can't be renewed any more");
+        assert_eq!(
+            leases.lookup(1, true, s(109)),
+            LeaseLookup::Expiring,
+            "it can't be renewed any more"
+        );
         leases.applied(&[LeaseChange::Ended { id: 1 }], 1, s(110));
         assert_eq!(leases.lookup(1, true, s(110)), LeaseLookup::NotFound);
         assert_eq!(leases.expire(s(1_000)), NONE);

@@ -1,7 +1,7 @@
 //! One member's decisions: admit → propose → persist and send in parallel → apply → publish.
 //!
-//! [`Replica::process`](replica::Replica::process) takes inputs and the time, and returns effects. The
-//! runtime of the crate `raft-kv` and the simulator both drive it.
+//! [`Replica::process`](replica::Replica::process) takes inputs and the time, and returns effects.
+//! The runtime of the crate `raft-kv` and the simulator both drive it.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -19,14 +19,17 @@
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
 //!
 //! # Invariants
-//! - A write is answered only after its entry is applied. A read needs an index that a quorum confirmed.
+//! - A write is answered only after its entry is applied. A read needs an index that a quorum
+//!   confirmed.
 //! - A request is retried only if its earlier attempt can no longer succeed.
-//! - A lease expiry that a deposed leader proposed has no effect. No lease expires while it can't be renewed.
+//! - A lease expiry that a deposed leader proposed has no effect. No lease expires while it can't
+//!   be renewed.
 //! - No entry leaves the log before the state that contains it is flushed.
 //! - A member makes no promise before it knows that its data directory is not an old copy.
 //!
 //! # What it must not know
-//! Sockets, threads, RocksDB, and the clock: the time is an argument. Only the limits on log lines read it.
+//! Sockets, threads, RocksDB, and the clock: the time is an argument. Only the limits on log lines
+//! read it.
 
 mod admission;
 pub mod apply;

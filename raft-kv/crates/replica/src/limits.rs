@@ -24,8 +24,8 @@ pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
 
 // Quota and disk space
 
-/// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if the
-/// quota is smaller.
+/// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if
+/// the quota is smaller.
 pub const MIN_KEPT_LOG_BYTES: u64 = 8 * 1024 * 1024;
 /// How often a member checks its free disk space.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,11 +37,11 @@ pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 
-/// A new epoch or a restored cluster begins with a revision and a term of this many for each second since the
-/// beginning of 2026.
+/// A new epoch or a restored cluster begins with a revision and a term of this many for each second
+/// since the beginning of 2026.
 pub const CLOCK_REVISIONS_PER_SECOND: u64 = 50_000;
-/// The increase of the revision instead, if the clock gives no higher one. It covers a week of 1,500 writes per
-/// second.
+/// The increase of the revision instead, if the clock gives no higher one. It covers a week of
+/// 1,500 writes per second.
 pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
 /// The increase of the term instead, if the clock gives no higher one. It
 /// covers 30 years with one election per second.
@@ -60,7 +60,8 @@ pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 /// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts
-/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it; its further requests wait for room.
+/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it; its further requests
+/// wait for room.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// Duration of one tick of Raft's clock.
 pub const TICK: Duration = Duration::from_millis(50);

@@ -43,8 +43,8 @@ impl<L: LogView> Replica<L> {
         self.truncate_log(now, is_rewritten, out)
     }
 
-    /// While the disk is nearly full, the log keeps nothing for members that are off. The state is not flushed for
-    /// this, because that needs space.
+    /// While the disk is nearly full, the log keeps nothing for members that are off. The state is
+    /// not flushed for this, because that needs space.
     pub(crate) fn set_disk_low(
         &mut self,
         now: Duration,
@@ -71,10 +71,15 @@ impl<L: LogView> Replica<L> {
             return Ok(());
         }
         // The configuration at the cut is kept by the state. The log keeps the newest one it knows.
-        let term = self.core.log().term(cut)?.expect("a flushed entry that is not cut is in the log");
+        let term =
+            self.core.log().term(cut)?.expect("a flushed entry that is not cut is in the log");
         let boundary = SnapshotMeta { index: cut, term, conf: meta.conf };
         // Entries that arrived in the meantime keep their files until the next attempt.
-        self.step(now, if erases { RaftInput::Erase(boundary) } else { RaftInput::Cut(boundary) }, out)?;
+        self.step(
+            now,
+            if erases { RaftInput::Erase(boundary) } else { RaftInput::Cut(boundary) },
+            out,
+        )?;
         out.cut = Some(cut);
         Ok(())
     }
@@ -84,16 +89,20 @@ impl<L: LogView> Replica<L> {
     fn last_unneeded(&self, now: Duration, flushed: Index) -> Index {
         let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
             self.flushes.retention;
-        // Entries are not kept for members that might return if their key is retired, or the disk is nearly full.
+        // Entries are not kept for members that might return if their key is retired, or the disk
+        // is nearly full.
         let keeps_little = self.must_erase() || self.health.is_disk_low;
         let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
-        // A member that has missed more than the quota is served as well by a snapshot. Followers that respond
-        // get more: they may be catching up from a snapshot, and would need the next one.
+        // A member that has missed more than the quota is served as well by a snapshot. Followers
+        // that respond get more: they may be catching up from a snapshot, and would need the next
+        // one.
         let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
         let mut unneeded = flushed.saturating_sub(keep).max(beyond(quota));
         for (id, progress) in self.core.status().progress {
-            if progress.recent_active || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW) {
+            if progress.recent_active
+                || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW)
+            {
                 unneeded = unneeded.min(progress.matched);
             }
         }

@@ -19,7 +19,12 @@ pub const CAUGHT_UP_WITHIN: Index = 256;
 pub const SILENCE: Duration = Duration::from_secs(2);
 
 /// Checks `change` against the members and their state as the leader sees them.
-pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: NodeId) -> Result<(), Error> {
+pub fn check(
+    change: &ConfChange,
+    members: &[Member],
+    status: &RaftStatus,
+    me: NodeId,
+) -> Result<(), Error> {
     let find = |id: NodeId| members.iter().find(|member| member.record.id == id);
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
@@ -28,12 +33,16 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
         ConfChange::Promote(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
             if member.role.votes() {
-                return Err(
-                    Rejection::InvalidMemberChange { id: *id, why: "is already a voter".into() }.into()
-                );
+                return Err(Rejection::InvalidMemberChange {
+                    id: *id,
+                    why: "is already a voter".into(),
+                }
+                .into());
             }
             if member.role == MemberRole::Replica {
-                let why = "is a read replica, which never votes; remove it and let it join as a voter".into();
+                let why =
+                    "is a read replica, which never votes; remove it and let it join as a voter"
+                        .into();
                 return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
             }
             if !caught_up(status, *id) {
@@ -52,7 +61,11 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
     }
 }
 
-fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> Result<(), Rejection> {
+fn check_record(
+    record: &MemberRecord,
+    is_replica: bool,
+    members: &[Member],
+) -> Result<(), Rejection> {
     for member in members.iter().filter(|member| member.record.id != record.id) {
         let owner = member.record.id;
         if member.record.name == record.name && !record.is_announced() {
@@ -74,18 +87,26 @@ fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> 
     if known { Ok(()) } else { check_room(members, is_replica) }
 }
 
-fn check_removal(id: NodeId, members: &[Member], status: &RaftStatus, me: NodeId) -> Result<(), Error> {
+fn check_removal(
+    id: NodeId,
+    members: &[Member],
+    status: &RaftStatus,
+    me: NodeId,
+) -> Result<(), Error> {
     let voters = members.iter().filter(|member| member.role.votes());
-    let others: Vec<NodeId> = voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
+    let others: Vec<NodeId> =
+        voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
     let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
     if !members.iter().any(has_data) {
-        let why = "it is the last voter with data; add another member first, or stop the process".into();
+        let why =
+            "it is the last voter with data; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }
     let active = others.iter().filter(|voter| **voter == me || is_active(status, **voter)).count();
     if active < others.len() / 2 + 1 {
         let why = format!(
-            "only {active} of the {} other voters respond, which is not a majority; restart the others first",
+            "only {active} of the {} other voters respond, which is not a majority; restart the \
+             others first",
             others.len()
         );
         return Err(Rejection::MemberRequired { id, why }.into());
@@ -105,13 +126,17 @@ fn is_active(status: &RaftStatus, id: NodeId) -> bool {
 /// Whether the follower's log ends close to the commit index.
 pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
     let close = |matched: Index| matched > 0 && matched + CAUGHT_UP_WITHIN >= status.commit;
-    status.progress.get(&id).is_some_and(|progress| progress.recent_active && close(progress.matched))
+    status
+        .progress
+        .get(&id)
+        .is_some_and(|progress| progress.recent_active && close(progress.matched))
 }
 
 /// The learners that have caught up, and wait for their promotion.
 pub fn to_promote(members: &[Member], status: &RaftStatus) -> impl Iterator<Item = NodeId> {
-    let is_due =
-        |role| role == MemberRole::Learner || (role == MemberRole::Replica && mutation!(PromoteReplica));
+    let is_due = |role| {
+        role == MemberRole::Learner || (role == MemberRole::Replica && mutation!(PromoteReplica))
+    };
     let learners = members.iter().filter(move |member| is_due(member.role));
     learners.map(|member| member.record.id).filter(|id| caught_up(status, *id))
 }
@@ -152,7 +177,11 @@ mod tests {
             .map(|&(id, recent_active, matched)| {
                 (
                     NodeId(id),
-                    FollowerProgress { matched, recent_active, sending: ReplicationState::Replicate },
+                    FollowerProgress {
+                        matched,
+                        recent_active,
+                        sending: ReplicationState::Replicate,
+                    },
                 )
             })
             .collect();
@@ -175,16 +204,18 @@ mod tests {
 
     #[test]
     fn a_removal_must_leave_a_quorum() {
-        let check = |id: u64, voters: &[u64], learners: &[u64], alive: &[u64], expect: Result<(), &str>| {
-            let others: Vec<_> = voters.iter().map(|voter| (*voter, alive.contains(voter), 9)).collect();
-            let change = ConfChange::Remove(NodeId(id));
-            let got = self::check(&change, &members(voters, learners), &status(9, &others), ME);
-            match (&got, expect) {
-                (Ok(()), Ok(())) => {}
-                (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
-                _ => panic!("{id} of {voters:?} with {alive:?}: {got:?}"),
-            }
-        };
+        let check =
+            |id: u64, voters: &[u64], learners: &[u64], alive: &[u64], expect: Result<(), &str>| {
+                let others: Vec<_> =
+                    voters.iter().map(|voter| (*voter, alive.contains(voter), 9)).collect();
+                let change = ConfChange::Remove(NodeId(id));
+                let got = self::check(&change, &members(voters, learners), &status(9, &others), ME);
+                match (&got, expect) {
+                    (Ok(()), Ok(())) => {}
+                    (Err(error), Err(part)) => assert!(error.to_string().contains(part), "{error}"),
+                    _ => panic!("{id} of {voters:?} with {alive:?}: {got:?}"),
+                }
+            };
         check(3, &[1, 2, 3], &[], &[2, 3], Ok(()));
         check(3, &[1, 2, 3], &[], &[2], Ok(()));
         check(3, &[1, 2, 3], &[], &[3], Err("not a majority"));
@@ -204,7 +235,11 @@ mod tests {
             let all = members(&[1], &[2]);
             let status = status(1_000, &[(2, active, matched)]);
             let change = ConfChange::Promote(NodeId(2));
-            assert_eq!(to_promote(&all, &status).next(), expect.then_some(NodeId(2)), "{active} {matched}");
+            assert_eq!(
+                to_promote(&all, &status).next(),
+                expect.then_some(NodeId(2)),
+                "{active} {matched}"
+            );
             assert_eq!(self::check(&change, &all, &status, ME).is_ok(), expect);
         };
         check(true, 1_000, true);
@@ -223,10 +258,18 @@ mod tests {
     #[test]
     fn names_and_addresses_are_unique() {
         let check = |id: u64, name: &str, addr: &str, expect: Option<&str>| {
-            let record =
-                MemberRecord { id: NodeId(id), name: name.into(), addr: addr.into(), ..Default::default() };
-            let got =
-                self::check(&ConfChange::AddLearner(record), &members(&[1, 2], &[3]), &status(1, &[]), ME);
+            let record = MemberRecord {
+                id: NodeId(id),
+                name: name.into(),
+                addr: addr.into(),
+                ..Default::default()
+            };
+            let got = self::check(
+                &ConfChange::AddLearner(record),
+                &members(&[1, 2], &[3]),
+                &status(1, &[]),
+                ME,
+            );
             let text = got.err().map(|error| error.to_string());
             assert_eq!(text.is_some(), expect.is_some(), "{text:?}");
             assert!(text.unwrap_or_default().contains(expect.unwrap_or_default()));
@@ -237,7 +280,12 @@ mod tests {
         // The same node again, after an interrupted join.
         check(3, "m3", "h3:1", None);
         let full: Vec<u64> = (1..=limits::MAX_MEMBERS as u64).collect();
-        let got = self::check(&ConfChange::AddLearner(record(99)), &members(&full, &[]), &status(1, &[]), ME);
+        let got = self::check(
+            &ConfChange::AddLearner(record(99)),
+            &members(&full, &[]),
+            &status(1, &[]),
+            ME,
+        );
         assert_eq!(got, Err(Rejection::TooManyMembers { max: limits::MAX_MEMBERS as u64 }.into()));
     }
 }

@@ -1,5 +1,5 @@
-//! The snapshots that a leader sends to members that are too far behind, and the checkpoint that they are
-//! made from.
+//! The snapshots that a leader sends to members that are too far behind, and the checkpoint that
+//! they are made from.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,8 @@ pub(crate) struct OutgoingSnapshots {
     /// The checkpoint is kept until then, for members whose transfer broke.
     pub(crate) keep_until: Duration,
     sending: BTreeSet<NodeId>,
-    /// Members that received a whole snapshot, and when. They verify and install it before they respond.
+    /// Members that received a whole snapshot, and when. They verify and install it before they
+    /// respond.
     installing: BTreeMap<NodeId, Duration>,
 }
 
@@ -48,20 +49,22 @@ impl OutgoingSnapshots {
         }
     }
 
-    /// Takes the members that received a snapshot but have not reported its installation. A member that is
-    /// probed too early gets a second snapshot for nothing. A member that is never probed stays behind if it
-    /// found the files damaged or if its response was lost.
+    /// Takes the members that received a snapshot but have not reported its installation. A member
+    /// that is probed too early gets a second snapshot for nothing. A member that is never probed
+    /// stays behind if it found the files damaged or if its response was lost.
     pub(crate) fn take_due_probes(&mut self, now: Duration) -> Vec<NodeId> {
         let is_late = |at: &Duration| now.saturating_sub(*at) >= INSTALL_PROBE_DELAY;
-        let late = self.installing.iter().filter(|(to, at)| is_late(at) && !self.sending.contains(to));
+        let late =
+            self.installing.iter().filter(|(to, at)| is_late(at) && !self.sending.contains(to));
         let late = late.map(|(to, _)| *to).collect();
         self.installing.retain(|_, at| !is_late(at));
         late
     }
 
-    /// The entry after which the log is needed by the receivers of the checkpoint. A checkpoint that only
-    /// waits for another attempt does not count if the log `keeps_little`.
+    /// The entry after which the log is needed by the receivers of the checkpoint. A checkpoint
+    /// that only waits for another attempt does not count if the log `keeps_little`.
     pub(crate) fn needed_after(&self, now: Duration, keeps_little: bool) -> Option<Index> {
-        self.checkpoint.filter(|_| !self.sending.is_empty() || (now < self.keep_until && !keeps_little))
+        self.checkpoint
+            .filter(|_| !self.sending.is_empty() || (now < self.keep_until && !keeps_little))
     }
 }

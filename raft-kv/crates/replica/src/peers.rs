@@ -30,13 +30,17 @@ impl<L: LogView> Replica<L> {
                 static OWN_ID: LogLimit = LogLimit::new();
                 // Only a copy of this member's own data directory has the key for its ID.
                 if let Some(omitted) = OWN_ID.admit() {
-                    tracing::warn!(omitted, "dropped a frame from a node that has this member's id");
+                    tracing::warn!(
+                        omitted,
+                        "dropped a frame from a node that has this member's id"
+                    );
                 }
                 continue;
             }
             match frame {
                 PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
-                    let Some(message) = self.raft_message(frame).filter(|_| self.accepts_raft(from, out))
+                    let Some(message) =
+                        self.raft_message(frame).filter(|_| self.accepts_raft(from, out))
                     else {
                         continue;
                     };
@@ -53,7 +57,9 @@ impl<L: LogView> Replica<L> {
                     self.directory_check.note_conf(conf, applied, self.applied.index);
                     self.handle_run_reply(now, from, (run, stale, leads), out)
                 }
-                PeerFrame::Forward { term, proposals } => self.handle_forwarded(from, term, proposals, out),
+                PeerFrame::Forward { term, proposals } => {
+                    self.handle_forwarded(from, term, proposals, out)
+                }
                 PeerFrame::ForwardConf { term, proposal } => {
                     self.handle_forwarded_conf(now, from, term, proposal, out)?
                 }
@@ -71,14 +77,17 @@ impl<L: LogView> Replica<L> {
                 }
                 PeerFrame::ReadConfirmed { context, index: Some(index) } => {
                     for (to, context) in self.reads.confirm(from, context, index) {
-                        out.frames.push((to, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+                        out.frames
+                            .push((to, PeerFrame::ReadConfirmed { context, index: Some(index) }));
                     }
                 }
                 PeerFrame::ReadConfirmed { .. } => {} // repeated at a later tick
                 PeerFrame::LeaseCall { request, id, renew } => {
                     self.handle_lease_call(from, request, id, renew, out)
                 }
-                PeerFrame::LeaseReply { request, result } => self.handle_lease_reply(&request, result, out),
+                PeerFrame::LeaseReply { request, result } => {
+                    self.handle_lease_reply(&request, result, out)
+                }
                 PeerFrame::CloseRequests { term, boot, up_to } => {
                     self.handle_close(from, (term, boot, up_to))
                 }
@@ -127,10 +136,18 @@ impl<L: LogView> Replica<L> {
     /// Whether this member proposes requests of other members that were forwarded in `term`. They
     /// retry the others.
     fn accepts_forwarded(&self, term: Term) -> bool {
-        self.leads() && self.leadership.term == term && self.stopping.is_none() && !self.core.is_cut_off()
+        self.leads()
+            && self.leadership.term == term
+            && self.stopping.is_none()
+            && !self.core.is_cut_off()
     }
 
-    fn queue_forwarded(&mut self, from: NodeId, proposals: Vec<Proposal>, out: &mut ReplicaOutput<L::Write>) {
+    fn queue_forwarded(
+        &mut self,
+        from: NodeId,
+        proposals: Vec<Proposal>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         for proposal in proposals {
             // A member forwards requests of its own clients only, within the same limits.
             let speaks_for_itself = proposal.request.member == from;
@@ -142,8 +159,10 @@ impl<L: LogView> Replica<L> {
                 Ok(()) => warn_of_foreign_origin(from, "a request"),
                 Err(rejection) => {
                     let requests = vec![proposal.request];
-                    out.frames
-                        .push((from, PeerFrame::Declined { requests, why: Error::Rejected(rejection) }));
+                    out.frames.push((
+                        from,
+                        PeerFrame::Declined { requests, why: Error::Rejected(rejection) },
+                    ));
                 }
             }
         }
@@ -175,7 +194,12 @@ impl<L: LogView> Replica<L> {
         self.propose_conf(now, proposal, out)
     }
 
-    fn handle_declined(&mut self, request: &RequestId, why: &Error, out: &mut ReplicaOutput<L::Write>) {
+    fn handle_declined(
+        &mut self,
+        request: &RequestId,
+        why: &Error,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         if request.member == self.me {
             self.decline(Some(*request), why.clone(), out);
         }
@@ -191,7 +215,11 @@ impl<L: LogView> Replica<L> {
     ) {
         let busy = self.reads.len() > limits::MAX_WAITING_REQUESTS;
         if request.member == from && self.leads() && !busy {
-            self.reads.add(IndexWaiter::Lease { to: LeaseCaller::Remote(from, request), id, renew });
+            self.reads.add(IndexWaiter::Lease {
+                to: LeaseCaller::Remote(from, request),
+                id,
+                renew,
+            });
         } else {
             let result = Err(Error::NotDone(if busy { NotDone::Busy } else { NotDone::NotLeader }));
             out.frames.push((from, PeerFrame::LeaseReply { request, result }));

@@ -124,8 +124,12 @@ impl PendingRequests {
         self.bytes += bytes;
         self.deadlines.insert((local.deadline, local.ticket));
         self.queue.push_back(local.ticket);
-        let pending_request =
-            WaitingRequest { deadline: local.deadline, request: local.request, bytes, attempt: None };
+        let pending_request = WaitingRequest {
+            deadline: local.deadline,
+            request: local.request,
+            bytes,
+            attempt: None,
+        };
         let before = self.requests.insert(local.ticket, pending_request);
         assert!(before.is_none(), "a ticket identifies one request");
         Ok(())
@@ -133,7 +137,12 @@ impl PendingRequests {
 
     /// Makes an attempt for the next request, to be proposed in `term`, if the request fits into
     /// `room` bytes.
-    pub fn next_attempt(&mut self, now: Duration, term: Term, room: usize) -> Option<(Attempt, usize)> {
+    pub fn next_attempt(
+        &mut self,
+        now: Duration,
+        term: Term,
+        room: usize,
+    ) -> Option<(Attempt, usize)> {
         let ticket = loop {
             let ticket = *self.queue.front()?;
             if self.requests.contains_key(&ticket) {
@@ -152,9 +161,11 @@ impl PendingRequests {
         self.attempts.insert(seq, ticket);
         let request = RequestId { member: self.me, boot: self.boot, seq };
         let attempt = match &pending_request.request {
-            NodeRequest::Command { command, origin } => {
-                Attempt::Proposal(Proposal { request, origin: origin.clone(), command: command.clone() })
-            }
+            NodeRequest::Command { command, origin } => Attempt::Proposal(Proposal {
+                request,
+                origin: origin.clone(),
+                command: command.clone(),
+            }),
             NodeRequest::Conf(change) => {
                 Attempt::Conf(ConfProposal { change: change.clone(), request: Some(request) })
             }
@@ -438,7 +449,11 @@ mod tests {
     }
 
     /// Requests with an active attempt get the error "unknown", the others "not done".
-    fn check_ended(ended: &[(Ticket, Error)], open: &mut BTreeMap<u64, Term>, pending: &PendingRequests) {
+    fn check_ended(
+        ended: &[(Ticket, Error)],
+        open: &mut BTreeMap<u64, Term>,
+        pending: &PendingRequests,
+    ) {
         let unknown = ended.iter().filter(|(_, error)| matches!(error, Error::Unknown(_))).count();
         let not_done = ended.iter().filter(|(_, error)| matches!(error, Error::NotDone(_))).count();
         assert_eq!(unknown + not_done, ended.len());
@@ -484,12 +499,14 @@ mod tests {
         let mut pending = PendingRequests::new(ME, BOOT);
         (1..=3).for_each(|ticket| pending.add(local_request(ticket, 50)).unwrap());
         let mut made = |second| {
-            let (attempt, _) = pending.next_attempt(Duration::from_secs(second), 3, usize::MAX).unwrap();
+            let (attempt, _) =
+                pending.next_attempt(Duration::from_secs(second), 3, usize::MAX).unwrap();
             request(attempt).seq
         };
         let [first, second, third] = [1, 2, 3].map(&mut made);
-        let oldest =
-            |pending: &PendingRequests, term, then| pending.newest_before(term, Duration::from_secs(then));
+        let oldest = |pending: &PendingRequests, term, then| {
+            pending.newest_before(term, Duration::from_secs(then))
+        };
         assert_eq!(oldest(&pending, 3, 0), None);
         assert_eq!(oldest(&pending, 3, 2), Some(second));
         assert_eq!(oldest(&pending, 3, 9), Some(third));

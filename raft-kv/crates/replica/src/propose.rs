@@ -16,7 +16,8 @@ use crate::{limits, membership};
 
 impl<L: LogView> Replica<L> {
     /// Batches pending requests into entries, or forwards them to the leader. They stay in the
-    /// queue while they can't be committed or applied. If they time out there, they were certainly not done.
+    /// queue while they can't be committed or applied. If they time out there, they were certainly
+    /// not done.
     pub(crate) fn propose(
         &mut self,
         now: Duration,
@@ -45,14 +46,16 @@ impl<L: LogView> Replica<L> {
         let room = limit.saturating_sub(self.core.last_index());
         let term = self.leadership.term;
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
-        // Expiries wait like writes. In entries of their own, they could take all room from the clients.
+        // Expiries wait like writes. In entries of their own, they could take all room from the
+        // clients.
         if room > 0 {
             let ids = self.leases.expire(self.lease_clock.now());
             if !ids.is_empty() {
                 batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
             }
         }
-        // These can't wait: they must precede the next change of the membership, which needs no room.
+        // These can't wait: they must precede the next change of the membership, which needs no
+        // room.
         for (id, run) in self.take_due_runs(now) {
             batcher.push(self.internal(Command::RecordRun { id, run }), 0);
         }
@@ -65,7 +68,8 @@ impl<L: LogView> Replica<L> {
         let mut revoked = Vec::new();
         loop {
             let is_full = batcher.entries.len() as u64 >= room;
-            let next = if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
+            let next =
+                if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
             match next {
                 Some((Attempt::Proposal(proposal), size)) => {
                     if let Command::LeaseRevoke { id } = proposal.command {
@@ -103,8 +107,10 @@ impl<L: LogView> Replica<L> {
             self.commit_announcer.deadline = None;
             return Ok(());
         };
-        let deadline =
-            *self.commit_announcer.deadline.get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
+        let deadline = *self
+            .commit_announcer
+            .deadline
+            .get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
         let awaited = self.commit_announcer.forwarded > announced;
         if awaited || now >= deadline {
             self.commit_announcer.deadline = None;
@@ -116,7 +122,12 @@ impl<L: LogView> Replica<L> {
 
     /// The next request that fits, and its size. Forwarded requests go first, because they have
     /// waited longer.
-    fn next_proposal(&mut self, now: Duration, room: usize, is_cut_off: bool) -> Option<(Attempt, usize)> {
+    fn next_proposal(
+        &mut self,
+        now: Duration,
+        room: usize,
+        is_cut_off: bool,
+    ) -> Option<(Attempt, usize)> {
         if let Some(proposal) = self.forwarded.front() {
             let size = proposal.origin.size() + proposal.command.size();
             if size > room {
@@ -149,7 +160,9 @@ impl<L: LogView> Replica<L> {
             Err(Error::NotDone(NotDone::ChangeInProgress))
         };
         if let Err(error) = checked {
-            if proposal.change == ConfChange::Remove(self.me) && error == Error::NotDone(NotDone::NotLeader) {
+            if proposal.change == ConfChange::Remove(self.me)
+                && error == Error::NotDone(NotDone::NotLeader)
+            {
                 self.transfer_to(now, None, out)?;
             }
             self.decline(proposal.request, error, out);
@@ -188,7 +201,10 @@ impl<L: LogView> Replica<L> {
             return;
         };
         if request.member != self.me {
-            out.frames.push((request.member, PeerFrame::Declined { requests: vec![request], why: error }));
+            out.frames.push((
+                request.member,
+                PeerFrame::Declined { requests: vec![request], why: error },
+            ));
         } else if matches!(error, Error::NotDone(_)) {
             self.pending.declined(&request);
         } else if let Some(ticket) = self.pending.finish(&request) {
@@ -197,7 +213,12 @@ impl<L: LogView> Replica<L> {
     }
 
     /// Forwards pending requests to the leader, to be proposed in its current term or never.
-    fn forward_pending(&mut self, now: Duration, leader: NodeId, out: &mut ReplicaOutput<L::Write>) {
+    fn forward_pending(
+        &mut self,
+        now: Duration,
+        leader: NodeId,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         let term = self.leadership.term;
         let mut proposals = Vec::new();
         let mut room = limits::MAX_ENTRY_BATCH_BYTES;
@@ -297,8 +318,9 @@ impl EntryBatcher {
     fn close(&mut self) {
         self.used = 0;
         self.operations = 0;
-        self.entries
-            .push(EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes());
+        self.entries.push(
+            EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes(),
+        );
     }
 }
 
@@ -323,8 +345,10 @@ mod tests {
             batcher.push(command.into(), 64);
         }
         batcher.close();
-        let entries =
-            batcher.entries.into_iter().map(|entry| EntryData::from_bytes(entry).unwrap().proposals);
+        let entries = batcher
+            .entries
+            .into_iter()
+            .map(|entry| EntryData::from_bytes(entry).unwrap().proposals);
         assert_eq!(entries.map(|entry| entry.len()).collect::<Vec<_>>(), [2, 1, 1]);
     }
 

@@ -63,7 +63,8 @@ pub struct ReadIndexQueue {
     counter: u64,
     waiting: Vec<IndexWaiter>,
     round: Option<ReadIndexRound>,
-    /// Confirmed lease requests with their index, until [`ready_leases`](Self::ready_leases) sorts them.
+    /// Confirmed lease requests with their index, until [`ready_leases`](Self::ready_leases) sorts
+    /// them.
     confirmed_leases: Vec<(Index, IndexWaiter)>,
     confirmed: BTreeMap<Index, Vec<IndexWaiter>>,
 }
@@ -120,7 +121,12 @@ impl ReadIndexQueue {
     ///
     /// `by` is the member that confirms. Only the leader that was asked may do so: the context of a
     /// leader's own round is in its heartbeats and known to all.
-    pub fn confirm(&mut self, by: NodeId, context: ReadContext, index: Index) -> Vec<(NodeId, ReadContext)> {
+    pub fn confirm(
+        &mut self,
+        by: NodeId,
+        context: ReadContext,
+        index: Index,
+    ) -> Vec<(NodeId, ReadContext)> {
         let asked = |round: &ReadIndexRound| round.leader == by && round.context == context;
         if !self.round.as_ref().is_some_and(asked) {
             return Vec::new();
@@ -162,7 +168,9 @@ impl ReadIndexQueue {
         // is void. A read depends only on the state, so a confirmed index stays valid.
         self.waiting.extend(self.confirmed_leases.drain(..).map(|(_, reader)| reader));
         for readers in self.confirmed.values_mut() {
-            self.waiting.extend(readers.extract_if(.., |reader| matches!(reader, IndexWaiter::Lease { .. })));
+            self.waiting.extend(
+                readers.extract_if(.., |reader| matches!(reader, IndexWaiter::Lease { .. })),
+            );
         }
         self.confirmed.retain(|_, readers| !readers.is_empty());
         let mut remote = Vec::new();
@@ -176,7 +184,8 @@ impl ReadIndexQueue {
         remote
     }
 
-    /// On each tick: gives up a round that takes longer than `timeout`, because its messages may be lost.
+    /// On each tick: gives up a round that takes longer than `timeout`, because its messages may be
+    /// lost.
     pub fn tick(&mut self, now: Duration, leader: Option<NodeId>, timeout: Duration) {
         let stale = |round: &ReadIndexRound| {
             Some(round.leader) != leader || now.saturating_sub(round.started) >= timeout
@@ -186,8 +195,9 @@ impl ReadIndexQueue {
         }
     }
 
-    /// Returns the lease requests that were just confirmed, if `stays` says that the entries up to their index
-    /// do not affect their lease. The others wait for that index. Call it before [`ready`](Self::ready).
+    /// Returns the lease requests that were just confirmed, if `stays` says that the entries up to
+    /// their index do not affect their lease. The others wait for that index. Call it before
+    /// [`ready`](Self::ready).
     pub fn ready_leases(&mut self, stays: impl Fn(LeaseId) -> bool) -> Vec<IndexWaiter> {
         let mut ready = Vec::new();
         for (index, reader) in self.confirmed_leases.drain(..) {
@@ -212,9 +222,8 @@ impl ReadIndexQueue {
     /// Removes local requests for which `gone` returns true.
     pub fn forget(&mut self, gone: impl Fn(Ticket) -> bool) {
         let keep = |reader: &IndexWaiter| match reader {
-            IndexWaiter::Local(ticket) | IndexWaiter::Lease { to: LeaseCaller::Local(ticket), .. } => {
-                !gone(*ticket)
-            }
+            IndexWaiter::Local(ticket)
+            | IndexWaiter::Lease { to: LeaseCaller::Local(ticket), .. } => !gone(*ticket),
             _ => true,
         };
         self.waiting.retain(keep);
@@ -313,7 +322,8 @@ mod tests {
         assert_eq!(reads.len(), 2, "only the newest round of another member counts");
         reads.start(ME, ZERO).unwrap();
         reads.add(remote(3));
-        let away: Vec<_> = reads.leader_changed().into_iter().map(|(_, context)| context.counter).collect();
+        let away: Vec<_> =
+            reads.leader_changed().into_iter().map(|(_, context)| context.counter).collect();
         assert_eq!((away.len(), reads.len()), (2, 1), "{away:?}");
         assert!(away.contains(&2) && away.contains(&3));
     }

@@ -83,7 +83,8 @@ impl<L: LogView> Replica<L> {
         if let Some(rejected) = output.rejected_conf_change {
             self.decline(rejected.proposal.request, rejected.reason, out);
         }
-        out.make_checkpoint |= !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
+        out.make_checkpoint |=
+            !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
     }
 
     fn leadership_changed(&mut self, leadership: Leadership, out: &mut ReplicaOutput<L::Write>) {
@@ -123,14 +124,16 @@ impl<L: LogView> Replica<L> {
         if self.leadership.leader.is_some() && self.leadership.leader != leader_before {
             for PendingTransfer { ticket, to, .. } in std::mem::take(&mut self.transfers) {
                 let is_done = to.is_none() || to == self.leadership.leader;
-                let result = is_done.then_some(NodeResponse::Done).ok_or(Error::NotDone(NotDone::NotLeader));
+                let result =
+                    is_done.then_some(NodeResponse::Done).ok_or(Error::NotDone(NotDone::NotLeader));
                 out.answers.push((ticket, result));
             }
         }
         out.leadership = Some(leadership);
     }
 
-    /// The status of Raft, in which a member is active if it has responded within [`membership::SILENCE`].
+    /// The status of Raft, in which a member is active if it has responded within
+    /// [`membership::SILENCE`].
     pub(crate) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
         let mut status = self.core.status();
         for (id, progress) in &mut status.progress {
@@ -212,12 +215,17 @@ impl<L: LogView> Replica<L> {
         let gone = |ticket| !pending_reads.contains_key(&ticket);
         self.reads.forget(gone);
         self.lease_calls.forget(gone);
-        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., |it| it.deadline <= now) {
+        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., |it| it.deadline <= now)
+        {
             out.answers.push((ticket, Err(Error::Unknown(Unknown::Deadline))));
         }
     }
 
-    fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
+    fn promote(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
         let status = self.core.status();
         let waits = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
         let learner = membership::to_promote(&self.members, &status)
@@ -239,7 +247,8 @@ impl<L: LogView> Replica<L> {
         self.applied = report.applied.clone();
         self.health.applied(now, self.applied.index);
         self.revision = report.revision;
-        self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
+        self.supported_versions.cluster =
+            self.supported_versions.cluster.max(report.cluster_version);
         self.flushes.applied(report.bytes, report.flush_due);
         self.flushes.quota = report.space.usage.quota;
         for outcome in report.outcomes {
@@ -344,16 +353,26 @@ impl<L: LogView> Replica<L> {
                     }
                 }
                 IndexWaiter::Lease { to, id, renew } => self.serve_lease(to, id, renew, out),
-                IndexWaiter::Remote { .. } => unreachable!("other members' requests wait at those members"),
+                IndexWaiter::Remote { .. } => {
+                    unreachable!("other members' requests wait at those members")
+                }
             }
         }
     }
 
-    fn serve_lease(&mut self, to: LeaseCaller, id: LeaseId, renew: bool, out: &mut ReplicaOutput<L::Write>) {
+    fn serve_lease(
+        &mut self,
+        to: LeaseCaller,
+        id: LeaseId,
+        renew: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         let result = if self.leads() {
             match self.leases.lookup(id, renew, self.lease_clock.now()) {
                 LeaseLookup::Status(status) => Ok(status),
-                LeaseLookup::NotFound if renew => Err(Error::Rejected(Rejection::LeaseNotFound { id })),
+                LeaseLookup::NotFound if renew => {
+                    Err(Error::Rejected(Rejection::LeaseNotFound { id }))
+                }
                 LeaseLookup::NotFound => Ok(report!(LeaseStatus { id })),
                 LeaseLookup::Expiring => {
                     self.deferred_renewals.push(IndexWaiter::Lease { to, id, renew });
@@ -367,11 +386,14 @@ impl<L: LogView> Replica<L> {
             LeaseCaller::Remote(from, request) => {
                 out.frames.push((from, PeerFrame::LeaseReply { request, result }));
             }
-            LeaseCaller::Local(ticket) => self.end_lease_call(LeaseCall { ticket, id, renew }, result, out),
+            LeaseCaller::Local(ticket) => {
+                self.end_lease_call(LeaseCall { ticket, id, renew }, result, out)
+            }
         }
     }
 
-    /// Answers a local client. After a change of the leader, its call is sent again until it times out.
+    /// Answers a local client. After a change of the leader, its call is sent again until it times
+    /// out.
     pub(crate) fn end_lease_call(
         &mut self,
         call: LeaseCall,
@@ -405,7 +427,10 @@ impl<L: LogView> Replica<L> {
         now: Duration,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        if self.leads() && self.other_leaders().next().is_some() && self.core.status().transfer_to.is_none() {
+        if self.leads()
+            && self.other_leaders().next().is_some()
+            && self.core.status().transfer_to.is_none()
+        {
             self.transfer_to(now, None, out)?;
         }
         Ok(())

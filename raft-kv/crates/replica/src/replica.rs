@@ -70,7 +70,8 @@ pub enum ReplicaInput<P> {
     Flushed(SnapshotMeta),
     /// Whether this member's disk is nearly full. It is not, until this input says so.
     DiskLow(bool),
-    /// Whether the threads that serve this member's clients hang. They do not, until this input says so.
+    /// Whether the threads that serve this member's clients hang. They do not, until this input
+    /// says so.
     ClientThreadsHang(bool),
     /// The process is shutting down.
     Stop,
@@ -147,7 +148,8 @@ pub struct ReplicaIdentity {
     pub run: u64,
     /// The seed for election timeouts and lease IDs.
     pub seed: u64,
-    /// The time without a leader before an election; at least [`ELECTION_TIMEOUT`](crate::limits::ELECTION_TIMEOUT).
+    /// The time without a leader before an election; at least
+    /// [`ELECTION_TIMEOUT`](crate::limits::ELECTION_TIMEOUT).
     pub election_timeout: Duration,
 }
 
@@ -222,11 +224,16 @@ pub struct Replica<L: LogView> {
 
 impl<L: LogView> Replica<L> {
     /// Starts from the log and from what the state holds.
-    pub fn new(identity: &ReplicaIdentity, log: L, start: ApplyReport) -> Result<Self, StorageFailure> {
+    pub fn new(
+        identity: &ReplicaIdentity,
+        log: L,
+        start: ApplyReport,
+    ) -> Result<Self, StorageFailure> {
         let options = RaftOptions {
             id: identity.me,
             seed: identity.seed,
-            election_ticks: identity.election_timeout.div_duration_f64(crate::limits::TICK).round() as usize,
+            election_ticks: identity.election_timeout.div_duration_f64(crate::limits::TICK).round()
+                as usize,
             applied: start.applied.index,
             conf: start.applied.conf.clone(),
         };
@@ -238,7 +245,11 @@ impl<L: LogView> Replica<L> {
         let status = core.status();
         directory_check.begin(start.runs.unwrap_or_default(), (status.term, status.last_index));
         let mut leases = LeaseTimers::default();
-        leases.reset(start.all_leases.as_deref().unwrap_or_default(), start.applied.index, Duration::ZERO);
+        leases.reset(
+            start.all_leases.as_deref().unwrap_or_default(),
+            start.applied.index,
+            Duration::ZERO,
+        );
         Ok(Self {
             leadership: core.leadership(),
             core,
@@ -386,7 +397,8 @@ impl<L: LogView> Replica<L> {
         // Renewals do not wait for entries, but some clients renew only after a write.
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
         let is_stalled = pause.max(self.health.client_delay(now)) > self.election_timeout / 2;
-        self.lease_clock.advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
+        self.lease_clock
+            .advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
     }
 
     fn handle_input(

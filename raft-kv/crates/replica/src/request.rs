@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_member, validate_repeatable};
+use raft_kv_store::{
+    Command, CommandResponse, Origin, validate, validate_member, validate_repeatable,
+};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term, TrustChange};
 
@@ -82,7 +84,9 @@ pub enum NodeResponse {
 pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection> {
     // Only the leader's own loop proposes these commands.
     let rejected = match command {
-        Command::LeaseExpire { .. } => Some("only the leader expires leases; revoke the lease instead"),
+        Command::LeaseExpire { .. } => {
+            Some("only the leader expires leases; revoke the lease instead")
+        }
         Command::RecordRun { .. } => Some("only the leader records which members run"),
         Command::RaiseClusterVersion { .. } => {
             Some("only the leader raises the cluster version, when all members support it")
@@ -96,22 +100,26 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
     validate(command)?;
     let len = origin.size() + command.size();
     if len > limits::MAX_REQUEST_BYTES {
-        return Err(Rejection::RequestTooLarge { len: len as u64, max: limits::MAX_REQUEST_BYTES as u64 });
+        return Err(Rejection::RequestTooLarge {
+            len: len as u64,
+            max: limits::MAX_REQUEST_BYTES as u64,
+        });
     }
     Ok(())
 }
 
-/// Rejects a command that the member `from` may not forward. With these, a stolen member could replace secrets
-/// without a trace, or make them unreadable.
+/// Rejects a command that the member `from` may not forward. With these, a stolen member could
+/// replace secrets without a trace, or make them unreadable.
 pub(crate) fn admit_forwarded(from: NodeId, command: &Command) -> Result<(), Rejection> {
     use TrustChange::{KeyActivate, KeyNext, KeySettle, KeyStored, Reseal};
     match command {
         Command::Trust(KeyNext { .. } | KeyActivate { .. } | Reseal { .. } | KeySettle { .. }) => {
             Err(Rejection::invalid("command", "only the leader replaces the data key"))
         }
-        Command::Trust(KeyStored { node, .. }) if *node != from => {
-            Err(Rejection::invalid("command", "a member reports only the keys that it has stored itself"))
-        }
+        Command::Trust(KeyStored { node, .. }) if *node != from => Err(Rejection::invalid(
+            "command",
+            "a member reports only the keys that it has stored itself",
+        )),
         _ => Ok(()),
     }
 }

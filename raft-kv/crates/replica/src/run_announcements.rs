@@ -82,13 +82,17 @@ impl<L: LogView> Replica<L> {
         if self.directory_check.shared_promise != self.directory_check.own_promise {
             self.directory_check.shared_promise = self.directory_check.own_promise;
             self.directory_check.shared_at = now;
-            let others = self.members.iter().map(|member| member.record.id).filter(|id| *id != self.me);
+            let others =
+                self.members.iter().map(|member| member.record.id).filter(|id| *id != self.me);
             out.frames.extend(others.map(|id| (id, PeerFrame::LastPromise { term, index })));
         }
     }
 
     fn send_run(&mut self, to: NodeId, out: &mut ReplicaOutput<L::Write>) {
-        if to == self.me || self.directory_check.stale.is_some() || !self.directory_check.sent_to.insert(to) {
+        if to == self.me
+            || self.directory_check.stale.is_some()
+            || !self.directory_check.sent_to.insert(to)
+        {
             return;
         }
         let end = self.directory_check.is_passive().then_some(self.directory_check.began);
@@ -148,7 +152,8 @@ impl<L: LogView> Replica<L> {
                 let is_new = !std::mem::replace(&mut self.directory_check.witness_objects, true);
                 if is_new && !self.directory_check.finished {
                     tracing::warn!(
-                        "the witness says that this data directory is an old copy; waiting for a leader"
+                        "the witness says that this data directory is an old copy; waiting for a \
+                         leader"
                     );
                 }
             }
@@ -170,7 +175,8 @@ impl<L: LogView> Replica<L> {
         self.directory_check.recorded = runs.into_iter().collect();
         let own = self.directory_check.recorded.get(&self.me).copied().unwrap_or_default();
         let later = own.number > self.directory_check.run.number
-            || (own.number == self.directory_check.run.number && own.boot != self.directory_check.run.boot);
+            || (own.number == self.directory_check.run.number
+                && own.boot != self.directory_check.run.boot);
         if self.directory_check.run.number > 0 && later {
             self.mark_stale(StaleDirectory::Run { newest: own.number }, out);
         }
@@ -190,12 +196,11 @@ impl<L: LogView> Replica<L> {
     }
 
     fn queue_run_record(&mut self, now: Duration, id: NodeId, run: MemberRun) {
-        let recorded = self.directory_check.recorded.get(&id).is_some_and(|known| known.number >= run.number);
-        let lately = self
-            .directory_check
-            .proposed
-            .get(&id)
-            .is_some_and(|(known, at)| *known == run && now.saturating_sub(*at) < ANNOUNCE_INTERVAL);
+        let recorded =
+            self.directory_check.recorded.get(&id).is_some_and(|known| known.number >= run.number);
+        let lately = self.directory_check.proposed.get(&id).is_some_and(|(known, at)| {
+            *known == run && now.saturating_sub(*at) < ANNOUNCE_INTERVAL
+        });
         if !recorded && !lately && self.members.iter().any(|member| member.record.id == id) {
             self.directory_check.due.insert(id, run);
         }

@@ -120,12 +120,14 @@ impl StaleDirectoryCheck {
         end: Option<(Term, Index)>,
     ) -> Option<StaleDirectory> {
         let newest = self.newest_run(from);
-        let later = run.number < newest.number || (run.number == newest.number && run.boot != newest.boot);
+        let later =
+            run.number < newest.number || (run.number == newest.number && run.boot != newest.boot);
         if later {
             return Some(StaleDirectory::Run { newest: newest.number });
         }
         let (term, index) = self.promises.get(&from).copied().unwrap_or_default();
-        end.is_some_and(|end| end < (term, index)).then_some(StaleDirectory::Promised { term, index })
+        end.is_some_and(|end| end < (term, index))
+            .then_some(StaleDirectory::Promised { term, index })
     }
 
     /// Notes the configuration that another member has applied.
@@ -229,10 +231,12 @@ mod tests {
             directory_check.confirmed_by.extend(confirmed_by.iter().copied().map(NodeId));
             directory_check.leader_confirmed = leader;
             let answers =
-                [Duration::from_secs(1), Duration::from_secs(1) + REMAINING_RESPONSES_TIMEOUT].map(|now| {
-                    directory_check.settle(now, ME, &conf(voters));
-                    !directory_check.is_passive()
-                });
+                [Duration::from_secs(1), Duration::from_secs(1) + REMAINING_RESPONSES_TIMEOUT].map(
+                    |now| {
+                        directory_check.settle(now, ME, &conf(voters));
+                        !directory_check.is_passive()
+                    },
+                );
             assert_eq!(answers, expect, "{voters:?} {confirmed_by:?} {leader}");
         };
         check(&[1], &[], false, [true, true]);
@@ -255,7 +259,11 @@ mod tests {
         directory_check.confirmed_by.insert(NodeId(2));
         let settle = |directory_check: &mut StaleDirectoryCheck| {
             directory_check.settle(Duration::from_secs(1), ME, &conf(&[1, 9]));
-            directory_check.settle(Duration::from_secs(1) + REMAINING_RESPONSES_TIMEOUT, ME, &conf(&[1, 9]));
+            directory_check.settle(
+                Duration::from_secs(1) + REMAINING_RESPONSES_TIMEOUT,
+                ME,
+                &conf(&[1, 9]),
+            );
             !directory_check.is_passive()
         };
         directory_check.note_conf(conf(&[1, 2, 3]), 40, 50);

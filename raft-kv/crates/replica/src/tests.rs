@@ -15,8 +15,9 @@ use raft_kv_store::{Command, CommandResponse, Genesis, MemoryStore, Proposal, St
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,
-    ConfProposal, ConfState, HardState, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest, RangeRequest,
-    RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp, TxnOpResponse,
+    ConfProposal, ConfState, HardState, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest,
+    RangeRequest, RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp,
+    TxnOpResponse,
 };
 
 use crate::apply::{Applier, ApplyWork};
@@ -204,7 +205,8 @@ impl TestCluster {
         (0..time.div_duration_f64(limits::TICK) as u32).for_each(|_| self.tick());
     }
 
-    /// The disk of a member completes the writes that wait, and none after them until the next call.
+    /// The disk of a member completes the writes that wait, and none after them until the next
+    /// call.
     fn sync_once(&mut self, id: NodeId) {
         let done = self.members.get_mut(&id).unwrap().unsynced.replace(Vec::new());
         self.process(id, done.unwrap_or_default());
@@ -257,9 +259,11 @@ impl TestReplica {
         StateMachine::create(&store, &genesis).unwrap();
         let mut applier = Applier::open(store, id, 70 + id.0).unwrap();
         let joined = (2..=meta.index).map(|index| {
-            let kind = meta.conf.learners.iter().position(|id| id.0 == index).map(|at| standbys[at]);
+            let kind =
+                meta.conf.learners.iter().position(|id| id.0 == index).map(|at| standbys[at]);
             let change = ConfChange::add(record(NodeId(index)), kind);
-            let payload = CommittedPayload::Config { change, request: None, after: meta.conf.clone() };
+            let payload =
+                CommittedPayload::Config { change, request: None, after: meta.conf.clone() };
             CommittedEntry { index, term: 1, payload }
         });
         applier.entries(joined.collect()).unwrap();
@@ -267,8 +271,14 @@ impl TestReplica {
         assert_eq!(start.applied, *meta);
         let hard = HardState { term: 1, vote: NodeId(0), commit: meta.index };
         let log = MemLog::new(LogImage { hard, boundary: meta.clone(), entries: Vec::new() });
-        let identity = ReplicaIdentity { me: id, boot: 70 + id.0, run: 0, seed: id.0, election_timeout };
-        Self { replica: Replica::new(&identity, log, start).unwrap(), applier, held: None, unsynced: None }
+        let identity =
+            ReplicaIdentity { me: id, boot: 70 + id.0, run: 0, seed: id.0, election_timeout };
+        Self {
+            replica: Replica::new(&identity, log, start).unwrap(),
+            applier,
+            held: None,
+            unsynced: None,
+        }
     }
 
     /// Restarts the member with what is on its disk.
@@ -291,8 +301,11 @@ impl TestReplica {
     }
 
     fn carry_out(&mut self, effects: ReplicaOutput<MemWrite>) -> Vec<ReplicaInput<WriteDone>> {
-        let mut inputs: Vec<_> =
-            effects.writes.iter().map(|write| ReplicaInput::Durable(WriteDone(write.number))).collect();
+        let mut inputs: Vec<_> = effects
+            .writes
+            .iter()
+            .map(|write| ReplicaInput::Durable(WriteDone(write.number)))
+            .collect();
         if let Some(unsynced) = &mut self.unsynced {
             unsynced.append(&mut inputs);
         }
@@ -324,7 +337,8 @@ fn requests_at_every_member_are_answered() {
         let before = cluster.revision(id);
         let tickets = cluster.request(id, vec![put("k", 10), NodeRequest::Barrier]);
         cluster.deliver();
-        cluster.until(|cluster| tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some()));
+        cluster
+            .until(|cluster| tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some()));
         let Some(Ok(NodeResponse::Applied { revision, answer: CommandResponse::Put(_), .. })) =
             cluster.response(id, tickets[0])
         else {
@@ -350,8 +364,10 @@ fn a_transaction_is_executed_even_if_its_response_is_too_large() {
         let command = Command::Txn(Txn { success, ..Txn::default() });
         NodeRequest::from(command)
     };
-    let responses = [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| cluster.ask(follower, request));
-    let Ok(NodeResponse::Applied { answer: CommandResponse::Txn(small), .. }) = &responses[1] else {
+    let responses =
+        [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| cluster.ask(follower, request));
+    let Ok(NodeResponse::Applied { answer: CommandResponse::Txn(small), .. }) = &responses[1]
+    else {
         panic!("{:?}", responses[1]);
     };
     assert!(matches!(&small.responses[0], TxnOpResponse::Range(found) if found.count == 1));
@@ -367,14 +383,23 @@ fn requests_are_batched_into_entries_of_limited_size() {
             let id = if from_leader { cluster.leader().unwrap() } else { cluster.follower() };
             cluster.entries.clear();
             let count = sizes.len();
-            let requests = sizes.iter().enumerate().map(|(at, size)| put(&format!("k{at}"), *size)).collect();
+            let requests =
+                sizes.iter().enumerate().map(|(at, size)| put(&format!("k{at}"), *size)).collect();
             let tickets = cluster.request(id, requests);
             cluster.deliver();
-            cluster.until(|cluster| tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some()));
-            let ok =
-                tickets.iter().filter(|ticket| matches!(cluster.response(id, **ticket), Some(Ok(_)))).count();
+            cluster.until(|cluster| {
+                tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some())
+            });
+            let ok = tickets
+                .iter()
+                .filter(|ticket| matches!(cluster.response(id, **ticket), Some(Ok(_))))
+                .count();
             assert_eq!(ok, count);
-            assert_eq!(cluster.entries.len(), 3 * expect, "{count} requests, from the leader {from_leader}");
+            assert_eq!(
+                cluster.entries.len(),
+                3 * expect,
+                "{count} requests, from the leader {from_leader}"
+            );
             assert!(cluster.entries.iter().all(|len| *len <= limits::MAX_ENTRY_BYTES));
             assert_eq!(cluster.revision(id), 1 + count as i64);
         }
@@ -396,7 +421,8 @@ fn a_forged_or_oversized_request_has_no_effect() {
     let huge = PutRequest::new("k", Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]));
     let other = RequestId { member: leader, ..request };
     let proposal = |request, command: Command| Proposal { request, ..command.into() };
-    let remove_stranger = |request| ConfProposal { change: ConfChange::Remove(NodeId(99)), request };
+    let remove_stranger =
+        |request| ConfProposal { change: ConfChange::Remove(NodeId(99)), request };
     let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };
     let frames = vec![
         PeerFrame::Forward { term, proposals: vec![proposal(request, expire)] },
@@ -405,7 +431,10 @@ fn a_forged_or_oversized_request_has_no_effect() {
         PeerFrame::Forward { term: term + 1, proposals: vec![proposal(request, Command::Noop)] },
         PeerFrame::ForwardConf { term, proposal: remove_stranger(Some(request)) },
         PeerFrame::ForwardConf { term, proposal: remove_stranger(None) },
-        PeerFrame::Declined { requests: vec![request, other], why: Error::Unknown(Unknown::Deadline) },
+        PeerFrame::Declined {
+            requests: vec![request, other],
+            why: Error::Unknown(Unknown::Deadline),
+        },
         PeerFrame::ReadConfirmed { context, index: Some(u64::MAX) },
         PeerFrame::ReadConfirmed { context, index: None },
         PeerFrame::LeaseReply { request: other, result: Err(Error::NotDone(NotDone::NotLeader)) },
@@ -432,7 +461,8 @@ fn a_clean_shutdown_of_the_leader_answers_every_request() {
     let other = cluster.request(follower, vec![put("d", 1)])[0];
     cluster.deliver();
     cluster.until(|cluster| {
-        cluster.response(follower, other).is_some() && cluster.leader().is_some_and(|now| now != leader)
+        cluster.response(follower, other).is_some()
+            && cluster.leader().is_some_and(|now| now != leader)
     });
     assert!(cluster.response(follower, other).unwrap().is_ok());
     for ticket in tickets {
@@ -519,7 +549,10 @@ fn a_slow_request_is_done_once() {
 
 /// Cuts a member off from the others for a moment, in which it still knows a leader. Returns the
 /// others, and the ticket of a request that it got then.
-fn request_without_quorum(cluster: &mut TestCluster, id: NodeId) -> (BTreeMap<NodeId, TestReplica>, Ticket) {
+fn request_without_quorum(
+    cluster: &mut TestCluster,
+    id: NodeId,
+) -> (BTreeMap<NodeId, TestReplica>, Ticket) {
     let member = cluster.members.remove(&id).unwrap();
     let others = std::mem::replace(&mut cluster.members, BTreeMap::from([(id, member)]));
     (0..=limits::ELECTION_TICKS / 2).for_each(|_| cluster.tick());
@@ -562,7 +595,11 @@ fn a_lost_lease_request_is_sent_again() {
     let grant = NodeRequest::from(Command::LeaseGrant { id, ttl: 100 });
     cluster.ask(leader, grant).unwrap();
     let ticket = cluster.request(follower, vec![NodeRequest::Lease { id, renew: true }])[0];
-    assert!(matches!(cluster.frames[..], [(_, _, PeerFrame::LeaseCall { .. })]), "{:?}", cluster.frames);
+    assert!(
+        matches!(cluster.frames[..], [(_, _, PeerFrame::LeaseCall { .. })]),
+        "{:?}",
+        cluster.frames
+    );
     cluster.frames.clear();
     let lost_at = cluster.now;
     cluster.until(|cluster| cluster.response(follower, ticket).is_some());
@@ -653,7 +690,9 @@ fn a_follower_does_not_replace_the_data_key() {
     let mut cluster = TestCluster::new(3);
     let leader = cluster.leader().unwrap();
     let follower = *cluster.members.keys().find(|id| **id != leader).unwrap();
-    for change in [TrustChange::KeyNext { id: 2, now: 1 }, TrustChange::KeyStored { id: 2, node: leader }] {
+    for change in
+        [TrustChange::KeyNext { id: 2, now: 1 }, TrustChange::KeyStored { id: 2, node: leader }]
+    {
         let result = cluster.ask(follower, NodeRequest::from(Command::Trust(change)));
         assert!(matches!(result, Err(Error::Rejected(_))), "{result:?}");
     }
@@ -675,7 +714,8 @@ fn the_log_erases_such_data_even_if_the_member_restarts_first() {
     let mut cluster = TestCluster::new(1);
     let id = cluster.leader().unwrap();
     // The disk does not finish a flush before the restart.
-    cluster.members.get_mut(&id).unwrap().replica.flushes.running = Some(crate::flush_schedule::Flush::Plain);
+    cluster.members.get_mut(&id).unwrap().replica.flushes.running =
+        Some(crate::flush_schedule::Flush::Plain);
     replace_data_key(&mut cluster, TestCluster::tick);
     let settled = cluster.members[&id].applier.applied().index;
     assert!(cluster.members[&id].replica.core.log().first_index() <= settled);
@@ -717,7 +757,8 @@ fn the_state_is_flushed_once_when_its_memory_is_short() {
     let mut member = TestReplica::new(NodeId(2), &meta, &[]);
     let mut flushes = |input| member.replica.process(Duration::ZERO, vec![input]).unwrap().flush;
     let applied = |flush_due| {
-        let report = crate::apply::ApplyReport { applied: meta.clone(), flush_due, ..Default::default() };
+        let report =
+            crate::apply::ApplyReport { applied: meta.clone(), flush_due, ..Default::default() };
         ReplicaInput::Applied(Box::new(report))
     };
     assert!(!flushes(applied(false)) && !flushes(ReplicaInput::Tick));
@@ -728,7 +769,8 @@ fn the_state_is_flushed_once_when_its_memory_is_short() {
     assert!(!flushes(applied(true)) && flushes(ReplicaInput::Tick));
 }
 
-/// A commit index is not synced. After a power cut of all members, they would wait for former voters.
+/// A commit index is not synced. After a power cut of all members, they would wait for former
+/// voters.
 #[test]
 fn the_state_is_flushed_when_the_members_change() {
     let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
@@ -749,7 +791,8 @@ fn a_restarted_member_learns_the_voters_from_any_response() {
     let replica = &mut cluster.members.get_mut(&late).unwrap().replica;
     let old = ConfState { voters: vec![late, NodeId(9)], ..ConfState::default() };
     let run = raft_kv_types::MemberRun { number: 2, boot: 1 };
-    replica.directory_check = crate::stale_directory_check::StaleDirectoryCheck::new(late, run, &old);
+    replica.directory_check =
+        crate::stale_directory_check::StaleDirectoryCheck::new(late, run, &old);
     replica.applied = SnapshotMeta { index: 1, term: 1, conf: old };
     cluster.members.remove(&leader);
     cluster.process(
@@ -762,7 +805,8 @@ fn a_restarted_member_learns_the_voters_from_any_response() {
     assert!(!check.is_passive());
 }
 
-/// A rotation has left a voter behind. It still responds, but without the removed one it would never be accepted again.
+/// A rotation has left a voter behind. It still responds, but without the removed one it would
+/// never be accepted again.
 #[test]
 fn a_removal_must_leave_a_majority_with_accepted_certificates() {
     let (mut cluster, leader, follower) = three_voters();
@@ -770,7 +814,10 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
     cluster.run_for(limits::TICK * 3);
     cluster.members.get_mut(&leader).unwrap().replica.stranded.ids = vec![stranded];
     let rejected = cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(follower)));
-    assert!(matches!(rejected, Err(Error::Rejected(Rejection::MemberRequired { .. }))), "{rejected:?}");
+    assert!(
+        matches!(rejected, Err(Error::Rejected(Rejection::MemberRequired { .. }))),
+        "{rejected:?}"
+    );
     cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(stranded))).unwrap();
 }
 
@@ -790,8 +837,12 @@ fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
 #[test]
 fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     let (mut cluster, leader, late) = three_voters();
-    let log_retention =
-        LogRetention { flush_bytes: 1, keep_for_followers: 5, keep_at_most: 60, ..LogRetention::default() };
+    let log_retention = LogRetention {
+        flush_bytes: 1,
+        keep_for_followers: 5,
+        keep_at_most: 60,
+        ..LogRetention::default()
+    };
     cluster.members.get_mut(&leader).unwrap().replica.flushes.retention = log_retention;
     let write = |cluster: &mut TestCluster, count: usize, len: usize| {
         for _ in 0..count {
@@ -802,16 +853,26 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
         (0..3).for_each(|_| cluster.tick_without(late));
     };
     let kept = |cluster: &TestCluster| {
-        let (member, log) = (&cluster.members[&leader], cluster.members[&leader].replica.core.log());
+        let (member, log) =
+            (&cluster.members[&leader], cluster.members[&leader].replica.core.log());
         (log.first_index(), member.applier.applied().index + 1 - log.first_index())
     };
     let has = cluster.members[&late].replica.core.log().last_index();
     write(&mut cluster, 30, 1);
-    assert!(kept(&cluster).0 <= has + 1, "the follower is behind and responds: {:?} {has}", kept(&cluster));
+    assert!(
+        kept(&cluster).0 <= has + 1,
+        "the follower is behind and responds: {:?} {has}",
+        kept(&cluster)
+    );
     write(&mut cluster, 60, 1);
-    assert!((60..64).contains(&kept(&cluster).1), "the follower is too far behind: {:?}", kept(&cluster));
+    assert!(
+        (60..64).contains(&kept(&cluster).1),
+        "the follower is too far behind: {:?}",
+        kept(&cluster)
+    );
     // The limit in bytes applies to large entries.
-    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention.keep_at_most_bytes = 100_000;
+    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention.keep_at_most_bytes =
+        100_000;
     write(&mut cluster, 30, 10_000);
     assert!((8..=10).contains(&kept(&cluster).1), "ten entries fit: {:?}", kept(&cluster));
     // The follower is gone: entries are kept only for followers that lag slightly.
@@ -898,6 +959,7 @@ fn the_log_keeps_the_entries_that_a_flush_has_missed() {
     cluster.ask(only, put("k", 1)).unwrap();
 
     // A full disk keeps as little as it can.
-    cluster.process(only, vec![ReplicaInput::Flushed(flushed.clone()), ReplicaInput::DiskLow(true)]);
+    cluster
+        .process(only, vec![ReplicaInput::Flushed(flushed.clone()), ReplicaInput::DiskLow(true)]);
     assert_eq!(cluster.members[&only].replica.core.log().first_index(), flushed.index + 1);
 }

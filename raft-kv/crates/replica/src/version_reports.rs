@@ -18,10 +18,17 @@ const REPORT_INTERVAL: Duration = limits::TICK.saturating_mul(10);
 
 impl<L: LogView> Replica<L> {
     /// On each tick: checks whether the cluster version could be higher.
-    pub(crate) fn check_cluster_version(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
+    pub(crate) fn check_cluster_version(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         let supported_versions = &mut self.supported_versions;
-        let lately = supported_versions.last.is_some_and(|at| now.saturating_sub(at) < REPORT_INTERVAL);
-        if supported_versions.cluster >= supported_versions.own || lately || self.directory_check.is_passive()
+        let lately =
+            supported_versions.last.is_some_and(|at| now.saturating_sub(at) < REPORT_INTERVAL);
+        if supported_versions.cluster >= supported_versions.own
+            || lately
+            || self.directory_check.is_passive()
         {
             return;
         }

@@ -7,8 +7,8 @@ use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext, Witness
 use raft_kv_store::{Command, Origin, Proposal};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    ClusterVersion, ConfProposal, ConfState, Index, LeaseId, LeaseStatus, MemberRun, NodeId, RequestId,
-    StaleDirectory, Term, TrustChange, wire_enum,
+    ClusterVersion, ConfProposal, ConfState, Index, LeaseId, LeaseStatus, MemberRun, NodeId,
+    RequestId, StaleDirectory, Term, TrustChange, wire_enum,
 };
 
 use crate::health::Health;
@@ -141,18 +141,29 @@ pub enum PeerFrame {
     LeaseTimes(LeaseTimes),
 }
 wire_enum!(PeerFrame {
-    1 => Raft(message), 2 => Forward { term, proposals }, 3 => ForwardConf { term, proposal },
-    4 => Declined { requests, why }, 5 => ReadIndex { context }, 6 => ReadConfirmed { context, index },
-    7 => LeaseCall { request, id, renew }, 8 => LeaseReply { request, result }, 9 => Transfer { to },
-    10 => AnnounceRun { run, end }, 11 => RunReply { run, stale, leads, conf, applied },
-    12 => LastPromise { term, index }, 13 => CloseRequests { term, boot, up_to }, 14 => RequestsClosed { term, boot, up_to, index },
+    1 => Raft(message),
+    2 => Forward { term, proposals },
+    3 => ForwardConf { term, proposal },
+    4 => Declined { requests, why },
+    5 => ReadIndex { context },
+    6 => ReadConfirmed { context, index },
+    7 => LeaseCall { request, id, renew },
+    8 => LeaseReply { request, result },
+    9 => Transfer { to },
+    10 => AnnounceRun { run, end },
+    11 => RunReply { run, stale, leads, conf, applied },
+    12 => LastPromise { term, index },
+    13 => CloseRequests { term, boot, up_to },
+    14 => RequestsClosed { term, boot, up_to, index },
     15 => SupportedVersion { run, version },
-    18 => Positions(append), 19 => Health(health), 20 => LeaseTimes(times),
+    18 => Positions(append),
+    19 => Health(health),
+    20 => LeaseTimes(times),
 });
 
 impl PeerFrame {
-    /// Whether the witness `id` has a reason to send this. It responds to the leader and to candidates, and keeps
-    /// its own record up to date.
+    /// Whether the witness `id` has a reason to send this. It responds to the leader and to
+    /// candidates, and keeps its own record up to date.
     pub fn may_come_from_witness(&self, id: NodeId) -> bool {
         let is_about_itself = |proposal: &Proposal| {
             let about = match &proposal.command {
@@ -217,18 +228,30 @@ mod tests {
     fn every_frame() -> Vec<PeerFrame> {
         let (one, two) = (NodeId(1), NodeId(2));
         let request = RequestId { member: one, boot: 2, seq: u64::MAX };
-        let put =
-            PutRequest { key: "k".into(), value: "v".into(), lease: 3, prev_kv: true, ..Default::default() };
+        let put = PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            lease: 3,
+            prev_kv: true,
+            ..Default::default()
+        };
         let idempotency_key = Some(IdempotencyKey { client: 4, seq: 5 });
-        let origin = raft_kv_store::Origin { idempotency_key, node: Some(NodeId(6)), ..Default::default() };
-        let record = MemberRecord { id: two, name: "m2".into(), addr: "h:1".into(), ..Default::default() };
+        let origin =
+            raft_kv_store::Origin { idempotency_key, node: Some(NodeId(6)), ..Default::default() };
+        let record =
+            MemberRecord { id: two, name: "m2".into(), addr: "h:1".into(), ..Default::default() };
         let context = ReadContext { node: one, boot: 2, counter: 3 };
         let conf = ConfState { voters: vec![one], learners: vec![two] };
         let status = report!(LeaseStatus { id: 1, keys: vec!["k".into()] });
         let conf_of = |change| ConfProposal { change, request: Some(request) };
         let declined = |why| PeerFrame::Declined { requests: vec![request; 2], why };
         vec![
-            PeerFrame::Raft(PeerMessage::snapshot(one, two, 7, &SnapshotMeta { index: 9, term: 7, conf })),
+            PeerFrame::Raft(PeerMessage::snapshot(
+                one,
+                two,
+                7,
+                &SnapshotMeta { index: 9, term: 7, conf },
+            )),
             PeerFrame::Forward { term: 1, proposals: vec![] },
             PeerFrame::Forward {
                 term: 1,
@@ -274,7 +297,10 @@ mod tests {
             assert_eq!(format!("{again:?}"), format!("{frame:?}"));
             assert_eq!(again.to_bytes(), bytes);
             for len in 0..bytes.len() {
-                assert!(PeerFrame::from_bytes(bytes.slice(..len)).is_err(), "{len} bytes of {frame:?}");
+                assert!(
+                    PeerFrame::from_bytes(bytes.slice(..len)).is_err(),
+                    "{len} bytes of {frame:?}"
+                );
             }
             let longer = [&bytes[..], &[0]].concat();
             assert!(PeerFrame::from_bytes(longer.into()).is_err(), "more than {frame:?}");

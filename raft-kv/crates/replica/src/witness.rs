@@ -1,5 +1,6 @@
 //! What members do for a witness: the leader reduces its entries and holds them back in the
-//! [gate](crate::witness_gate). The witness accepts no others, and no other member accepts reduced ones.
+//! [gate](crate::witness_gate). The witness accepts no others, and no other member accepts reduced
+//! ones.
 
 use std::time::Duration;
 
@@ -32,16 +33,23 @@ impl<L: LogView> Replica<L> {
             self.witness_gate.hold(now, WitnessAppend::of(message, reduce_entry));
             return None;
         }
-        // A member that is not in the state yet may turn out to be a witness. Raft sends the entries again.
+        // A member that is not in the state yet may turn out to be a witness. Raft sends the
+        // entries again.
         let is_known = || self.members.iter().any(|member| member.record.id == to);
         (message.entry_count() == 0 || is_known()).then_some(message)
     }
 
-    /// Sends the witness what it may have. While commits do not need it, that happens only once in a tick.
-    pub(crate) fn feed_witness(&mut self, now: Duration, is_tick: bool, out: &mut ReplicaOutput<L::Write>) {
+    /// Sends the witness what it may have. While commits do not need it, that happens only once in
+    /// a tick.
+    pub(crate) fn feed_witness(
+        &mut self,
+        now: Duration,
+        is_tick: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
         let Some(witness) = self.core.witness().filter(|_| self.leads()) else { return };
-        let is_urgent =
-            !self.witness_gate.is_empty() && self.witness_gate.is_needed(self.other_leaders().count());
+        let is_urgent = !self.witness_gate.is_empty()
+            && self.witness_gate.is_needed(self.other_leaders().count());
         if !is_tick && !is_urgent {
             return;
         }
@@ -51,18 +59,23 @@ impl<L: LogView> Replica<L> {
             stored = stored.min(others.iter().map(|(_, matched)| *matched).max().unwrap_or(0));
         }
         let released = self.witness_gate.release(now, stored, &others);
-        out.frames.extend(released.into_iter().map(|append| (witness, PeerFrame::Positions(append))));
+        out.frames
+            .extend(released.into_iter().map(|append| (witness, PeerFrame::Positions(append))));
         if is_tick {
             self.witness_gate.tick();
         }
     }
 
-    /// The Raft message in a frame, unless it has the wrong kind of entries for this member. A member without
-    /// a state does not know its kind yet, and has been sent no entries.
+    /// The Raft message in a frame, unless it has the wrong kind of entries for this member. A
+    /// member without a state does not know its kind yet, and has been sent no entries.
     pub(crate) fn raft_message(&self, frame: PeerFrame) -> Option<PeerMessage> {
         match frame {
-            PeerFrame::Raft(message) if message.entry_count() == 0 || !self.is_witness() => Some(message),
-            PeerFrame::Positions(append) if self.is_witness() || self.members.is_empty() => append.expand(),
+            PeerFrame::Raft(message) if message.entry_count() == 0 || !self.is_witness() => {
+                Some(message)
+            }
+            PeerFrame::Positions(append) if self.is_witness() || self.members.is_empty() => {
+                append.expand()
+            }
             _ => None,
         }
     }

@@ -95,18 +95,27 @@ pub fn inspect_checkpoint<R>(
     }))
 }
 
-/// Writes a checkpoint that has only these records to `folder`, as [`StateDb::checkpoint`] does. The directory
-/// `scratch` must not exist yet, and can be removed afterwards.
-pub fn write_checkpoint(records: StateBatch, scratch: &Path, folder: &Path) -> Result<(), StorageFailure> {
-    let state =
-        StateDb::open(scratch, StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() })?;
+/// Writes a checkpoint that has only these records to `folder`, as [`StateDb::checkpoint`] does.
+/// The directory `scratch` must not exist yet, and can be removed afterwards.
+pub fn write_checkpoint(
+    records: StateBatch,
+    scratch: &Path,
+    folder: &Path,
+) -> Result<(), StorageFailure> {
+    let state = StateDb::open(
+        scratch,
+        StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() },
+    )?;
     state.write(records)?;
     state.checkpoint(folder)
 }
 
 /// Runs `read` on the state in `dir`, which no process has open, without changing it. Returns
 /// `None` if there is no state.
-pub fn inspect<R>(dir: &Path, read: impl FnOnce(&dyn StateView) -> R) -> Result<Option<R>, StorageFailure> {
+pub fn inspect<R>(
+    dir: &Path,
+    read: impl FnOnce(&dyn StateView) -> R,
+) -> Result<Option<R>, StorageFailure> {
     if !dir.exists() {
         return Ok(None);
     }

@@ -21,12 +21,14 @@ use crate::limits::MAX_DATABASE_FILES;
 /// - Where a record is inserted in memory: the search begins at the previous one, because a flush
 ///   writes the keys of a table in order. All keys share this position, because all have the same
 ///   prefix of no bytes.
-/// - A fast compression, which a block keeps only if it saves a third. Each read that misses the cache pays for it.
+/// - A fast compression, which a block keeps only if it saves a third. Each read that misses the
+///   cache pays for it.
 const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
      memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
      compression_opts={level=-1;max_compressed_bytes_per_kb=683}";
 
-/// A table may have this many more files on level 0 than begin a compaction, before writes slow down.
+/// A table may have this many more files on level 0 than begin a compaction, before writes slow
+/// down.
 const SPARE_FILES: i32 = 16;
 /// Each further file delays the writes by this time for each MiB.
 const DELAY_PER_FILE: Duration = Duration::from_millis(8);
@@ -36,8 +38,8 @@ const DELAYED_FILES: i32 = 64;
 
 /// The number of files on level 0 that begins a compaction.
 fn compaction_trigger(table: Table) -> i32 {
-    // Only reads of old revisions search `Past`. So more files can wait until they are merged with the older
-    // ones, and these are rewritten less often.
+    // Only reads of old revisions search `Past`. So more files can wait until they are merged with
+    // the older ones, and these are rewritten less often.
     match table {
         Table::Past => 16,
         // With scattered writes, each merge rewrites the whole next level.
@@ -48,8 +50,9 @@ fn compaction_trigger(table: Table) -> i32 {
 
 /// How long writes wait for each MiB if a table has this many files on level 0.
 ///
-/// RocksDB can't slow down our writes gradually, because it only gets whole flushes. From its limit on, they
-/// wait until a compaction has ended. With gigabytes to merge, that takes longer than any client waits.
+/// RocksDB can't slow down our writes gradually, because it only gets whole flushes. From its limit
+/// on, they wait until a compaction has ended. With gigabytes to merge, that takes longer than any
+/// client waits.
 pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
     let excess = i32::try_from(files).unwrap_or(i32::MAX) - compaction_trigger(table) - SPARE_FILES;
     DELAY_PER_FILE * excess.clamp(0, DELAYED_FILES).unsigned_abs()
@@ -60,18 +63,19 @@ pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
 pub struct StateOptions {
     /// Size of the cache for uncompressed blocks in bytes, including indexes and filters.
     pub block_cache_bytes: usize,
-    /// Memory for writes that are not flushed yet, in bytes. A flush should begin at half of it. This
-    /// also limits how much of the Raft log is replayed after a crash.
+    /// Memory for writes that are not flushed yet, in bytes. A flush should begin at half of it.
+    /// This also limits how much of the Raft log is replayed after a crash.
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
-    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less than three
-    /// times as much free space.
+    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less
+    /// than three times as much free space.
     pub level_bytes: u64,
 }
 
 impl StateOptions {
-    /// The same for a small disk, on which a compaction may take about `bytes` until it removes the old files.
+    /// The same for a small disk, on which a compaction may take about `bytes` until it removes the
+    /// old files.
     #[must_use]
     pub fn with_room(self, bytes: u64) -> Self {
         let level_bytes = self.level_bytes.min((bytes / 4).max(8 << 20));
@@ -110,7 +114,8 @@ impl DatabaseSetup {
         if !create {
             reject_unknown_tables(&options, folder)?;
         }
-        DB::open_cf_descriptors(&options, folder, self.tables()).map_err(|error| open_failed(folder, &error))
+        DB::open_cf_descriptors(&options, folder, self.tables())
+            .map_err(|error| open_failed(folder, &error))
     }
 
     /// Opens the database in `folder` read-only.
@@ -141,7 +146,9 @@ impl DatabaseSetup {
     }
 
     fn tables(&self) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        Table::ALL.into_iter().map(|table| ColumnFamilyDescriptor::new(table.name(), self.table(table)))
+        Table::ALL
+            .into_iter()
+            .map(|table| ColumnFamilyDescriptor::new(table.name(), self.table(table)))
     }
 
     fn table(&self, table: Table) -> Options {
@@ -162,7 +169,10 @@ impl DatabaseSetup {
         // locate damage in every byte of a file.
         blocks.set_format_version(crate::check::TABLE_FORMAT);
         blocks.set_checksum_type(ChecksumType::CRC32c);
-        if matches!(table, Table::Live | Table::Past | Table::Retries | Table::Lease | Table::Values) {
+        if matches!(
+            table,
+            Table::Live | Table::Past | Table::Retries | Table::Lease | Table::Values
+        ) {
             blocks.set_bloom_filter(10.0, false);
             blocks.set_whole_key_filtering(true);
             blocks.set_optimize_filters_for_memory(true);
@@ -183,8 +193,8 @@ impl DatabaseSetup {
             let mut levels = [DBCompressionType::Zstd; 7];
             levels[..2].fill(DBCompressionType::None);
             options.set_compression_per_level(&levels);
-            // Compaction of history removes long runs of keys at the start of a table. Without this,
-            // every scan from the start would step over the removed keys.
+            // Compaction of history removes long runs of keys at the start of a table. Without
+            // this, every scan from the start would step over the removed keys.
             options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
         }
         // A flush passes all writes to RocksDB at once. It should not divide them among files.
@@ -219,7 +229,8 @@ impl DatabaseSetup {
 /// dropped silently.
 fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), StorageFailure> {
     let names = DB::list_cf(options, folder).map_err(|error| open_failed(folder, &error))?;
-    let known = |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
+    let known =
+        |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
     match names.iter().find(|name| !known(name)) {
         None => Ok(()),
         Some(name) => Err(report!(StorageFailure {
@@ -238,7 +249,10 @@ pub(crate) fn live_sst_files(folder: &Path) -> Result<BTreeMap<String, u64>, Sto
 }
 
 /// The same for an open database.
-pub(crate) fn sst_files_of(db: &DB, folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+pub(crate) fn sst_files_of(
+    db: &DB,
+    folder: &Path,
+) -> Result<BTreeMap<String, u64>, StorageFailure> {
     let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
     let name = |name: &str| name.trim_start_matches('/').to_owned();
     Ok(files.iter().map(|file| (name(&file.name), file.size as u64)).collect())
@@ -246,15 +260,22 @@ pub(crate) fn sst_files_of(db: &DB, folder: &Path) -> Result<BTreeMap<String, u6
 
 /// The file and the offset named in an error message of RocksDB.
 pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
-    let path = why.split_whitespace().find(|word| word.starts_with('/') && word.contains(".sst"))?;
+    let path =
+        why.split_whitespace().find(|word| word.starts_with('/') && word.contains(".sst"))?;
     let offset = why.split_once(" offset ").and_then(|(_, rest)| rest.split_whitespace().next());
-    Some((path.trim_end_matches([',', ';', ':']).to_owned(), offset.and_then(|offset| offset.parse().ok())))
+    Some((
+        path.trim_end_matches([',', ';', ':']).to_owned(),
+        offset.and_then(|offset| offset.parse().ok()),
+    ))
 }
 
 /// Translates an error from opening a database.
 fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
     let text = error.to_string();
-    if error.kind() == ErrorKind::IOError && text.contains("LOCK") && !text.contains("ermission denied") {
+    if error.kind() == ErrorKind::IOError
+        && text.contains("LOCK")
+        && !text.contains("ermission denied")
+    {
         return report!(StorageFailure {
             file: folder.join("LOCK").display().to_string(),
             why: "the data directory is in use: another process holds this lock".into(),
@@ -263,7 +284,10 @@ fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
     }
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
     if missing_part {
-        return StorageFailure::damaged(folder.display().to_string(), format!("a file is missing: {text}"));
+        return StorageFailure::damaged(
+            folder.display().to_string(),
+            format!("a file is missing: {text}"),
+        );
     }
     failed(folder, "opening", error)
 }
@@ -275,11 +299,14 @@ pub(crate) fn failed(folder: &Path, action: &str, error: &RocksError) -> Storage
         ErrorKind::Corruption
         | ErrorKind::NotFound
         | ErrorKind::InvalidArgument
-        | ErrorKind::NotSupported => StorageFailure::damaged(file, format!("{action} failed: {error}")),
+        | ErrorKind::NotSupported => {
+            StorageFailure::damaged(file, format!("{action} failed: {error}"))
+        }
         _ => {
             let text = error.to_string();
             let full = text.contains("No space left on device");
-            let kind = if full { std::io::ErrorKind::StorageFull } else { std::io::ErrorKind::Other };
+            let kind =
+                if full { std::io::ErrorKind::StorageFull } else { std::io::ErrorKind::Other };
             StorageFailure::io(file, action, &std::io::Error::new(kind, text))
         }
     }

@@ -60,7 +60,8 @@ pub(crate) fn generations(dir: &Path) -> Result<Vec<u64>, StorageFailure> {
 pub(crate) fn install(from: &Path, dir: &Path, generation: u64) -> Result<PathBuf, StorageFailure> {
     sync_tree(from)?;
     let folder = generation_folder(dir, generation);
-    fs::rename(from, &folder).map_err(|error| io_failed(from, "moving into the data directory", &error))?;
+    fs::rename(from, &folder)
+        .map_err(|error| io_failed(from, "moving into the data directory", &error))?;
     sync(dir)?;
     Ok(folder)
 }

@@ -5,5 +5,6 @@ pub use raft_kv_store::limits::*;
 
 // Data on disk
 
-/// Maximum number of files that the database of a member keeps open. Others are opened again when they are read.
+/// Maximum number of files that the database of a member keeps open. Others are opened again when
+/// they are read.
 pub const MAX_DATABASE_FILES: i32 = 512;

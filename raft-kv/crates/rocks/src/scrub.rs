@@ -47,11 +47,13 @@ impl ScrubRound {
     pub fn run(&self, shared: &ScrubControl) -> Option<Vec<Problem>> {
         let mut found = Vec::new();
         for file in &self.files {
-            found.extend(self.confirm(shared, |pace| check_files(std::slice::from_ref(file), pace))?);
+            found.extend(
+                self.confirm(shared, |pace| check_files(std::slice::from_ref(file), pace))?,
+            );
         }
-        found.extend(
-            self.confirm(shared, |pace| Ok(check_manifest(&self.state, pace)?.into_iter().collect()))?,
-        );
+        found.extend(self.confirm(shared, |pace| {
+            Ok(check_manifest(&self.state, pace)?.into_iter().collect())
+        })?);
         found.extend(self.confirm(shared, |pace| Ok(check_log(&self.log, true, pace)?.0))?);
         found.retain(|problem| problem.severity == Severity::Damage);
         Some(found)
@@ -74,7 +76,9 @@ impl ScrubRound {
             };
             let both = match agreed {
                 None => found,
-                Some(before) => before.into_iter().filter(|problem| found.contains(problem)).collect(),
+                Some(before) => {
+                    before.into_iter().filter(|problem| found.contains(problem)).collect()
+                }
             };
             if both.is_empty() {
                 return Some(both);

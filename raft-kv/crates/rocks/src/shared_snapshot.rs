@@ -91,7 +91,11 @@ impl SharedSnapshot {
             if records.len() >= MAX_RECORDS {
                 records.clear();
             }
-            records.push(CachedRecord { table, key: Bytes::copy_from_slice(key), value: value.clone() });
+            records.push(CachedRecord {
+                table,
+                key: Bytes::copy_from_slice(key),
+                value: value.clone(),
+            });
         }
         Ok(value)
     }

@@ -1,5 +1,5 @@
-//! The state machine's tables. New writes stay in memory until a flush passes them to RocksDB. There
-//! is no write-ahead log, because the Raft log has this role.
+//! The state machine's tables. New writes stay in memory until a flush passes them to RocksDB.
+//! There is no write-ahead log, because the Raft log has this role.
 //!
 //! Writes survive a crash only after a flush. A crash falls back to an earlier flush, which is the
 //! same in all tables. The first failure is final: every later read, write and flush returns it,
@@ -19,20 +19,24 @@ use std::{fs, io, thread};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_store::tables::{Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes};
+use raft_kv_store::tables::{
+    Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
+};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
 use raft_kv_types::report;
 use rocksdb::{
-    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind, FlushOptions,
-    IteratorMode, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot, WriteBatch, WriteOptions,
-    properties,
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind,
+    FlushOptions, IteratorMode, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot,
+    WriteBatch, WriteOptions, properties,
 };
 use tokio::sync::Notify;
 
 pub use crate::database::StateOptions;
 use crate::database::{DatabaseSetup, failed, sst_files_of, write_delay};
-use crate::generations::{Database, generation_folder, generations, install, io_failed, make_private_dir};
+use crate::generations::{
+    Database, generation_folder, generations, install, io_failed, make_private_dir,
+};
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state_version::{StateVersion, with_own_memory};
 
@@ -168,10 +172,11 @@ impl StateDb {
         &self.shared.durations
     }
 
-    /// Whether so much is in memory that a flush should begin soon. Writes wait for a flush once it is
-    /// twice as much.
+    /// Whether so much is in memory that a flush should begin soon. Writes wait for a flush once it
+    /// is twice as much.
     pub fn is_flush_due(&self) -> bool {
-        self.shared.current.lock().unflushed_bytes() >= self.shared.setup.options.write_buffer_bytes / 2
+        self.shared.current.lock().unflushed_bytes()
+            >= self.shared.setup.options.write_buffer_bytes / 2
     }
 
     /// The size of the files on disk, in bytes.
@@ -204,15 +209,17 @@ impl StateDb {
         self.shared.check(&database)
     }
 
-    /// Flushes, and returns the steps that release the space of all removed records. RocksDB does that by itself
-    /// only while more is written.
+    /// Flushes, and returns the steps that release the space of all removed records. RocksDB does
+    /// that by itself only while more is written.
     pub fn reclaim_steps(&self) -> Result<Vec<ReclaimStep>, StorageFailure> {
         let database = self.shared.flush()?;
         let files = database.db().live_files();
-        let mut files = files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
+        let mut files =
+            files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
         files.sort_by_key(|file| file.level);
         let step = |file: rocksdb::LiveFile| {
-            let table = Table::ALL.into_iter().find(|table| table.name() == file.column_family_name)?;
+            let table =
+                Table::ALL.into_iter().find(|table| table.name() == file.column_family_name)?;
             let first = file.start_key?;
             // A file on level 0 may span the whole table, but moves as a whole.
             let last = if file.level == 0 { first.clone() } else { file.end_key? };
@@ -221,13 +228,19 @@ impl StateDb {
         Ok(files.into_iter().filter_map(step).collect())
     }
 
-    /// Executes one of these steps. It needs no more space than a compaction that RocksDB would begin.
+    /// Executes one of these steps. It needs no more space than a compaction that RocksDB would
+    /// begin.
     pub fn reclaim(&self, step: &ReclaimStep) -> Result<(), StorageFailure> {
         let database = self.shared.database();
         let db = database.db();
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        db.compact_range_cf_opt(family(db, step.table), Some(&step.first), Some(&step.last), &options);
+        db.compact_range_cf_opt(
+            family(db, step.table),
+            Some(&step.first),
+            Some(&step.last),
+            &options,
+        );
         self.shared.check(&database)
     }
 
@@ -246,20 +259,27 @@ pub struct ReclaimStep {
 }
 
 impl StateDb {
-    /// Like [`view`](StateStore::view), but returns `None` if `read` would have to wait for the disk, or to
-    /// skip many removed records at once. So async code can call it.
+    /// Like [`view`](StateStore::view), but returns `None` if `read` would have to wait for the
+    /// disk, or to skip many removed records at once. So async code can call it.
     pub fn view_briefly<R>(&self, read: impl FnOnce(&dyn StateView) -> R) -> Option<R> {
         let is_too_long = Cell::new(false);
         let result = self.view_with(Some(&is_too_long), read);
         (!is_too_long.get()).then_some(result)
     }
 
-    fn view_with<R>(&self, is_too_long: Option<&Cell<bool>>, read: impl FnOnce(&dyn StateView) -> R) -> R {
+    fn view_with<R>(
+        &self,
+        is_too_long: Option<&Cell<bool>>,
+        read: impl FnOnce(&dyn StateView) -> R,
+    ) -> R {
         let version = self.shared.current.lock().clone();
         let stored = &version.stored;
         let database = stored.database();
-        let looked =
-            if stored.checks_background() { self.shared.check(database) } else { self.shared.check_known() };
+        let looked = if stored.checks_background() {
+            self.shared.check(database)
+        } else {
+            self.shared.check_known()
+        };
         let broken = looked.err();
         let view = StateDbView {
             db: database.db(),
@@ -336,8 +356,8 @@ impl StateShared {
         let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
         for table in Table::ALL {
             let family = family(database.db(), table);
-            // A file that removes only unknown keys would reach the last level unchanged, and stay there. Each
-            // search for the head of a queue would step over it.
+            // A file that removes only unknown keys would reach the last level unchanged, and stay
+            // there. Each search for the head of a queue would step over it.
             let mut removes_nothing = table == Table::Live;
             for (key, value) in writes.table(table) {
                 match value {
@@ -376,7 +396,8 @@ impl StateShared {
         let database = self.database();
         let property = properties::num_files_at_level(0);
         let delay = |table| {
-            let files = database.db().property_int_value_cf(family(database.db(), table), &property);
+            let files =
+                database.db().property_int_value_cf(family(database.db(), table), &property);
             write_delay(table, files.ok().flatten().unwrap_or(0))
         };
         let delay = Table::ALL.into_iter().map(delay).max().unwrap_or_default();
@@ -398,7 +419,9 @@ impl StateShared {
                 let why = background_failed(&database.folder);
                 Err(self.fail(io_failed(&database.folder, "flushing or compacting", &why)))
             }
-            Err(error) => Err(self.fail(failed(&database.folder, "checking for background errors", &error))),
+            Err(error) => {
+                Err(self.fail(failed(&database.folder, "checking for background errors", &error)))
+            }
         }
     }
 
@@ -429,7 +452,8 @@ pub(crate) struct StateDbView<'a> {
     pub(crate) report: &'a dyn Fn(rocksdb::Error) -> StorageFailure,
     /// An earlier failure.
     pub(crate) broken: Option<StorageFailure>,
-    /// For a read that must be brief: whether one had to be given up. See [`StateDb::view_briefly`].
+    /// For a read that must be brief: whether one had to be given up. See
+    /// [`StateDb::view_briefly`].
     pub(crate) is_too_long: Option<&'a Cell<bool>>,
 }
 
@@ -440,8 +464,8 @@ impl<'v> StateDbView<'v> {
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The writes in this range that RocksDB does not have. Removed keys are counted. If a brief read has
-    /// stepped over too many of them, the result is incomplete, and the read is given up.
+    /// The writes in this range that RocksDB does not have. Removed keys are counted. If a brief
+    /// read has stepped over too many of them, the result is incomplete, and the read is given up.
     fn written_in<'a>(
         &'a self,
         table: Table,
@@ -509,7 +533,9 @@ impl StateView for StateDbView<'_> {
         if let Some(failure) = &self.broken {
             return Box::new(std::iter::once(Err(failure.clone())));
         }
-        let Some(options) = self.scan_options(from, to) else { return Box::new(std::iter::empty()) };
+        let Some(options) = self.scan_options(from, to) else {
+            return Box::new(std::iter::empty());
+        };
         let mode = IteratorMode::From(from, Direction::Forward);
         let pairs = self.snapshot.iterator_cf_opt(family(self.db, table), options, mode);
         let stored: Pairs = Box::new(pairs.map(move |pair| match pair {
@@ -539,7 +565,8 @@ impl StateView for StateDbView<'_> {
                 // A failure may hide a key that comes before the next one in memory.
                 pairs.status().map_err(|error| self.failed(error))?;
             }
-            let is_next = |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
+            let is_next =
+                |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
             let (key, value) = match (written.next_if(is_next), stored) {
                 (Some((key, value)), _) => (&key[..], value.as_deref()),
                 (None, Some((key, value))) => (key, Some(value)),
@@ -566,7 +593,8 @@ pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
 
 /// Checks the ends of all SST files. RocksDB checks a file only when it first reads it.
 fn reject_truncated_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
-    let files: Vec<PathBuf> = sst_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect();
+    let files: Vec<PathBuf> =
+        sst_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect();
     match crate::check::check_ends(&files).into_iter().next() {
         None => Ok(()),
         Some(problem) => Err(problem.into()),
@@ -579,7 +607,8 @@ fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure
     let unfinished = dir.join("unfinished");
     if unfinished.exists() {
         // Left by a first start that was interrupted. It never held data.
-        fs::remove_dir_all(&unfinished).map_err(|error| io_failed(&unfinished, "removing", &error))?;
+        fs::remove_dir_all(&unfinished)
+            .map_err(|error| io_failed(&unfinished, "removing", &error))?;
     }
     make_private_dir(&unfinished)?;
     drop(setup.open(&unfinished, true)?);
@@ -594,7 +623,8 @@ const LOW_SPACE_BYTES: u64 = 64 << 20;
 /// RocksDB does not report the reason, so this looks at the free disk space.
 fn background_failed(folder: &Path) -> io::Error {
     let why = "RocksDB reports that a background write failed";
-    let free = rustix::fs::statvfs(folder).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
+    let free =
+        rustix::fs::statvfs(folder).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
     match free {
         Ok(free) if free < LOW_SPACE_BYTES => {
             io::Error::new(io::ErrorKind::StorageFull, format!("{why}; {free} bytes are free"))

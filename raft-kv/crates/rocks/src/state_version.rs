@@ -39,8 +39,8 @@ pub(crate) struct StateVersion {
     pub(crate) stored: Arc<SharedSnapshot>,
     /// Writes that RocksDB is receiving.
     flushing: Option<Arc<RecentWrites>>,
-    /// The last writes of [`Table::Live`] that RocksDB received. A lookup is cheaper here, and most keys
-    /// that are written now were written before.
+    /// The last writes of [`Table::Live`] that RocksDB received. A lookup is cheaper here, and most
+    /// keys that are written now were written before.
     flushed: Arc<CowMap<Option<Bytes>>>,
     /// All later writes.
     recent: RecentWrites,
@@ -64,7 +64,8 @@ impl StateVersion {
 
     /// Applies a batch whose records [have their own memory](with_own_memory).
     pub(crate) fn write(&mut self, batch: StateBatch) {
-        let size = |key: usize, value: Option<&Bytes>| key + value.map_or(0, Bytes::len) + RECORD_OVERHEAD;
+        let size =
+            |key: usize, value: Option<&Bytes>| key + value.map_or(0, Bytes::len) + RECORD_OVERHEAD;
         let recent = &mut self.recent;
         for (table, key, value) in batch.writes {
             let len = key.len();
@@ -95,7 +96,8 @@ impl StateVersion {
     /// Returns the newest write of `key`, if it is in memory.
     pub(crate) fn written(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         let layers = [Some(&self.recent), self.flushing.as_deref()];
-        let written = layers.into_iter().flatten().find_map(|writes| writes.tables[table as usize].get(key));
+        let written =
+            layers.into_iter().flatten().find_map(|writes| writes.tables[table as usize].get(key));
         written.or_else(|| if table == Table::Live { self.flushed.get(key) } else { None })
     }
 
@@ -122,8 +124,8 @@ impl StateVersion {
     }
 }
 
-/// Copies each record of a batch into memory of its own. Its bytes may be parts of a log entry, which
-/// would stay in memory as long as the shortest of them.
+/// Copies each record of a batch into memory of its own. Its bytes may be parts of a log entry,
+/// which would stay in memory as long as the shortest of them.
 pub(crate) fn with_own_memory(mut batch: StateBatch) -> StateBatch {
     for (_, key, value) in &mut batch.writes {
         let mut record = Vec::with_capacity(key.len() + value.as_ref().map_or(0, Bytes::len));

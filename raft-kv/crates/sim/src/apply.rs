@@ -87,14 +87,18 @@ impl Cluster {
     /// machine has to wait.
     pub(crate) fn advance(&mut self, host: HostId) -> Result<(), StorageFailure> {
         let process = self.hosts[host].process_mut();
-        let mut partially_applied = process.partially_applied.take().expect("entries are being applied");
+        let mut partially_applied =
+            process.partially_applied.take().expect("entries are being applied");
         while process.applier.advance(&mut partially_applied, || true)? {
             if process.applier.store().view(read::is_partially_applied)? {
                 process.partially_applied = Some(partially_applied);
                 process.applying = true;
                 let incarnation = process.incarnation;
-                let longest =
-                    Duration::from_millis(if self.streams.delays.random_bool(0.2) { 40 } else { 4 });
+                let longest = Duration::from_millis(if self.streams.delays.random_bool(0.2) {
+                    40
+                } else {
+                    4
+                });
                 let delay = span(&mut self.streams.delays, Duration::from_micros(10), longest);
                 self.scheduler.after(delay, ScheduledEvent::Apply(host, incarnation));
                 self.counts.partial_applies += 1;
@@ -123,15 +127,18 @@ impl Cluster {
         for &revision in &report.large {
             let at = changes.partition_point(|change| change.revision < revision);
             woken.extend(process.hub.publish(changes[done..at].to_vec()));
-            let (change, ids) =
-                process.applier.store().view(|view| publish_large(&mut process.hub, view, revision))?;
+            let (change, ids) = process
+                .applier
+                .store()
+                .view(|view| publish_large(&mut process.hub, view, revision))?;
             woken.extend(ids);
             changes.insert(at, change);
             done = at + 1;
         }
         woken.extend(process.hub.publish(changes[done..].to_vec()));
         for id in woken {
-            let delay = span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_millis(2));
+            let delay =
+                span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_millis(2));
             self.scheduler.after(delay, ScheduledEvent::Watch(WatchKey { host, incarnation, id }));
         }
         self.trace.fold(&[report.applied.index, report.revision as u64]);
@@ -158,12 +165,18 @@ impl Cluster {
         Ok(())
     }
 
-    pub(crate) fn install(&mut self, host: HostId, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
+    pub(crate) fn install(
+        &mut self,
+        host: HostId,
+        meta: &SnapshotMeta,
+    ) -> Result<(), StorageFailure> {
         let process = self.hosts[host].process_mut();
         let accepted = process.received_snapshot.accepted.take();
-        let Some((_, store)) = accepted.filter(|(at, _)| at.index == meta.index && at.term == meta.term)
+        let Some((_, store)) =
+            accepted.filter(|(at, _)| at.index == meta.index && at.term == meta.term)
         else {
-            let why = format!("the snapshot up to entry {} that raft accepted is missing", meta.index);
+            let why =
+                format!("the snapshot up to entry {} that raft accepted is missing", meta.index);
             return Err(StorageFailure::damaged("incoming", why));
         };
         self.counts.partial_apply_installs += u64::from(self.has_partial_entry(host));
@@ -173,8 +186,10 @@ impl Cluster {
         let report = process.applier.installed(meta)?;
         let incarnation = process.incarnation;
         for id in process.hub.advance(report.revision) {
-            self.scheduler
-                .after(Duration::from_micros(100), ScheduledEvent::Watch(WatchKey { host, incarnation, id }));
+            self.scheduler.after(
+                Duration::from_micros(100),
+                ScheduledEvent::Watch(WatchKey { host, incarnation, id }),
+            );
         }
         self.counts.snapshots_installed += 1;
         self.trace.line(self.scheduler.now(), || format!("m{host} installs {meta:?}"));
@@ -209,7 +224,8 @@ impl Cluster {
             // Its state is damaged. The process ends soon.
             return;
         }
-        let delay = span(&mut self.streams.delays, Duration::from_millis(1), Duration::from_millis(100));
+        let delay =
+            span(&mut self.streams.delays, Duration::from_millis(1), Duration::from_millis(100));
         self.scheduler.after(delay, ScheduledEvent::Flushed(host, incarnation, Box::new(meta)));
     }
 
@@ -220,7 +236,8 @@ impl Cluster {
         self.counts.snapshots_sent += 1;
         let process = self.hosts[host].process.as_ref().expect("the process runs");
         let meta = message.snapshot_meta().expect("a snapshot message has metadata");
-        let time = span(&mut self.streams.transfers, Duration::from_millis(2), Duration::from_millis(400));
+        let time =
+            span(&mut self.streams.transfers, Duration::from_millis(2), Duration::from_millis(400));
         let lost = self.streams.transfers.random_bool(0.1);
         let store = process.checkpoint.as_ref().filter(|(at, _)| at.index == meta.index);
         match store {
@@ -245,13 +262,22 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, message: PeerMessage, store: SimStore) {
+    pub(crate) fn snapshot(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        message: PeerMessage,
+        store: SimStore,
+    ) {
         let cut = self.network.is_parted(from, to) || !self.connected(from, to);
-        let taker = self.running(to).filter(|host| !cut && !self.hosts[*host].removed.contains(&from));
+        let taker =
+            self.running(to).filter(|host| !cut && !self.hosts[*host].removed.contains(&from));
         let busy = |process: &crate::member::MemberProcess| {
-            process.received_snapshot.whole.is_some() || process.received_snapshot.accepted.is_some()
+            process.received_snapshot.whole.is_some()
+                || process.received_snapshot.accepted.is_some()
         };
-        let taker = taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
+        let taker =
+            taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
         // The receiver reads the complete snapshot before it replaces its state.
         let damaged = store.bitrot.has_damage(&store.sound);
         self.counts.damaged_snapshots += u64::from(taker.is_some() && damaged);
@@ -287,8 +313,8 @@ fn publish_large(
         hub.note_large(revision, &keys);
     }
     let woken = hub.publish_large(revision);
-    let (changes, _) =
-        read::history(view, (revision, 0), revision, usize::MAX)?.expect("the revision was just made");
+    let (changes, _) = read::history(view, (revision, 0), revision, usize::MAX)?
+        .expect("the revision was just made");
     let change = changes.into_iter().next().expect("the revision was just made");
     Ok((change, woken))
 }

@@ -1,6 +1,6 @@
-//! An archive of the cluster: a full backup, then the events of keys and the changes of all other records,
-//! read from any member. The production code replays them, and the result must equal the original after
-//! every step. Files and their encryption are not simulated.
+//! An archive of the cluster: a full backup, then the events of keys and the changes of all other
+//! records, read from any member. The production code replays them, and the result must equal the
+//! original after every step. Files and their encryption are not simulated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +55,9 @@ impl Archiver {
         if !cluster.hosts()[host].runs() || !has_complete_state(cluster, host) {
             return Ok(());
         }
-        let Some(restored) = self.archive(&cluster.hosts()[host]).map_err(unusable)? else { return Ok(()) };
+        let Some(restored) = self.archive(&cluster.hosts()[host]).map_err(unusable)? else {
+            return Ok(());
+        };
         restores::check_replayed(cluster.hosts()[host].store(), &restored)?;
         self.counts.add("restores from an archive compared", 1);
         self.steps += 1;
@@ -75,24 +77,28 @@ impl Archiver {
             if now.index <= since.index || now.revision < since.revision {
                 return Ok(None);
             }
-            let history = original
-                .view(|view| read::history(view, (since.revision + 1, 0), now.revision, usize::MAX))?;
+            let history = original.view(|view| {
+                read::history(view, (since.revision + 1, 0), now.revision, usize::MAX)
+            })?;
             if let Ok((events, _)) = history {
                 let mut events = events.iter().peekable();
                 let mut reader = PageReader::new(since.index);
                 let changes = loop {
-                    let page =
-                        original.view(|view| Page::read(journal, view, &reader.request, PAGE_BYTES))?;
+                    let page = original
+                        .view(|view| Page::read(journal, view, &reader.request, PAGE_BYTES))?;
                     if let Some(changes) = reader.add(page) {
                         break changes;
                     }
                 };
                 for records in changes {
-                    while let Some(change) = events.next_if(|it| it.revision <= records.position.revision) {
+                    while let Some(change) =
+                        events.next_if(|it| it.revision <= records.position.revision)
+                    {
                         replay.revision(change)?;
                     }
                     replay.records(&records)?;
-                    self.counts.add("archive steps with all records", u64::from(records.is_complete));
+                    self.counts
+                        .add("archive steps with all records", u64::from(records.is_complete));
                 }
                 events.try_for_each(|change| replay.revision(change))?;
                 return Ok(Some(store.snapshot()));
@@ -105,8 +111,8 @@ impl Archiver {
         Ok(None)
     }
 
-    /// The state at some earlier time, with the revocations of the `newest` one. It must accept none of the
-    /// nodes that were `revoked` at any time.
+    /// The state at some earlier time, with the revocations of the `newest` one. It must accept
+    /// none of the nodes that were `revoked` at any time.
     pub(crate) fn restore(
         &mut self,
         newest: &MemoryStore,

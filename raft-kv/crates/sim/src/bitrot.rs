@@ -36,7 +36,12 @@ pub(crate) struct Bitrot(Arc<Mutex<Damage>>);
 impl Bitrot {
     /// Damages a block, or removes a file with a part of a table. Returns whether there was
     /// any data to damage.
-    pub(crate) fn damage_some(&self, store: &MemoryStore, file: bool, random: &mut ChaCha8Rng) -> bool {
+    pub(crate) fn damage_some(
+        &self,
+        store: &MemoryStore,
+        file: bool,
+        random: &mut ChaCha8Rng,
+    ) -> bool {
         let full: Vec<Table> = store.view(|view| {
             let holds = |table: &Table| view.scan(*table, b"", None).next().is_some();
             Table::ALL.into_iter().filter(holds).collect()
@@ -68,7 +73,9 @@ impl Bitrot {
         !damage.blocks.is_empty()
             && store.view(|view| {
                 damage.blocks.iter().any(|((table, key), written)| {
-                    let now = view.get(Table::ALL[*table], key).expect("the in-memory store does not fail");
+                    let now = view
+                        .get(Table::ALL[*table], key)
+                        .expect("the in-memory store does not fail");
                     now.as_ref() == Some(written)
                 })
             })
@@ -111,9 +118,9 @@ impl SimStore {
             return Ok(());
         }
         self.view(|view| {
-            Table::ALL
-                .into_iter()
-                .try_for_each(|table| view.scan(table, b"", None).try_for_each(|pair| pair.map(drop)))
+            Table::ALL.into_iter().try_for_each(|table| {
+                view.scan(table, b"", None).try_for_each(|pair| pair.map(drop))
+            })
         })
     }
 }
@@ -129,7 +136,8 @@ impl DamagedView<'_> {
     fn checked(&self, table: Table, key: &Bytes, value: Bytes) -> Result<Bytes, StorageFailure> {
         match self.blocks.get(&(table as usize, key.clone())) {
             Some(written) if *written == value => {
-                let failed = StorageFailure::damaged("state", format!("a block of {table:?} is damaged"));
+                let failed =
+                    StorageFailure::damaged("state", format!("a block of {table:?} is damaged"));
                 Err(self.bitrot.0.lock().failure.get_or_insert(failed).clone())
             }
             _ => Ok(value),
@@ -171,7 +179,9 @@ impl StateStore for SimStore {
         let blocks = damage.blocks.clone();
         let failure_before = damage.failure.clone();
         drop(damage);
-        self.sound.view(|sound| read(&DamagedView { sound, bitrot: &self.bitrot, blocks, failure_before }))
+        self.sound.view(|sound| {
+            read(&DamagedView { sound, bitrot: &self.bitrot, blocks, failure_before })
+        })
     }
 
     fn write(&self, batch: StateBatch) -> Result<(), StorageFailure> {
@@ -203,8 +213,9 @@ mod tests {
 
     fn write(store: &SimStore, value: &'static [u8]) {
         let keys: [&'static [u8]; 2] = [b"a", b"b"];
-        let one =
-            |key: &'static [u8]| (Table::Live, Bytes::from_static(key), Some(Bytes::from_static(value)));
+        let one = |key: &'static [u8]| {
+            (Table::Live, Bytes::from_static(key), Some(Bytes::from_static(value)))
+        };
         store.write(StateBatch { writes: keys.into_iter().map(one).collect() }).unwrap();
     }
 

@@ -2,8 +2,8 @@
 //! downgrade one, and install a newer build where a member reports that it needs one.
 //!
 //! The next build has a cluster version that is one higher; see
-//! `members/next_version.rs` in the store. A member of this build cannot read what only the next one
-//! understands. It drops such a frame, and such a log entry ends the run.
+//! `members/next_version.rs` in the store. A member of this build cannot read what only the next
+//! one understands. It drops such a frame, and such a log entry ends the run.
 
 use std::time::Duration;
 
@@ -41,8 +41,12 @@ impl Cluster {
     /// Activates the build of the host that processes the event.
     pub(crate) fn enter_build(&self, event: &ScheduledEvent) -> Option<Entered> {
         let host = match event {
-            ScheduledEvent::Frame { to, .. } | ScheduledEvent::Snapshot { to, .. } => self.running(*to)?,
-            ScheduledEvent::Start(host, _) => return Some(newer_build::enter(self.hosts[*host].installed)),
+            ScheduledEvent::Frame { to, .. } | ScheduledEvent::Snapshot { to, .. } => {
+                self.running(*to)?
+            }
+            ScheduledEvent::Start(host, _) => {
+                return Some(newer_build::enter(self.hosts[*host].installed));
+            }
             event => crate::process::place_of(event)?.0,
         };
         Some(newer_build::enter(self.hosts[host].next))
@@ -53,7 +57,9 @@ impl StopReason {
     /// Reports a storage failure as `TooOld` if the build does not support the cluster version.
     pub(crate) fn with_version_errors(self) -> Self {
         match self {
-            Self::Storage(failed) if failed.next.starts_with("this build is too old") => Self::TooOld(failed),
+            Self::Storage(failed) if failed.next.starts_with("this build is too old") => {
+                Self::TooOld(failed)
+            }
             why => why,
         }
     }
@@ -86,7 +92,8 @@ impl Upgrader {
 
     /// Whether the upgrade, if there was one, is complete and has raised the cluster version.
     pub(crate) fn is_done(&self, cluster: &Cluster) -> bool {
-        self.chance == 0.0 || (0..cluster.hosts().len()).all(|host| cluster.cluster_version(host) > NEWEST)
+        self.chance == 0.0
+            || (0..cluster.hosts().len()).all(|host| cluster.cluster_version(host) > NEWEST)
     }
 
     /// A process ended. If its build was too old, its host gets a newer one.

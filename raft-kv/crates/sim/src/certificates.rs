@@ -10,7 +10,8 @@ use bytes::Bytes;
 use raft_kv_replica::request::Ticket;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, KeyDigest, MemberRecord, NodeId, Role, RootDigest, TrustState,
+    CertificateAuthority, CertifiedNode, KeyDigest, MemberRecord, NodeId, Role, RootDigest,
+    TrustState,
 };
 
 use crate::HostId;
@@ -87,7 +88,8 @@ pub struct TrustSettings {
     pub roots: Vec<RootDigest>,
     /// Keys that are rejected even if their chain leads to a trusted root.
     pub revoked_keys: Vec<KeyDigest>,
-    /// The keys that nodes may still use with a certificate of a replaced root, each with that root.
+    /// The keys that nodes may still use with a certificate of a replaced root, each with that
+    /// root.
     pub kept: Vec<(KeyDigest, RootDigest)>,
 }
 
@@ -95,7 +97,8 @@ impl TrustSettings {
     /// The trust settings in a state with these nodes, at the time `now`.
     pub fn of(trusted: &TrustState, nodes: &[CertifiedNode], now: i64) -> Self {
         let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
-        // As with `CertifiedNode::accepts_key`, the previous key counts: the newest certificate may never have arrived.
+        // As with `CertifiedNode::accepts_key`, the previous key counts: the newest certificate may
+        // never have arrived.
         let keys = nodes.iter().flat_map(|node| node.previous_key.into_iter().chain([node.key]));
         let kept = keys.flat_map(|key| trusted.replaced.iter().map(move |root| (key, root.digest)));
         Self {
@@ -188,7 +191,11 @@ mod tests {
     fn check(trust_settings: &TrustSettings, root: u64, cross: Option<u64>, expect: bool) {
         let cross = cross.map(|by| authority(by, None).digest);
         let certificate = SimCertificate::of(&authority(root, cross), NODE, 1);
-        assert_eq!(trust_settings.accepts(&certificate), expect, "{trust_settings:?} {certificate:?}");
+        assert_eq!(
+            trust_settings.accepts(&certificate),
+            expect,
+            "{trust_settings:?} {certificate:?}"
+        );
     }
 
     #[test]

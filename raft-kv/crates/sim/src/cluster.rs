@@ -19,16 +19,18 @@ use raft_kv_store::watch::WatcherId;
 use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView, read};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, MemberKind, MemberRecord, NodeId, Revision,
-    RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
-    WatchRequest, setters,
+    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, MemberKind, MemberRecord, NodeId,
+    Revision, RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState,
+    WatchBatch, WatchRequest, setters,
 };
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;
 use crate::bitrot::SimStore;
-use crate::certificates::{CaState, PendingJoin, SimCertificate, SimCredentials, TrustSettings, authority};
+use crate::certificates::{
+    CaState, PendingJoin, SimCertificate, SimCredentials, TrustSettings, authority,
+};
 use crate::member::{FirstMember, Host, Speed, StopReason, StoppedHost};
 use crate::network::{Network, NetworkOptions};
 use crate::scheduler::{Scheduler, Trace, stream};
@@ -65,7 +67,11 @@ impl Default for ClusterOptions {
             hosts: 3,
             standbys: Vec::new(),
             network: NetworkOptions::default(),
-            log: log::LogOptions { segment_bytes: 16 * 1024, spare_segments: 2, cache_bytes: 16 * 1024 },
+            log: log::LogOptions {
+                segment_bytes: 16 * 1024,
+                spare_segments: 2,
+                cache_bytes: 16 * 1024,
+            },
             log_retention: LogRetention::default(),
             recent_bytes: 4096,
             step_keys: crate::limits::ROLLBACK_STEP_KEYS,
@@ -311,7 +317,12 @@ impl Cluster {
 
     /// Creates a cluster that succeeds another one, starting at time `now`. All hosts but the first
     /// are empty.
-    pub(crate) fn successor(seed: u64, options: ClusterOptions, first: FirstMember, now: Duration) -> Self {
+    pub(crate) fn successor(
+        seed: u64,
+        options: ClusterOptions,
+        first: FirstMember,
+        now: Duration,
+    ) -> Self {
         let mut cluster = Self::empty(seed, options);
         cluster.id = first.cluster;
         cluster.scheduler.advance_to(now);
@@ -346,18 +357,23 @@ impl Cluster {
         let member = self.record(0);
         let first = authority(1, None);
         let certificate = SimCertificate::of(&first, member.id, self.streams.trust.next_u64());
-        let trusted = TrustState { trust_revision: 1, roots: vec![first.clone()], ..TrustState::default() };
+        let trusted =
+            TrustState { trust_revision: 1, roots: vec![first.clone()], ..TrustState::default() };
         let genesis = Genesis {
             cluster: self.id,
             member: member.clone(),
             authority: first,
             node: certificate.record(Role::Manager, &member.name, self.wall(0)),
-            tokens: ["manager", "worker"].map(|name| (name.to_owned(), token(Role::Manager))).into(),
+            tokens: ["manager", "worker"]
+                .map(|name| (name.to_owned(), token(Role::Manager)))
+                .into(),
             voters: 1,
         };
         self.hosts[0].create(&genesis, self.options.log);
-        self.hosts[0].credentials =
-            Some(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &[], 0) });
+        self.hosts[0].credentials = Some(SimCredentials {
+            certificate,
+            trust_settings: TrustSettings::of(&trusted, &[], 0),
+        });
         self.host_by_id.insert(member.id, 0);
         self.start_first_host();
     }
@@ -416,7 +432,8 @@ impl Cluster {
     pub fn leader(&self) -> Option<HostId> {
         let leads = |host: &HostId| {
             let leadership = self.hosts[*host].replica()?.leadership();
-            (leadership.leader == Some(self.hosts[*host].id) && leadership.ready).then_some(leadership.term)
+            (leadership.leader == Some(self.hosts[*host].id) && leadership.ready)
+                .then_some(leadership.term)
         };
         (0..self.hosts.len()).filter(|host| leads(host).is_some()).max_by_key(leads)
     }
@@ -473,7 +490,8 @@ impl Cluster {
     /// Reads a member's own state as it is now.
     ///
     /// # Errors
-    /// [`Error::NotDone`] if the member has no state yet, and [`Error::Stopped`] if it can't be read.
+    /// [`Error::NotDone`] if the member has no state yet, and [`Error::Stopped`] if it can't be
+    /// read.
     pub fn read<R>(
         &self,
         host: HostId,
@@ -482,11 +500,17 @@ impl Cluster {
         let found = self.hosts[host]
             .visible_state()
             .view(|view| read::holds_state(view)?.then(|| read(view)).transpose());
-        found.map_err(|failed| Error::Stopped(failed.to_string()))?.ok_or(Error::NotDone(NotDone::NoState))
+        found
+            .map_err(|failed| Error::Stopped(failed.to_string()))?
+            .ok_or(Error::NotDone(NotDone::NoState))
     }
 
     /// Starts a watch at a member. Returns `None` if its process does not run.
-    pub fn watch(&mut self, host: HostId, request: WatchRequest) -> Option<Result<WatchKey, Rejection>> {
+    pub fn watch(
+        &mut self,
+        host: HostId,
+        request: WatchRequest,
+    ) -> Option<Result<WatchKey, Rejection>> {
         let process = self.hosts[host].process.as_mut()?;
         let incarnation = process.incarnation;
         let added = process.hub.add(request);
@@ -499,8 +523,10 @@ impl Cluster {
 
     /// Cancels a watch. Does nothing if the watch has ended already.
     pub fn unwatch(&mut self, key: WatchKey) {
-        let process =
-            self.hosts[key.host].process.as_mut().filter(|process| process.incarnation == key.incarnation);
+        let process = self.hosts[key.host]
+            .process
+            .as_mut()
+            .filter(|process| process.incarnation == key.incarnation);
         if let Some(process) = process {
             process.hub.remove(key.id);
         }
@@ -508,8 +534,10 @@ impl Cluster {
 
     /// The revision up to which a watcher has received everything. `None` if the watcher is behind.
     pub fn progress(&self, key: WatchKey) -> Option<Revision> {
-        let process =
-            self.hosts[key.host].process.as_ref().filter(|process| process.incarnation == key.incarnation)?;
+        let process = self.hosts[key.host]
+            .process
+            .as_ref()
+            .filter(|process| process.incarnation == key.incarnation)?;
         process.hub.progress(key.id)
     }
 
@@ -569,7 +597,8 @@ impl Cluster {
 
     /// Sets the speed of a host. The rate of its clock does not change while its process runs.
     pub fn set_speed(&mut self, host: HostId, speed: Speed) {
-        let clock = if self.hosts[host].runs() { self.hosts[host].speed.clock } else { speed.clock };
+        let clock =
+            if self.hosts[host].runs() { self.hosts[host].speed.clock } else { speed.clock };
         self.hosts[host].speed = Speed { clock, ..speed };
     }
 
@@ -648,7 +677,8 @@ mod tests {
     use super::*;
 
     fn formed(seed: u64) -> (Cluster, Vec<ClusterEvent>) {
-        let mut cluster = Cluster::new(seed, ClusterOptions { text: true, ..ClusterOptions::default() });
+        let mut cluster =
+            Cluster::new(seed, ClusterOptions { text: true, ..ClusterOptions::default() });
         let mut happened = Vec::new();
         cluster.run_for(Duration::from_secs(20), &mut happened);
         (cluster, happened)
@@ -664,7 +694,9 @@ mod tests {
         let ticket = cluster.ask(2, what, Duration::from_secs(5)).unwrap();
         cluster.run_for(Duration::from_secs(1), &mut happened);
         let answer = happened.iter().find_map(|event| match event {
-            ClusterEvent::Response(2, answered, result) if *answered == ticket => Some(result.clone()),
+            ClusterEvent::Response(2, answered, result) if *answered == ticket => {
+                Some(result.clone())
+            }
             _ => None,
         });
         let response = answer.expect("the request was answered").expect("the request succeeded");
@@ -686,15 +718,19 @@ mod tests {
     #[test]
     fn isolated_learner_notices_its_removal() {
         use raft_kv_types::{ConfChange, RaftRole};
-        let mut cluster = Cluster::new(4, ClusterOptions { text: true, ..ClusterOptions::default() });
+        let mut cluster =
+            Cluster::new(4, ClusterOptions { text: true, ..ClusterOptions::default() });
         let mut happened = Vec::new();
         let follows = |event: &ClusterEvent| matches!(event, ClusterEvent::Leadership(2, it) if it.role == RaftRole::Learner && it.leader.is_some());
         while !happened.iter().any(follows) {
             cluster.step(&mut happened);
         }
-        let (learner, others) = (cluster.hosts()[2].id(), [cluster.hosts()[0].id(), cluster.hosts()[1].id()]);
+        let (learner, others) =
+            (cluster.hosts()[2].id(), [cluster.hosts()[0].id(), cluster.hosts()[1].id()]);
         cluster.network().split(&[learner], &others);
-        cluster.ask(0, NodeRequest::Conf(ConfChange::Remove(learner)), Duration::from_secs(5)).unwrap();
+        cluster
+            .ask(0, NodeRequest::Conf(ConfChange::Remove(learner)), Duration::from_secs(5))
+            .unwrap();
         cluster.run_for(Duration::from_secs(10), &mut happened);
         cluster.network().heal();
         cluster.run_for(Duration::from_secs(15), &mut happened);

@@ -22,7 +22,8 @@ const AFTERMATH: Duration = Duration::from_millis(1500);
 /// A request that takes longer was delayed. Without faults, none takes this long.
 const DELAYED: Duration = Duration::from_millis(300);
 
-/// The counters that show that features have met in runs with [all of them together](crate::RunOptions::together).
+/// The counters that show that features have met in runs with [all of them
+/// together](crate::RunOptions::together).
 pub const MEETINGS: [&str; 13] = [
     "rollbacks across the release of a lock",
     "rollbacks across the end of a task",
@@ -65,7 +66,10 @@ fn is_of(event: &Event, family: KeyFamily) -> bool {
 }
 
 /// For each kind of fault, how many overlapped a request that failed or was delayed.
-fn effective_faults(spans: &[(Fault, Duration, Duration)], history: &[Operation]) -> BTreeMap<Fault, u64> {
+fn effective_faults(
+    spans: &[(Fault, Duration, Duration)],
+    history: &[Operation],
+) -> BTreeMap<Fault, u64> {
     let hit = |operation: &&Operation| match operation.outcome {
         OperationOutcome::Unknown | OperationOutcome::NotDone => true,
         OperationOutcome::Rejected(Rejection::AlarmActive { .. }) => true,
@@ -78,7 +82,8 @@ fn effective_faults(spans: &[(Fault, Duration, Duration)], history: &[Operation]
         .collect();
     let mut matter = BTreeMap::new();
     for (fault, from, to) in spans {
-        let overlaps = |(began, ended): &(Duration, Duration)| *began <= *to + AFTERMATH && ended >= from;
+        let overlaps =
+            |(began, ended): &(Duration, Duration)| *began <= *to + AFTERMATH && ended >= from;
         if hit.iter().any(overlaps) {
             *matter.entry(*fault).or_default() += 1;
         }
@@ -104,7 +109,10 @@ impl SeedRun {
             for rolled in &points.rolled {
                 let mut across = rolled.done.to + 1..=rolled.done.revision;
                 let range = rolled.range();
-                counts.add(rollbacks, u64::from(across.any(|revision| has(&range, revision, is_wanted))));
+                counts.add(
+                    rollbacks,
+                    u64::from(across.any(|revision| has(&range, revision, is_wanted))),
+                );
             }
             let undos = undos.executed().filter(|undo| has(&undo.range, undo.revision, is_wanted));
             counts.add(undone, undos.count() as u64);
@@ -124,7 +132,8 @@ impl SeedRun {
             self.cluster.hosts().iter().map(|host| of(&host.disk().counts())).sum::<u64>()
         };
         let all = &self.invariants.points.rolled;
-        let many = |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
+        let many =
+            |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
         let (renewals, expiries) = self.workload.leases.counts();
         vec![
             ("frames sent", network.sent),
@@ -174,7 +183,10 @@ impl SeedRun {
             ("rollbacks interrupted by a crash", cluster.partial_apply_stops),
             ("starts with a partially applied rollback", cluster.partial_apply_starts),
             ("checkpoints with a partially applied rollback", cluster.partial_apply_checkpoints),
-            ("snapshots installed over a partially applied rollback", cluster.partial_apply_installs),
+            (
+                "snapshots installed over a partially applied rollback",
+                cluster.partial_apply_installs,
+            ),
             // Quotas, disk space alarms and damage.
             ("quotas set", space.quotas),
             ("quotas set below the usage", space.below),

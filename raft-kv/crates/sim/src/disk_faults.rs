@@ -37,7 +37,9 @@ impl Nemesis {
                 if names.is_empty() {
                     return true;
                 }
-                cluster.hosts()[host].disk().lose(&names[self.random.random_range(0..names.len())].0);
+                cluster.hosts()[host]
+                    .disk()
+                    .lose(&names[self.random.random_range(0..names.len())].0);
             }
             Fault::MisdirectedWrite => {
                 if cluster.hosts()[host].is_disk_damaged() || !cluster.mark(host) {
@@ -52,7 +54,8 @@ impl Nemesis {
                 }
             }
             _ => {
-                let flips = if self.random.random_bool(0.7) { 1 } else { self.random.random_range(2..20) };
+                let flips =
+                    if self.random.random_bool(0.7) { 1 } else { self.random.random_range(2..20) };
                 // The log and its marker verify each other. Only one of them is damaged, and only
                 // once in a run. Otherwise, nothing could detect the damage.
                 if cluster.hosts()[host].is_disk_damaged() {
@@ -118,7 +121,10 @@ impl Nemesis {
     /// From now on, the disk acknowledges syncs without making data durable. All members that could
     /// detect the loss must run.
     pub(crate) fn begin_to_lie(&mut self, cluster: &mut Cluster, host: HostId) -> bool {
-        if Self::is_weakened(cluster, None) || !self.lying.is_empty() || !cluster.all_processes_run() {
+        if Self::is_weakened(cluster, None)
+            || !self.lying.is_empty()
+            || !cluster.all_processes_run()
+        {
             return false;
         }
         // The other members do not know at once what a leader has acknowledged to itself.

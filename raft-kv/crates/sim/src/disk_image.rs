@@ -48,7 +48,8 @@ impl Cluster {
     pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
         let id = self.hosts()[host].id;
         let incarnations = self.other_incarnations(host);
-        let seen = self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
+        let seen =
+            self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
         let promised = seen.map(|replica| replica.promise_of(id)).max().unwrap_or_default();
         self.crash(host, true);
         self.hosts[host].known_progress = Some(KnownProgress { run: 0, promised, incarnations });
@@ -72,12 +73,14 @@ impl Cluster {
     pub(crate) fn restore_image(&mut self, host: HostId, image: &HostImage, restart: bool) -> bool {
         let now = self.now();
         let others: Vec<HostId> = (0..self.hosts().len()).filter(|other| *other != host).collect();
-        let ready = |other: &HostId| self.hosts()[*other].runs() && !self.hosts()[*other].is_paused(now);
+        let ready =
+            |other: &HostId| self.hosts()[*other].runs() && !self.hosts()[*other].is_paused(now);
         if self.hosts()[host].id != image.id || !others.iter().all(ready) {
             return false;
         }
         let recorded = |other: &HostId| {
-            let runs = self.hosts()[*other].store.view(raft_kv_store::read::runs).unwrap_or_default();
+            let runs =
+                self.hosts()[*other].store.view(raft_kv_store::read::runs).unwrap_or_default();
             runs.iter().find(|(id, _)| *id == image.id).map_or(0, |(_, run)| run.number)
         };
         let run = others.iter().map(recorded).min().unwrap_or(0);
@@ -110,7 +113,8 @@ impl Cluster {
     pub(crate) fn runs_old_image(&self, id: NodeId) -> bool {
         let Some(host) = self.running(id) else { return false };
         let member = &self.hosts()[host];
-        let (Some(known_progress), Some(replica)) = (&member.known_progress, member.replica()) else {
+        let (Some(known_progress), Some(replica)) = (&member.known_progress, member.replica())
+        else {
             return false;
         };
         let known = known_progress.incarnations.is_empty()

@@ -131,7 +131,8 @@ impl Nemesis {
                 weights.push((fault, weight));
             }
         }
-        let pause = Duration::from_millis(random.random_range(300..6000)).div_f64(intensity.max(0.01));
+        let pause =
+            Duration::from_millis(random.random_range(300..6000)).div_f64(intensity.max(0.01));
         Self {
             random,
             weights,
@@ -228,11 +229,12 @@ impl Nemesis {
             StopReason::Behind | StopReason::Older(_) => None,
             _ if !cluster.hosts()[host].is_member() => None,
             _ => {
-                let most = if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
+                let most =
+                    if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
                 let pause = span(&mut self.random, Duration::from_millis(20), most);
                 let stopped_until = self.stopped_until.remove(&host).filter(|_| !self.over);
-                let stopped_until =
-                    stopped_until.map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
+                let stopped_until = stopped_until
+                    .map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
                 Some(pause.max(stopped_until))
             }
         }
@@ -278,21 +280,32 @@ impl Nemesis {
                     cluster.network().heal();
                 }
                 let pause = Duration::from_millis(self.random.random_range(20..1500));
-                next.push((pause, if left == 0 { RunTimer::Repair } else { RunTimer::Flap(host, left - 1) }));
+                next.push((
+                    pause,
+                    if left == 0 { RunTimer::Repair } else { RunTimer::Flap(host, left - 1) },
+                ));
             }
             RunTimer::Strobe(host, left) => {
-                cluster.step_clock(host, if left == 0 { 0 } else { self.random.random_range(-STEP..=STEP) });
+                cluster.step_clock(
+                    host,
+                    if left == 0 { 0 } else { self.random.random_range(-STEP..=STEP) },
+                );
                 let pause = Duration::from_millis(self.random.random_range(5..400));
                 next.extend((left > 0).then(|| (pause, RunTimer::Strobe(host, left - 1))));
             }
-            RunTimer::Churn(..) if Self::is_weakened(cluster, None) => next.push((CHURN / 4, timer)),
+            RunTimer::Churn(..) if Self::is_weakened(cluster, None) => {
+                next.push((CHURN / 4, timer))
+            }
             RunTimer::Churn(host, left) => {
                 Self::remove_member(cluster, host);
                 next.extend((left > 0).then(|| (CHURN, RunTimer::Churn(host, left - 1))));
             }
             RunTimer::Next => {
                 next.extend(self.fault(cluster));
-                next.push((span(&mut self.random, Duration::from_millis(10), self.pause), RunTimer::Next));
+                next.push((
+                    span(&mut self.random, Duration::from_millis(10), self.pause),
+                    RunTimer::Next,
+                ));
             }
         }
         next
@@ -318,13 +331,15 @@ impl Nemesis {
         let running = cluster.running_hosts();
         let host = pick(&mut self.random, &running)?;
         let leader = cluster.leader().unwrap_or(host);
-        // Damage is found later, when a member with data may be the only one with the newest writes.
+        // Damage is found later, when a member with data may be the only one with the newest
+        // writes.
         let (host, leader) = match cluster.witness_host().filter(|_| fault.damages_disk()) {
             Some(witness) if running.contains(&witness) => (witness, witness),
             Some(_) => return None,
             None => (host, leader),
         };
-        let repair_after = span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
+        let repair_after =
+            span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
         let mut next = None;
         let mut lasts = Duration::ZERO;
         match fault {
@@ -386,7 +401,8 @@ impl Nemesis {
             Fault::Bitrot | Fault::LostTable => {
                 // The leader is chosen often, because it sends its data to others.
                 let host = if self.random.random_bool(0.5) { leader } else { host };
-                if Self::is_weakened(cluster, None) || !cluster.damage_state(host, fault == Fault::LostTable)
+                if Self::is_weakened(cluster, None)
+                    || !cluster.damage_state(host, fault == Fault::LostTable)
                 {
                     return None;
                 }
@@ -449,7 +465,8 @@ impl Nemesis {
             }
             Fault::ClockStrobe => {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
-                next = Some((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
+                next =
+                    Some((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
                 lasts = Duration::from_secs(2);
             }
             Fault::ClockRate => {
@@ -462,7 +479,8 @@ impl Nemesis {
                 if Self::is_weakened(cluster, None) {
                     return None;
                 }
-                next = Some((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
+                next =
+                    Some((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
                 lasts = CHURN;
             }
             other => unreachable!("{other:?} is injected elsewhere"),
@@ -497,13 +515,14 @@ impl Nemesis {
         cluster.may_exclude() || Self::has_unsound_host(cluster, except)
     }
 
-    /// Whether any host except `except` is unsound. A sound host has a member in its final role, with an undamaged
-    /// disk and a trusted certificate.
+    /// Whether any host except `except` is unsound. A sound host has a member in its final role,
+    /// with an undamaged disk and a trusted certificate.
     ///
     /// The current configuration must also be on its disk. Otherwise the remaining members could
     /// not tell that they are a quorum.
     pub(crate) fn has_unsound_host(cluster: &Cluster, except: Option<HostId>) -> bool {
-        let conf = cluster.leader().and_then(|leader| cluster.hosts()[leader].applied()).map(|at| at.conf);
+        let conf =
+            cluster.leader().and_then(|leader| cluster.hosts()[leader].applied()).map(|at| at.conf);
         let Some(conf) = conf else { return true };
         let sound = |host: &HostId| {
             let member = &cluster.hosts()[*host];
@@ -512,11 +531,14 @@ impl Nemesis {
             } else {
                 &conf.voters
             };
-            let sound = member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
+            let sound =
+                member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)
         };
         conf.voters.len() < 3
-            || !(0..cluster.hosts().len()).filter(|host| Some(*host) != except).all(|host| sound(&host))
+            || !(0..cluster.hosts().len())
+                .filter(|host| Some(*host) != except)
+                .all(|host| sound(&host))
     }
 
     fn remove(&mut self, cluster: &mut Cluster, host: HostId) -> bool {

@@ -8,8 +8,8 @@ use raft_kv_store::cluster_version::NEWEST;
 use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, StateView, Table, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId, MemberRole,
-    NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
+    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId,
+    MemberRole, NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
 };
 
 use crate::checks::authors::AuthorCheck;
@@ -93,14 +93,22 @@ impl InvariantChecks {
                 Ok(())
             }
             ClusterEvent::StalePromise(id) => promises::old(*id),
-            ClusterEvent::Leadership(host, leadership) => self.leadership(cluster, *host, leadership),
-            ClusterEvent::Voted { voter, term, candidate } => self.elections.voted(*voter, *term, *candidate),
+            ClusterEvent::Leadership(host, leadership) => {
+                self.leadership(cluster, *host, leadership)
+            }
+            ClusterEvent::Voted { voter, term, candidate } => {
+                self.elections.voted(*voter, *term, *candidate)
+            }
             ClusterEvent::SentToWitness(host, last) => self.sent_to_witness(cluster, *host, *last),
             ClusterEvent::LogWritten(host) => {
                 if let Some(leader) = cluster.hosts()[*host].replica()
                     && leader.leadership().role == RaftRole::Leader
                 {
-                    self.witness.appended(cluster.now(), leader.leadership().term, leader.last_index());
+                    self.witness.appended(
+                        cluster.now(),
+                        leader.leadership().term,
+                        leader.last_index(),
+                    );
                 }
                 self.scan(cluster, *host)
             }
@@ -113,7 +121,8 @@ impl InvariantChecks {
                 self.revocations.applied(outcomes);
                 self.authors.applied(outcomes);
                 for outcome in outcomes {
-                    self.cluster_versions.record_outcome(&outcome.request, outcome.result.is_ok())?;
+                    self.cluster_versions
+                        .record_outcome(&outcome.request, outcome.result.is_ok())?;
                 }
                 self.applied(cluster, *host, at, *revision)?;
                 self.changed(cluster, changes, leases)
@@ -122,7 +131,11 @@ impl InvariantChecks {
             ClusterEvent::PartiallyApplied(host) => {
                 // This reads all keys, so it does not happen at every step.
                 self.partial_applies += 1;
-                if self.partial_applies.is_multiple_of(8) { self.checksum(cluster, *host) } else { Ok(()) }
+                if self.partial_applies.is_multiple_of(8) {
+                    self.checksum(cluster, *host)
+                } else {
+                    Ok(())
+                }
             }
             ClusterEvent::DamageFound(_)
             | ClusterEvent::Response(..)
@@ -149,17 +162,25 @@ impl InvariantChecks {
         }
     }
 
-    /// Checks that the witness has the same members, certificates and users as the others, and no keys.
-    fn check_witness_state(&mut self, cluster: &Cluster, host: HostId, index: Index) -> CheckResult {
+    /// Checks that the witness has the same members, certificates and users as the others, and no
+    /// keys.
+    fn check_witness_state(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        index: Index,
+    ) -> CheckResult {
         let member = &cluster.hosts()[host];
         if !index.is_multiple_of(COMPARE_EVERY) || !member.runs() {
             return Ok(());
         }
-        let records = member.store().view(raft_kv_store::witness::reduce_state).map_err(storage_failure)?;
+        let records =
+            member.store().view(raft_kv_store::witness::reduce_state).map_err(storage_failure)?;
         let shared: BTreeSet<_> =
             records.writes.into_iter().filter(|(table, ..)| *table != Table::Meta).collect();
         let first = self.witness_states.entry(index).or_insert_with(|| shared.clone());
-        let has_keys = member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
+        let has_keys =
+            member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
         if *first != shared || (has_keys && cluster.is_witness(host)) {
             let different: Vec<_> = first.symmetric_difference(&shared).collect();
             let detail = format!("m{host} has keys, or differs after entry {index}: {different:?}");
@@ -170,17 +191,20 @@ impl InvariantChecks {
 
     fn sent_to_witness(&mut self, cluster: &Cluster, host: HostId, last: Index) -> CheckResult {
         // The sender may have stopped or lost its leadership in the same step.
-        let leader = cluster.hosts()[host].replica().filter(|it| it.leadership().role == RaftRole::Leader);
+        let leader =
+            cluster.hosts()[host].replica().filter(|it| it.leadership().role == RaftRole::Leader);
         let Some(leader) = leader else { return Ok(()) };
         let status = leader.status();
         let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
         let voters = voters.map(|member| member.record.id).filter(|id| status.conf.votes(*id));
-        let matched: Vec<_> = voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
+        let matched: Vec<_> =
+            voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
         self.witness.sent(cluster.now(), (status.term, last), status.persisted, &matched)
     }
 
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        let Some(replica) = cluster.hosts()[host].replica().filter(|_| !cluster.is_witness(host)) else {
+        let Some(replica) = cluster.hosts()[host].replica().filter(|_| !cluster.is_witness(host))
+        else {
             return Ok(());
         };
         match self.logs.scan(host, replica.log()) {
@@ -191,7 +215,12 @@ impl InvariantChecks {
         }
     }
 
-    fn leadership(&mut self, cluster: &Cluster, host: HostId, leadership: &Leadership) -> CheckResult {
+    fn leadership(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        leadership: &Leadership,
+    ) -> CheckResult {
         let id = cluster.hosts()[host].id();
         if leadership.leader != Some(id) {
             return Ok(());
@@ -206,7 +235,12 @@ impl InvariantChecks {
         self.commits.leader(term, log.last_index(), |index| log.term(index).ok().flatten())
     }
 
-    fn committed(&mut self, cluster: &Cluster, host: HostId, entries: &[CommittedEntry]) -> CheckResult {
+    fn committed(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        entries: &[CommittedEntry],
+    ) -> CheckResult {
         let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
         let by = replica.leadership().term;
         let mut news = false;
@@ -225,7 +259,9 @@ impl InvariantChecks {
         }
         for (host, member) in cluster.hosts().iter().enumerate() {
             let leads = member.replica().map(|replica| replica.leadership());
-            if let Some(leadership) = leads.filter(|it| it.leader == Some(member.id()) && it.term > by) {
+            if let Some(leadership) =
+                leads.filter(|it| it.leader == Some(member.id()) && it.term > by)
+            {
                 self.complete(cluster, host, leadership.term)?;
             }
         }
@@ -261,7 +297,9 @@ impl InvariantChecks {
 
     fn trusted(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
         let member = &cluster.hosts()[host];
-        let (Some(at), Some(trusted)) = (member.applied(), cluster.trusted(host)) else { return Ok(()) };
+        let (Some(at), Some(trusted)) = (member.applied(), cluster.trusted(host)) else {
+            return Ok(());
+        };
         let nodes = member.store().view(read::nodes).map_err(storage_failure)?;
         self.revocations.check(at.index, |id| member.read(|view| read::standing(view, id)))?;
         self.trust.holds(at.index, &trusted, &nodes, &at.conf)
@@ -276,7 +314,8 @@ impl InvariantChecks {
             // A removed member is rejected, even if it does not know of its removal yet. That is
             // correct.
             let removed = cluster.hosts().iter().any(|other| other.removed.contains(&member.id()));
-            let Some(credentials) = member.credentials().filter(|_| member.is_member() && !removed) else {
+            let Some(credentials) = member.credentials().filter(|_| member.is_member() && !removed)
+            else {
                 continue;
             };
             let state = cluster.trust_settings(host);
@@ -313,14 +352,21 @@ impl InvariantChecks {
         let now = cluster.wall(leader);
         match store.view(|view| read::rotation_action(view, now)).map_err(storage_failure)? {
             raft_kv_store::RotationAction::Wait { pending, blocked } => {
-                let known = |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
+                let known =
+                    |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
                 self.trust.waits(&pending, blocked, known)
             }
             _ => Ok(()),
         }
     }
 
-    fn applied(&mut self, cluster: &Cluster, host: HostId, at: &SnapshotMeta, revision: i64) -> CheckResult {
+    fn applied(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        at: &SnapshotMeta,
+        revision: i64,
+    ) -> CheckResult {
         self.states.applied(host, at.index, revision)?;
         // A member that found damage while it published changes has ended already, and has lost
         // what was not flushed.
@@ -387,8 +433,9 @@ impl InvariantChecks {
             let hash = cluster.state_hash(host).ok();
             let (index, sum) = *first.get_or_insert((at, hash));
             if (index, sum) != (at, hash) {
-                let detail =
-                    format!("m0 has applied {index:?} with hash {sum:x?}, m{host} {at:?} with {hash:x?}");
+                let detail = format!(
+                    "m0 has applied {index:?} with hash {sum:x?}, m{host} {at:?} with {hash:x?}"
+                );
                 return Err(Violation::new("members converge", detail));
             }
         }
@@ -397,7 +444,8 @@ impl InvariantChecks {
         self.check_history(cluster)
     }
 
-    /// Reads the history of all keys from one member. The hashes show that the others have the same.
+    /// Reads the history of all keys from one member. The hashes show that the others have the
+    /// same.
     fn check_history(&self, cluster: &Cluster) -> CheckResult {
         let mut request = HistoryRequest::new(KeyRange::all()).limit(7);
         let mut listed = Vec::new();

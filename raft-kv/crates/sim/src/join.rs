@@ -37,13 +37,17 @@ impl Cluster {
         };
         let name = self.hosts[host].name.clone();
         let members = self.hosts[contact].replica().expect("the process runs").members();
-        let known = members.iter().find(|member| member.record.name == name).map(|member| member.record.id);
+        let known =
+            members.iter().find(|member| member.record.name == name).map(|member| member.record.id);
         let (step, what) = match (known, self.trusted(contact)) {
             (Some(id), _) => (JoinStep::Remove, NodeRequest::Conf(ConfChange::Remove(id))),
             (None, Some(trusted)) => {
                 let record = self.record(host);
-                let certificate =
-                    SimCertificate::of(trusted.issuing_root(), record.id, self.streams.trust.next_u64());
+                let certificate = SimCertificate::of(
+                    trusted.issuing_root(),
+                    record.id,
+                    self.streams.trust.next_u64(),
+                );
                 let now = self.wall(contact);
                 let node = certificate.record(Role::Manager, &record.name, now);
                 let change = TrustChange::Issue { node: node.into(), renewal: false, now };
@@ -55,7 +59,13 @@ impl Cluster {
         self.send_join_request(host, contact, step, what);
     }
 
-    fn send_join_request(&mut self, host: HostId, contact: HostId, step: JoinStep, what: NodeRequest) {
+    fn send_join_request(
+        &mut self,
+        host: HostId,
+        contact: HostId,
+        step: JoinStep,
+        what: NodeRequest,
+    ) {
         match self.ask(contact, what, TIMEOUT) {
             Some(ticket) => {
                 self.joining.insert(host, PendingJoin { ticket, contact, step });
@@ -82,7 +92,12 @@ impl Cluster {
                 let credentials = SimCredentials { certificate, trust_settings };
                 let kind = self.standbys.get(&host).copied();
                 let what = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
-                self.send_join_request(host, join.contact, JoinStep::Add(record, credentials), what);
+                self.send_join_request(
+                    host,
+                    join.contact,
+                    JoinStep::Add(record, credentials),
+                    what,
+                );
             }
             (JoinStep::Add(_, credentials), Ok(_)) => self.complete_join(host, credentials),
             (JoinStep::Remove, Ok(_)) => {
@@ -93,7 +108,10 @@ impl Cluster {
                     // The certificate was never delivered, so its node is removed. If the member
                     // was added after all, this request is rejected.
                     let now = self.wall(join.contact);
-                    self.request_trust_change(join.contact, TrustChange::NodeRemove { id: record.id, now });
+                    self.request_trust_change(
+                        join.contact,
+                        TrustChange::NodeRemove { id: record.id, now },
+                    );
                 }
                 self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
             }

@@ -38,16 +38,20 @@ impl KeyInvariants {
         })
     }
 
-    /// Checks the workers. The cluster has worked since the last probe if the same leader has applied all
-    /// that it had then.
+    /// Checks the workers. The cluster has worked since the last probe if the same leader has
+    /// applied all that it had then.
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let leader = cluster.leader().map(|host| &cluster.hosts()[host]);
-        let leader = leader.filter(|host| !host.is_paused(cluster.now())).and_then(|host| host.replica());
+        let leader =
+            leader.filter(|host| !host.is_paused(cluster.now())).and_then(|host| host.replica());
         let status = leader.map(|leader| leader.status());
-        let before =
-            std::mem::replace(&mut self.appended, status.as_ref().map(|it| (it.term, it.last_index)));
-        let has_worked =
-            status.zip(before).is_some_and(|(now, (term, last))| now.term == term && now.applied >= last);
+        let before = std::mem::replace(
+            &mut self.appended,
+            status.as_ref().map(|it| (it.term, it.last_index)),
+        );
+        let has_worked = status
+            .zip(before)
+            .is_some_and(|(now, (term, last))| now.term == term && now.applied >= last);
         self.workers.check(cluster.now(), has_worked)
     }
 
@@ -56,10 +60,13 @@ impl KeyInvariants {
         let keys = &self.leased_keys.live;
         let workers = &self.workers.ready;
         match (keys.is_empty(), workers.is_empty()) {
-            (false, _) => violation("leases expire", format!("nobody has renewed the leases of {keys:?}")),
-            (_, false) => {
-                violation("a dead worker is reported in time", format!("{workers:?} are still ready"))
+            (false, _) => {
+                violation("leases expire", format!("nobody has renewed the leases of {keys:?}"))
             }
+            (_, false) => violation(
+                "a dead worker is reported in time",
+                format!("{workers:?} are still ready"),
+            ),
             _ => Ok(()),
         }
     }

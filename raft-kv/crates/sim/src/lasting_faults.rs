@@ -1,5 +1,5 @@
-//! Liveness under a fault that does not heal: one voter stays hung, slow or half connected. The others must accept
-//! writes, keep a renewed lease and deliver events all the same.
+//! Liveness under a fault that does not heal: one voter stays hung, slow or half connected. The
+//! others must accept writes, keep a renewed lease and deliver events all the same.
 //!
 //! The idea is from TigerBeetle's "Simulation Testing for Liveness".
 
@@ -53,7 +53,8 @@ impl LastingFault {
 }
 
 impl SeedRun {
-    /// In half of all seeds, injects a lasting fault into the healed cluster and checks the other members.
+    /// In half of all seeds, injects a lasting fault into the healed cluster and checks the other
+    /// members.
     pub(crate) fn outlast_fault(&mut self) -> CheckResult {
         let mut random = stream(self.seed, "lasting faults");
         if self.options.intensity == 0.0 || random.random_bool(0.5) {
@@ -63,12 +64,15 @@ impl SeedRun {
         self.run_until(self.cluster.now() + SETTLING, |_| false)?;
         let hosts = self.cluster.hosts();
         // So would one that finds old damage and stops.
-        let is_sound = hosts.iter().all(|host| !host.is_disk_damaged() && !host.has_damaged_state());
+        let is_sound =
+            hosts.iter().all(|host| !host.is_disk_damaged() && !host.has_damaged_state());
         let leader = self.cluster.leader().filter(|_| is_sound && self.cluster.is_complete());
         let Some(leader) = leader else { return Ok(()) };
-        let victim = if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
+        let victim =
+            if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
         let fault = pick(&mut random, &LastingFault::ALL).expect("there are faults");
-        let others: Vec<_> = (0..self.cluster.hosts_with_keys()).filter(|host| *host != victim).collect();
+        let others: Vec<_> =
+            (0..self.cluster.hosts_with_keys()).filter(|host| *host != victim).collect();
 
         // A full quota rejects the lease.
         let grant = Command::LeaseGrant { id: LEASE, ttl: TTL }.into();
@@ -76,11 +80,13 @@ impl SeedRun {
         let start = self.cluster.now();
         self.inject(fault, victim);
         self.stops.add("lasting faults", 1);
-        let failed =
-            |what: &str| violation(CHECK, format!("{what} after {fault:?} of m{victim} at {start:?}"));
+        let failed = |what: &str| {
+            violation(CHECK, format!("{what} after {fault:?} of m{victim} at {start:?}"))
+        };
 
         let renew = NodeRequest::Lease { id: LEASE, renew: true };
-        let is_renewed = |result: &Result<NodeResponse, Error>| matches!(result, Ok(NodeResponse::Lease(_)));
+        let is_renewed =
+            |result: &Result<NodeResponse, Error>| matches!(result, Ok(NodeResponse::Lease(_)));
         while self.cluster.now() < start + RENEWING {
             if granted && !self.retry_until(&others, &renew, RECOVERY, is_renewed)? {
                 return failed("a lease could not be renewed");
@@ -107,13 +113,19 @@ impl SeedRun {
         let others: Vec<_> = cluster.ids().filter(|other| *other != id).collect();
         match fault {
             LastingFault::HungDisk => cluster.hang_disk(victim, FAULT),
-            LastingFault::SlowDisk => cluster.set_speed(victim, Speed { sync: slow, ..Speed::default() }),
+            LastingFault::SlowDisk => {
+                cluster.set_speed(victim, Speed { sync: slow, ..Speed::default() })
+            }
             LastingFault::HungApply => cluster.hang_apply(victim, FAULT),
-            LastingFault::SlowApply => cluster.set_speed(victim, Speed { apply: slow, ..Speed::default() }),
+            LastingFault::SlowApply => {
+                cluster.set_speed(victim, Speed { apply: slow, ..Speed::default() })
+            }
             LastingFault::ReceivesNothing => {
                 others.into_iter().for_each(|from| cluster.network().cut(from, id))
             }
-            LastingFault::SendsNothing => others.into_iter().for_each(|to| cluster.network().cut(id, to)),
+            LastingFault::SendsNothing => {
+                others.into_iter().for_each(|to| cluster.network().cut(id, to))
+            }
             LastingFault::AllApplyNothing => {
                 (0..cluster.hosts().len()).for_each(|host| cluster.hang_apply(host, FAULT));
             }
@@ -123,8 +135,11 @@ impl SeedRun {
     /// Whether a watch at each of the hosts soon has all revisions that exist now.
     fn events_arrive(&mut self, hosts: &[HostId]) -> Result<bool, Violation> {
         let head = self.invariants.changes.head();
-        let mut watch = |host: &HostId| self.cluster.watch(*host, WatchRequest::new(KeyRange::all()))?.ok();
-        let Some(keys) = hosts.iter().map(&mut watch).collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let mut watch =
+            |host: &HostId| self.cluster.watch(*host, WatchRequest::new(KeyRange::all()))?.ok();
+        let Some(keys) = hosts.iter().map(&mut watch).collect::<Option<Vec<_>>>() else {
+            return Ok(false);
+        };
         let arrived = |run: &Self| keys.iter().all(|key| run.cluster.progress(*key) >= Some(head));
         let arrived = self.run_until(self.cluster.now() + TIMEOUT, arrived)?;
         keys.into_iter().for_each(|key| self.cluster.unwatch(key));

@@ -1,14 +1,14 @@
-//! Runs your own programs on a whole cluster in one thread, over a simulated disk, network and clock.
-//! An hour of cluster time takes seconds, and a seed reproduces every failure.
+//! Runs your own programs on a whole cluster in one thread, over a simulated disk, network and
+//! clock. An hour of cluster time takes seconds, and a seed reproduces every failure.
 //!
-//! Managers run in the processes of the members. Other programs, such as workers, run on machines of
-//! their own. A program is an async function that receives its [`ProgramEnv`]: the store of its
+//! Managers run in the processes of the members. Other programs, such as workers, run on machines
+//! of their own. A program is an async function that receives its [`ProgramEnv`]: the store of its
 //! member, a clock, randomness, further tasks, and connections to other machines. It must not use
-//! anything else, and must select among futures only with `tokio::select! { biased; … }`. Then a run
-//! repeats exactly.
+//! anything else, and must select among futures only with `tokio::select! { biased; … }`. Then a
+//! run repeats exactly.
 //!
-//! A [`Simulation`] advances programs and cluster one event at a time. It also injects faults: machines
-//! can crash, pause or be disconnected.
+//! A [`Simulation`] advances programs and cluster one event at a time. It also injects faults:
+//! machines can crash, pause or be disconnected.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -103,8 +103,8 @@ pub use member::{Host, Promise, Speed, StopReason};
 pub use mutations::{FOUND_BY_SIMULATION, mutation_named, needs_all_features};
 pub use network::{Network, NetworkCounts, NetworkOptions};
 pub use program::{
-    Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock, ProgramEnv,
-    Simulation,
+    Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock,
+    ProgramEnv, Simulation,
 };
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use run::{RunFailure, RunOptions, RunReport, quiet_panics, run};

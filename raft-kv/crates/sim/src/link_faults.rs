@@ -39,7 +39,8 @@ impl Nemesis {
                 cluster.network().split(&ids[1..middle], &ids[middle..]);
             }
             Fault::OneWay => {
-                let from = cluster.hosts()[if self.random.random_bool(0.5) { host } else { leader }].id();
+                let from =
+                    cluster.hosts()[if self.random.random_bool(0.5) { host } else { leader }].id();
                 for to in ids.into_iter().filter(|id| *id != from) {
                     if self.random.random_bool(0.7) {
                         cluster.network().cut(from, to);

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv_sim::{
-    FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, mutation_named, needs_all_features, quiet_panics,
-    run,
+    FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, mutation_named, needs_all_features,
+    quiet_panics, run,
 };
 
 const USAGE: &str =
@@ -47,7 +47,8 @@ fn parse() -> Result<Arguments, String> {
     let mut words = std::env::args().skip(1).flat_map(split);
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or(format!("{word} needs a value"));
-        let number = |text: String| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
+        let number =
+            |text: String| text.parse::<u64>().map_err(|_| format!("{text:?} is not a number"));
         match word.as_str() {
             "--seeds" => parsed.seeds = number(value()?)?,
             "--start" => parsed.start = Some(number(value()?)?),
@@ -56,13 +57,15 @@ fn parse() -> Result<Arguments, String> {
             "--seconds" => parsed.options.faults = Duration::from_secs(number(value()?)?),
             "--intensity" => {
                 let text = value()?;
-                parsed.options.intensity = text.parse().map_err(|_| format!("{text:?} is not a number"))?;
+                parsed.options.intensity =
+                    text.parse().map_err(|_| format!("{text:?} is not a number"))?;
             }
             "--check-determinism" => parsed.determinism = number(value()?)?,
             "--bug" => {
                 let name = value()?;
-                let unknown =
-                    || format!("there is no mutation {name}; available are {FOUND_BY_SIMULATION:?}");
+                let unknown = || {
+                    format!("there is no mutation {name}; available are {FOUND_BY_SIMULATION:?}")
+                };
                 parsed.options.mutation = Some(mutation_named(&name).ok_or_else(unknown)?);
             }
             "--trace" => parsed.options.text = true,
@@ -99,7 +102,8 @@ fn main() -> ExitCode {
 }
 
 fn replay_line(report: &RunReport, options: &RunOptions) -> String {
-    let mutation = options.mutation.map(|mutation| format!(" --bug {mutation:?}")).unwrap_or_default();
+    let mutation =
+        options.mutation.map(|mutation| format!(" --bug {mutation:?}")).unwrap_or_default();
     let rotate = if options.rotate { " --rotate" } else { "" };
     let together = if options.together { " --together" } else { "" };
     format!("cargo xtask sim --seed {}{mutation}{rotate}{together}", report.seed)
@@ -118,7 +122,8 @@ fn one(seed: u64, arguments: &Arguments) -> bool {
 
 fn print_one(report: &RunReport) {
     println!(
-        "seed {}: {:.1} s of cluster time, {} events, {} of {} requests done, {} unknown, {} terms, {} batches watched",
+        "seed {}: {:.1} s of cluster time, {} events, {} of {} requests done, {} unknown, {} \
+         terms, {} batches watched",
         report.seed,
         report.simulated.as_secs_f64(),
         report.events,
@@ -132,7 +137,12 @@ fn print_one(report: &RunReport) {
         println!("  {count:>8}  {what}");
     }
     if let Some(failure) = &report.failure {
-        println!("  FAILED after {:.3} s: {}: {}", failure.at.as_secs_f64(), failure.check, failure.detail);
+        println!(
+            "  FAILED after {:.3} s: {}: {}",
+            failure.at.as_secs_f64(),
+            failure.check,
+            failure.detail
+        );
     }
 }
 
@@ -196,7 +206,10 @@ fn many(arguments: &Arguments) -> bool {
 /// Returns an event that must occur in a large batch of seeds but did not. Without such events, a
 /// successful run proves nothing.
 fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
-    if total.seeds < 200 || arguments.options.mutation.is_some() || arguments.options.intensity < 1.0 {
+    if total.seeds < 200
+        || arguments.options.mutation.is_some()
+        || arguments.options.intensity < 1.0
+    {
         return None;
     }
     const MUST: [&str; 43] = [
@@ -253,14 +266,19 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
         "members that found their state damaged",
     ];
     let seldom = |what: &&&str| arguments.options.rotate && SELDOM.contains(*what);
-    let too_few = |what: &&&str| total.counts.get(**what).is_none_or(|count| *count < total.seeds / 100);
+    let too_few =
+        |what: &&&str| total.counts.get(**what).is_none_or(|count| *count < total.seeds / 100);
     let together = MEETINGS.iter().filter(|_| arguments.options.together);
     let missing = MUST.iter().chain(together).filter(|what| !seldom(what)).find(too_few);
     let elections = (total.elections < total.seeds * 3).then(|| "elections".to_owned());
     // A type of fault that never has an effect tests nothing.
-    let faults = total.counts.iter().filter_map(|(what, count)| Some((what.strip_prefix("fault: ")?, count)));
-    let vain =
-        faults.filter(|(_, count)| **count >= 50).find(|(fault, _)| effective_faults(total, fault) == 0);
+    let faults = total
+        .counts
+        .iter()
+        .filter_map(|(what, count)| Some((what.strip_prefix("fault: ")?, count)));
+    let vain = faults
+        .filter(|(_, count)| **count >= 50)
+        .find(|(fault, _)| effective_faults(total, fault) == 0);
     let vain = vain.map(|(fault, _)| format!("{fault} never had an effect"));
     // In one percent of the runs, faults may have left the cluster without a leader for too long.
     let idle = total
@@ -271,7 +289,13 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     missing.map(|what| (*what).to_owned()).or(elections).or(vain).or(idle)
 }
 
-fn sweep(arguments: &Arguments, options: RunOptions, start: u64, seeds: u64, keep_going: bool) -> Total {
+fn sweep(
+    arguments: &Arguments,
+    options: RunOptions,
+    start: u64,
+    seeds: u64,
+    keep_going: bool,
+) -> Total {
     let total = Mutex::new(Total::default());
     let next = AtomicU64::new(0);
     let stop = AtomicBool::new(false);
@@ -353,8 +377,8 @@ fn print_total(total: &Total, took: Duration, arguments: &Arguments) {
     println!("{mattered} of {kinds} types of fault changed or delayed the result of a request");
     let ratio = total.simulated.as_secs_f64() / took.as_secs_f64();
     println!(
-        "{} seeds, {:.2} h of cluster time in {:.1} s: {ratio:.0} times real time on {} threads, {:.0} a thread; \
-         {} events, {} requests done, {} unknown, {} terms, {} failed",
+        "{} seeds, {:.2} h of cluster time in {:.1} s: {ratio:.0} times real time on {} threads, \
+         {:.0} a thread; {} events, {} requests done, {} unknown, {} terms, {} failed",
         total.seeds,
         total.simulated.as_secs_f64() / 3600.0,
         took.as_secs_f64(),
@@ -374,10 +398,11 @@ fn effective_faults(total: &Total, fault: &str) -> u64 {
 }
 
 fn print_json(total: &Total, took: Duration) {
-    let counts: Vec<String> = total.counts.iter().map(|(what, count)| format!("{what:?}: {count}")).collect();
+    let counts: Vec<String> =
+        total.counts.iter().map(|(what, count)| format!("{what:?}: {count}")).collect();
     println!(
-        "{{\"seeds\": {}, \"failed\": {}, \"simulated_seconds\": {}, \"seconds\": {}, \"events\": {}, \"ok\": {}, \
-         \"unknown\": {}, \"terms\": {}, \"counts\": {{{}}}}}",
+        "{{\"seeds\": {}, \"failed\": {}, \"simulated_seconds\": {}, \"seconds\": {}, \"events\": \
+         {}, \"ok\": {}, \"unknown\": {}, \"terms\": {}, \"counts\": {{{}}}}}",
         total.seeds,
         total.failed.len(),
         total.simulated.as_secs(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_kv_orchestration::session::{AssignedTask, Dispatcher, SessionSettings, monitor_nodes};
 use raft_kv_orchestration::{
-    Change, Clock, Fence, KeyValueStore, Object, ObjectKey, Orchestrator, Page, Task, TaskBy, TaskState,
-    TaskStatus, WorkerState, acquire_store_fence,
+    Change, Clock, Fence, KeyValueStore, Object, ObjectKey, Orchestrator, Page, Task, TaskBy,
+    TaskState, TaskStatus, WorkerState, acquire_store_fence,
 };
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyRange, LeaseId, NodeId, PutRequest, RangeRequest, Term, Txn, TxnOp};
@@ -19,8 +19,8 @@ use raft_kv_types::{KeyRange, LeaseId, NodeId, PutRequest, RangeRequest, Term, T
 use crate::cluster::{Cluster, ClusterEvent};
 use crate::program::{MemberStore, ProgramClock, ProgramEnv, Programs};
 
-/// The prefix of the keys of the schedulers' lock. As in etcd's locks and elections, each candidate has
-/// a key with a lease, and the oldest key wins.
+/// The prefix of the keys of the schedulers' lock. As in etcd's locks and elections, each candidate
+/// has a key with a lease, and the oldest key wins.
 pub(crate) const LOCK_PREFIX: &str = "lock/";
 const LOCK_TTL: Duration = Duration::from_secs(2);
 /// Pause between two steps of a scheduler or a worker.
@@ -55,7 +55,9 @@ impl Managers {
     /// Lets the programs react to an event.
     pub(crate) fn take(&mut self, cluster: &mut Cluster, event: &ClusterEvent) {
         use ClusterEvent::{Leadership, Response, Started, Stopped, Timer, Watched};
-        if let Started(_) | Stopped(..) | Leadership(..) | Response(..) | Watched(..) | Timer(_) = event {
+        if let Started(_) | Stopped(..) | Leadership(..) | Response(..) | Watched(..) | Timer(_) =
+            event
+        {
             self.programs.take(cluster, event.clone());
             self.programs.pump(cluster);
         }
@@ -68,7 +70,9 @@ impl Managers {
 }
 
 fn settings() -> SessionSettings {
-    SessionSettings::default().heartbeat(Duration::from_secs(1)).orphan_after(Duration::from_secs(2))
+    SessionSettings::default()
+        .heartbeat(Duration::from_secs(1))
+        .orphan_after(Duration::from_secs(2))
 }
 
 #[derive(Clone)]
@@ -115,8 +119,8 @@ impl Manager {
         !self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Reports dead workers, as the leader of `term` does in production. It ends after a while, as if a
-    /// request had failed.
+    /// Reports dead workers, as the leader of `term` does in production. It ends after a while, as
+    /// if a request had failed.
     async fn monitor(&self, term: Term) -> Result<(), Error> {
         let fence = acquire_store_fence(self.orchestrator.store(), term).await?;
         tokio::select! {
@@ -142,7 +146,9 @@ impl Manager {
                 update = session.next() => tasks.extend(update?.tasks),
                 () = self.orchestrator.clock().sleep(STEP / 4) => {}
             }
-            let Some(mut task) = tasks.pop().filter(|task| !task.reported.is_final()) else { continue };
+            let Some(mut task) = tasks.pop().filter(|task| !task.reported.is_final()) else {
+                continue;
+            };
             task.reported = match task.reported {
                 TaskState::Running => TaskState::Complete,
                 _ => TaskState::Running,
@@ -187,13 +193,18 @@ impl Manager {
     }
 
     /// Changes the service now and then, and gives one of its slots a new task if it has none.
-    async fn schedule(&self, fenced: &Orchestrator<MemberStore, ProgramClock>) -> Result<(), Error> {
+    async fn schedule(
+        &self,
+        fenced: &Orchestrator<MemberStore, ProgramClock>,
+    ) -> Result<(), Error> {
         let key = ObjectKey::new("service", SERVICE);
         let spec = format!("image {}", self.chance(1000));
         if self.chance(3) == 0 {
             match fenced.object(&key).await? {
                 None => fenced.create(Object::new(key, SERVICE, spec.clone())).await?,
-                Some(object) => fenced.update(Object { spec: spec.clone().into(), ..object }).await?,
+                Some(object) => {
+                    fenced.update(Object { spec: spec.clone().into(), ..object }).await?
+                }
             };
         }
         let slot = self.chance(SLOTS);

@@ -289,7 +289,10 @@ impl Host {
     }
 
     /// Reads its state as it was written, which can't fail.
-    pub(crate) fn read<R>(&self, read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>) -> R {
+    pub(crate) fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+    ) -> R {
         self.store.view(read).expect("the in-memory store does not fail")
     }
 
@@ -387,7 +390,13 @@ impl Host {
     pub(crate) fn create_successor(&mut self, first: &FirstMember, options: log::LogOptions) {
         self.store = first.store.clone();
         self.credentials = Some(first.credentials.clone());
-        self.create_member(first.cluster, first.record.id, first.boundary.clone(), first.hard(), options);
+        self.create_member(
+            first.cluster,
+            first.record.id,
+            first.boundary.clone(),
+            first.hard(),
+            options,
+        );
     }
 
     /// Replaces this host's member and data by those of a host of the preceding cluster.
@@ -409,17 +418,18 @@ impl Host {
         let state = StateMachine::open(self.visible_state()).map_err(StopReason::Storage)?;
         let applied = state.map(|machine| machine.applied());
         let identity = log::LogIdentity { cluster: start.cluster, node: self.id };
-        let opened =
-            RaftLog::open(self.disk.clone(), start.log, identity, applied).map_err(StopReason::Storage)?;
+        let opened = RaftLog::open(self.disk.clone(), start.log, identity, applied)
+            .map_err(StopReason::Storage)?;
         let (log, writer) = match opened {
             OpenedLog::Ready { log, writer, .. } => (log, writer),
             OpenedLog::Incomplete { .. } => return Err(StopReason::Behind),
         };
-        let applier =
-            Applier::open(self.visible_state(), self.id, start.boot).map_err(StopReason::Storage)?;
+        let applier = Applier::open(self.visible_state(), self.id, start.boot)
+            .map_err(StopReason::Storage)?;
         let applier = applier.with_steps(start.step_keys);
         let report = applier.start().map_err(StopReason::Storage)?;
-        let hub = WatchHub::new(WatchHubOptions { recent_bytes: start.recent_bytes }, report.revision);
+        let hub =
+            WatchHub::new(WatchHubOptions { recent_bytes: start.recent_bytes }, report.revision);
         let identity = ReplicaIdentity {
             me: self.id,
             boot: start.boot,
@@ -573,8 +583,9 @@ fn must_apply_alone(entry: &CommittedEntry) -> bool {
     let CommittedPayload::Proposals(bytes) = &entry.payload else { return false };
     // Entries of this kind are small.
     bytes.len() < 4096
-        && EntryData::from_bytes(bytes.clone())
-            .is_ok_and(|data| matches!(&data.proposals[..], [only] if only.command.must_apply_alone()))
+        && EntryData::from_bytes(bytes.clone()).is_ok_and(
+            |data| matches!(&data.proposals[..], [only] if only.command.must_apply_alone()),
+        )
 }
 
 /// Whether the frame may be delivered twice. The transport never does that, but Raft must tolerate

@@ -1,6 +1,8 @@
-//! The mutations that prove that the checks of a simulated cluster can fail: about one for each check.
+//! The mutations that prove that the checks of a simulated cluster can fail: about one for each
+//! check.
 //!
-//! The code that verifies certificates, tokens and permissions has none. Forged histories prove those checks.
+//! The code that verifies certificates, tokens and permissions has none. Forged histories prove
+//! those checks.
 
 use crate::mutation::{self, Mutation};
 

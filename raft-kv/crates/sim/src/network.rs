@@ -217,7 +217,8 @@ impl Network {
             self.counts.corrupted += 1;
             at += span(&mut self.random, options.most_delay, AGAIN);
         }
-        if let Some((_, until)) = self.clogs.get(&link).filter(|(from, until)| (*from..*until).contains(&now))
+        if let Some((_, until)) =
+            self.clogs.get(&link).filter(|(from, until)| (*from..*until).contains(&now))
         {
             at = at.max(*until);
         }
@@ -255,7 +256,8 @@ mod tests {
 
     #[test]
     fn healthy_link_keeps_order_and_frames() {
-        let (all, counts) = arrivals(NetworkOptions { slow: 0.1, ..NetworkOptions::default() }, 1000);
+        let (all, counts) =
+            arrivals(NetworkOptions { slow: 0.1, ..NetworkOptions::default() }, 1000);
         assert!(all.is_sorted() && all.len() == 1000);
         assert_eq!((counts.lost, counts.duplicated, counts.reordered), (0, 0, 0));
     }
@@ -272,7 +274,11 @@ mod tests {
         let (all, counts) = arrivals(NetworkOptions { corrupt: 0.1, ..calm }, 1000);
         assert!(counts.corrupted > 50 && all.len() == 1000 && all.is_sorted(), "{counts:?}");
         let mut network = Network::new(stream(7, "test"), NetworkOptions { replay: 1.0, ..calm });
-        assert!(network.replays(SLOWEST).is_some_and(|at| at >= SLOWEST * 2 && at == network.last_replay()));
+        assert!(
+            network
+                .replays(SLOWEST)
+                .is_some_and(|at| at >= SLOWEST * 2 && at == network.last_replay())
+        );
     }
 
     #[test]

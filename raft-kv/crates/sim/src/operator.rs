@@ -1,6 +1,6 @@
 //! What operators do with the cluster's CA. They rotate it, sometimes because a key was stolen,
-//! abort rotations, and start another rotation on top. Clients disappear or are revoked, members stay off during a
-//! rotation, and excluded members are readmitted. Leaders crash at each step.
+//! abort rotations, and start another rotation on top. Clients disappear or are revoked, members
+//! stay off during a rotation, and excluded members are readmitted. Leaders crash at each step.
 //!
 //! The cluster must remain able to recover: no member may be excluded while another one may be
 //! lost.
@@ -80,8 +80,11 @@ impl Operator {
         let rotating = trusted.rotation.is_some();
         match self.random.random_range(0..20) {
             0..=2 if self.lost < 3 => {
-                let lifetime =
-                    if self.random.random_bool(0.5) { self.random.random_range(3..20) } else { NEVER };
+                let lifetime = if self.random.random_bool(0.5) {
+                    self.random.random_range(3..20)
+                } else {
+                    NEVER
+                };
                 self.lost += 1;
                 cluster.lose_client(host, lifetime);
                 nemesis.record_fault(Fault::LostClient, cluster.now(), cluster.now());
@@ -109,10 +112,11 @@ impl Operator {
         }
     }
 
-    /// Undoes one of the newest revisions of any client or program. Also admits and revokes clients.
+    /// Undoes one of the newest revisions of any client or program. Also admits and revokes
+    /// clients.
     pub(crate) fn interfere(&mut self, cluster: &mut Cluster) {
-        let Some(host) =
-            pick(&mut self.random, &cluster.running_hosts()).filter(|host| !cluster.is_witness(*host))
+        let Some(host) = pick(&mut self.random, &cluster.running_hosts())
+            .filter(|host| !cluster.is_witness(*host))
         else {
             return;
         };
@@ -122,14 +126,17 @@ impl Operator {
         self.revoke_client(cluster, host);
     }
 
-    /// Sometimes revokes a client whose certificate outlasts the run, or admits one if there is none.
+    /// Sometimes revokes a client whose certificate outlasts the run, or admits one if there is
+    /// none.
     fn revoke_client(&mut self, cluster: &mut Cluster, host: HostId) {
         let nodes = cluster.read(host, read::nodes).unwrap_or_default();
         let now = cluster.wall(host);
         let lasts = |node: &&CertifiedNode| to_seconds_or_max(node.expires) > now + NINETY_DAYS / 2;
         match nodes.iter().filter(lasts).find(|node| node.role == Role::Client) {
             Some(_) if self.random.random_bool(0.75) => {}
-            Some(node) => cluster.request_trust_change(host, TrustChange::NodeRemove { id: node.id, now }),
+            Some(node) => {
+                cluster.request_trust_change(host, TrustChange::NodeRemove { id: node.id, now })
+            }
             None => cluster.lose_client(host, NINETY_DAYS),
         }
     }
@@ -165,7 +172,8 @@ impl Operator {
             }
             let since = *self.excluded.entry(host).or_insert(now);
             let timeout = Duration::from_millis(self.random.random_range(2500..8000));
-            let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout) else {
+            let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout)
+            else {
                 continue;
             };
             let excluded_host = cluster.hosts()[host].id();
@@ -178,7 +186,11 @@ impl Operator {
 
     /// The trusted roots changed at a member. If it leads, it or another member may crash shortly
     /// after.
-    pub(crate) fn trust_changed(&mut self, cluster: &Cluster, host: HostId) -> Option<(Duration, RunTimer)> {
+    pub(crate) fn trust_changed(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+    ) -> Option<(Duration, RunTimer)> {
         if self.over || cluster.leader() != Some(host) {
             return None;
         }

@@ -133,7 +133,8 @@ impl PointClients {
             42..56 => {
                 let point = self.name()?;
                 let prefix = self.prefix();
-                let limit = if self.random.random_bool(0.6) { self.random.random_range(1..4) } else { 0 };
+                let limit =
+                    if self.random.random_bool(0.6) { self.random.random_range(1..4) } else { 0 };
                 let count_only = self.random.random_bool(0.3);
                 OperationInput::Diff(
                     DiffRequest::since_point(point, prefix).limit(limit).count_only(count_only),
@@ -174,7 +175,14 @@ impl PointClients {
         // Sometimes the name already exists.
         self.made += u64::from(!self.random.random_bool(0.05));
         let name = format!("p{}", self.made);
-        PointChange::Create { name, at, expires, author: "client".into(), comment: String::new(), now }
+        PointChange::Create {
+            name,
+            at,
+            expires,
+            author: "client".into(),
+            comment: String::new(),
+            now,
+        }
     }
 
     fn schedule(&mut self) -> PointChange {

@@ -34,8 +34,10 @@ impl Cluster {
         let now = self.now().as_nanos() as u64;
         if let Some((host, incarnation)) = place_of(&event) {
             self.trace.fold(&[now, host as u64, incarnation]);
-            let Some(process) =
-                self.hosts[host].process.as_ref().filter(|process| process.incarnation == incarnation)
+            let Some(process) = self.hosts[host]
+                .process
+                .as_ref()
+                .filter(|process| process.incarnation == incarnation)
             else {
                 return;
             };
@@ -50,10 +52,14 @@ impl Cluster {
             ScheduledEvent::WriteLog(host, incarnation) => self.persist(host, incarnation),
             ScheduledEvent::Durable(host, _, proof) => self.durable(host, proof),
             ScheduledEvent::Apply(host, _) => self.run_apply_task(host),
-            ScheduledEvent::Flushed(host, _, meta) => self.input(host, ReplicaInput::Flushed(*meta)),
+            ScheduledEvent::Flushed(host, _, meta) => {
+                self.input(host, ReplicaInput::Flushed(*meta))
+            }
             ScheduledEvent::Watch(key) => self.serve_watch(key),
             ScheduledEvent::Frame { from, to, bytes } => self.frame(from, to, bytes),
-            ScheduledEvent::Snapshot { from, to, message, store } => self.snapshot(from, to, *message, store),
+            ScheduledEvent::Snapshot { from, to, message, store } => {
+                self.snapshot(from, to, *message, store)
+            }
             ScheduledEvent::Input(at, input) => {
                 if let Some(host) = self.running(at) {
                     self.input(host, input);
@@ -106,9 +112,11 @@ impl Cluster {
             Ok(()) => {
                 let incarnation = self.hosts[host].incarnation;
                 self.counts.partial_apply_starts += u64::from(self.has_partial_entry(host));
-                self.trace
-                    .line(self.scheduler.now(), || format!("m{host} starts as {}", self.hosts[host].id));
-                self.scheduler.after(tick(&self.hosts[host].speed), ScheduledEvent::Tick(host, incarnation));
+                self.trace.line(self.scheduler.now(), || {
+                    format!("m{host} starts as {}", self.hosts[host].id)
+                });
+                self.scheduler
+                    .after(tick(&self.hosts[host].speed), ScheduledEvent::Tick(host, incarnation));
                 self.happened.push(ClusterEvent::Started(host));
                 self.check_certificate_soon(host);
                 self.scrub_later(host, incarnation);
@@ -139,7 +147,8 @@ impl Cluster {
     pub(crate) fn guard(&mut self) {
         for host in 0..self.hosts.len() {
             let member = &mut self.hosts[host];
-            if member.detected_damage.is_some() || !member.disk_damaged || member.process.is_none() {
+            if member.detected_damage.is_some() || !member.disk_damaged || member.process.is_none()
+            {
                 continue;
             }
             if let Some(damage) = member.bitrot.failure() {
@@ -160,13 +169,15 @@ impl Cluster {
     }
 
     pub(crate) fn end(&mut self, host: HostId, power: bool, why: StopReason) {
-        self.trace.line(self.scheduler.now(), || format!("m{host} stops: {why:?}, power cut: {power}"));
+        self.trace
+            .line(self.scheduler.now(), || format!("m{host} stops: {why:?}, power cut: {power}"));
         self.trace.fold(&[host as u64, u64::from(power)]);
         self.disconnect(host);
         self.counts.partial_apply_stops += u64::from(self.has_partial_entry(host));
         let (pending_requests, lost) = self.hosts[host].kill(power, &mut self.streams.crashes);
         self.counts.batches_lost += lost as u64;
-        let unknown = if why == StopReason::Clean { Unknown::ShuttingDown } else { Unknown::ConnectionLost };
+        let unknown =
+            if why == StopReason::Clean { Unknown::ShuttingDown } else { Unknown::ConnectionLost };
         for ticket in pending_requests {
             self.answer(host, ticket, Err(Error::Unknown(unknown.clone())));
         }
@@ -182,20 +193,34 @@ impl Cluster {
         self.end(
             host,
             off,
-            if off { StopReason::Crashed } else { StopReason::Storage(failed).with_version_errors() },
+            if off {
+                StopReason::Crashed
+            } else {
+                StopReason::Storage(failed).with_version_errors()
+            },
         );
     }
 
-    pub(crate) fn answer(&mut self, host: HostId, ticket: Ticket, result: Result<NodeResponse, Error>) {
+    pub(crate) fn answer(
+        &mut self,
+        host: HostId,
+        ticket: Ticket,
+        result: Result<NodeResponse, Error>,
+    ) {
         self.trace.fold(&[ticket, u64::from(result.is_ok())]);
-        if !self.handle_join_response(ticket, &result) && !self.handle_trust_response(ticket, &result) {
+        if !self.handle_join_response(ticket, &result)
+            && !self.handle_trust_response(ticket, &result)
+        {
             self.happened.push(ClusterEvent::Response(host, ticket, result));
         }
     }
 
     pub(crate) fn run_replica_soon(&mut self, host: HostId) {
-        let delay = span(&mut self.streams.delays, Duration::from_micros(1), Duration::from_micros(60));
-        if let Some(process) = self.hosts[host].process.as_mut().filter(|process| !process.replica_due) {
+        let delay =
+            span(&mut self.streams.delays, Duration::from_micros(1), Duration::from_micros(60));
+        if let Some(process) =
+            self.hosts[host].process.as_mut().filter(|process| !process.replica_due)
+        {
             process.replica_due = true;
             let incarnation = process.incarnation;
             self.scheduler.after(delay, ScheduledEvent::RunReplica(host, incarnation));
@@ -210,7 +235,8 @@ impl Cluster {
     }
 
     pub(crate) fn tick(&mut self, host: HostId, incarnation: u64) {
-        self.scheduler.after(tick(&self.hosts[host].speed), ScheduledEvent::Tick(host, incarnation));
+        self.scheduler
+            .after(tick(&self.hosts[host].speed), ScheduledEvent::Tick(host, incarnation));
         let now = self.now();
         let Some(process) = &mut self.hosts[host].process else { return };
         process.ticks += 1;
@@ -256,12 +282,15 @@ impl Cluster {
                 assert_eq!(process.replica.broken_invariant(), None, "on host {host}");
                 if let Some(wake) = effects.wake.filter(|wake| process.wake != Some(*wake)) {
                     let incarnation = process.incarnation;
-                    self.scheduler
-                        .after(wake.saturating_sub(clock), ScheduledEvent::RunReplica(host, incarnation));
+                    self.scheduler.after(
+                        wake.saturating_sub(clock),
+                        ScheduledEvent::RunReplica(host, incarnation),
+                    );
                 }
                 process.wake = effects.wake;
                 if received {
-                    let accepted = effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_)));
+                    let accepted =
+                        effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_)));
                     process.snapshot_processed(accepted);
                 }
                 let replaced = process.replica.status().persisted < self.hosts[host].promise.index;
@@ -369,7 +398,10 @@ impl Cluster {
     pub(crate) fn note_removed(&mut self, host: HostId) {
         let known: Vec<NodeId> = self.host_by_id.keys().copied().collect();
         let removed = self.hosts[host].store.view(|view| {
-            known.into_iter().filter(|id| raft_kv_store::read::removed(view, *id).unwrap_or(false)).collect()
+            known
+                .into_iter()
+                .filter(|id| raft_kv_store::read::removed(view, *id).unwrap_or(false))
+                .collect()
         });
         self.hosts[host].removed = removed;
     }
@@ -378,7 +410,11 @@ impl Cluster {
         if let PeerFrame::Raft(message) = frame
             && message.grants_vote()
         {
-            self.happened.push(ClusterEvent::Voted { voter: from, term: message.term(), candidate: to });
+            self.happened.push(ClusterEvent::Voted {
+                voter: from,
+                term: message.term(),
+                candidate: to,
+            });
         }
         if let PeerFrame::Raft(message) = frame
             && message.promise().is_some()
@@ -387,7 +423,8 @@ impl Cluster {
             self.happened.push(ClusterEvent::StalePromise(from));
         }
         if let PeerFrame::Positions(append) = frame {
-            self.happened.push(ClusterEvent::SentToWitness(self.host_by_id[&from], append.last_index()));
+            self.happened
+                .push(ClusterEvent::SentToWitness(self.host_by_id[&from], append.last_index()));
         }
         let bytes = frame.to_bytes();
         self.trace.fold_bytes(&bytes);
@@ -419,7 +456,10 @@ impl Cluster {
             Ok(frame) => frame,
             // Frames from a newer build may be unreadable. They are dropped, as in production.
             Err(_)
-                if self.hosts.iter().any(|other| other.id == from && other.next != self.hosts[host].next) =>
+                if self
+                    .hosts
+                    .iter()
+                    .any(|other| other.id == from && other.next != self.hosts[host].next) =>
             {
                 return;
             }
@@ -443,7 +483,11 @@ impl Cluster {
         if !process.persisting && !process.writes.is_empty() {
             process.persisting = true;
             let incarnation = process.incarnation;
-            let delay = span(&mut self.streams.delays, Duration::from_micros(5), Duration::from_micros(200));
+            let delay = span(
+                &mut self.streams.delays,
+                Duration::from_micros(5),
+                Duration::from_micros(200),
+            );
             self.scheduler.after(delay, ScheduledEvent::WriteLog(host, incarnation));
         }
     }
@@ -460,7 +504,8 @@ impl Cluster {
         match process.writer.write_all(writes) {
             Ok(proof) => {
                 if self.streams.delays.random_bool(0.2)
-                    && let Err(failed) = process.writer.prepare().and_then(|()| process.writer.mark())
+                    && let Err(failed) =
+                        process.writer.prepare().and_then(|()| process.writer.mark())
                 {
                     return self.failed(host, failed);
                 }

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use raft_kv_store::read;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    DiffRequest, KeyRange, KeyValue, Moment, PointList, RangeRequest, RangeResponse, Revision, report,
+    DiffRequest, KeyRange, KeyValue, Moment, PointList, RangeRequest, RangeResponse, Revision,
+    report,
 };
 
 use crate::checks::history::{OperationInput, OperationOutcome};
@@ -28,7 +29,8 @@ impl Workload {
         };
         self.settle(cluster, position, outcome);
         if damage_found && self.history[position].is_ok() {
-            let detail = format!("m{host} has found damage, but answered {:?}", self.history[position]);
+            let detail =
+                format!("m{host} has found damage, but answered {:?}", self.history[position]);
             return violation("damage is never served", detail);
         }
         Ok(())
@@ -53,7 +55,9 @@ impl Workload {
         host: HostId,
         request: &DiffRequest,
     ) -> Result<OperationOutcome, Violation> {
-        let Moment::Point(name) = &request.from else { unreachable!("clients compare with points") };
+        let Moment::Point(name) = &request.from else {
+            unreachable!("clients compare with points")
+        };
         let found = cluster.read(host, |view| {
             let page = read::diff(view, request)?;
             let named = read::point(view, name)?;
@@ -131,7 +135,9 @@ impl Workload {
         }
         match read {
             Ok(_) if named => {
-                self.point_clients.counts.add("reads at rollback points below the compacted revision", 1);
+                self.point_clients
+                    .counts
+                    .add("reads at rollback points below the compacted revision", 1);
                 Ok(())
             }
             Err(Rejection::Compacted { .. }) if !named => Ok(()),
@@ -151,7 +157,8 @@ impl Workload {
         if !self.point_clients.reads_partial_rollback() {
             return Ok(());
         }
-        let request = RangeRequest { range: KeyRange::all(), serializable: true, ..RangeRequest::default() };
+        let request =
+            RangeRequest { range: KeyRange::all(), serializable: true, ..RangeRequest::default() };
         let position = self.begin(cluster, OperationInput::Range(request.clone()));
         self.read(cluster, host, position)?;
         let OperationOutcome::Read(revision, response) = &self.history[position].outcome else {
@@ -167,7 +174,8 @@ impl Workload {
         });
         let Ok((leases, later)) = found else { return Ok(()) };
         for (id, keys) in leases {
-            let right: Vec<_> = kvs.iter().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
+            let right: Vec<_> =
+                kvs.iter().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
             if keys != right {
                 let detail = format!(
                     "m{host} at revision {revision}: lease {id} has the keys {keys:?}, \

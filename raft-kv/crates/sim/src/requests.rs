@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use raft_kv_store::Command;
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Txn, TxnOp,
+    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest,
+    Txn, TxnOp,
 };
 use rand::Rng;
 
@@ -50,7 +51,8 @@ impl Workload {
         let old = self.random.random_bool(0.25) && self.newest > 2;
         let revision =
             if old { self.random.random_range((self.newest - 40).max(1)..=self.newest) } else { 0 };
-        let range = if self.random.random_bool(0.6) { KeyRange::key(self.key()) } else { self.keys() };
+        let range =
+            if self.random.random_bool(0.6) { KeyRange::key(self.key()) } else { self.keys() };
         RangeRequest {
             range,
             revision,
@@ -62,12 +64,20 @@ impl Workload {
         }
     }
 
-    pub(crate) fn command(&mut self, cluster: &Cluster, client: usize, kind: usize) -> Option<Command> {
+    pub(crate) fn command(
+        &mut self,
+        cluster: &Cluster,
+        client: usize,
+        kind: usize,
+    ) -> Option<Command> {
         let now = cluster.now();
         Some(match kind {
             4 => {
-                let range =
-                    if self.random.random_bool(0.9) { KeyRange::key(self.key()) } else { self.keys() };
+                let range = if self.random.random_bool(0.9) {
+                    KeyRange::key(self.key())
+                } else {
+                    self.keys()
+                };
                 Command::Delete(DeleteRequest { range, prev_kv: self.random.random_bool(0.5) })
             }
             5 => Command::Txn(self.txn()),
@@ -98,7 +108,8 @@ impl Workload {
                 Command::Compact { revision }
             }
             _ => {
-                let lease = if self.random.random_bool(0.2) { self.some_lease(client) } else { None };
+                let lease =
+                    if self.random.random_bool(0.2) { self.some_lease(client) } else { None };
                 let key = self.key();
                 Command::Put(self.put(key, lease.unwrap_or(0)))
             }
@@ -133,7 +144,8 @@ impl Workload {
         let mut success = vec![TxnOp::Put(put.clone()), range(&key)];
         if key != other && self.random.random_bool(0.4) {
             let target = CompareTarget::Value(put.value.clone());
-            let compares = vec![Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target }];
+            let compares =
+                vec![Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target }];
             let inner = self.put(other.clone(), 0);
             success.push(TxnOp::Txn(Txn {
                 compares,

@@ -20,13 +20,14 @@ use raft_kv_consensus::log;
 use raft_kv_consensus::log::RaftLog;
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{
-    Command, CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore, StateView,
-    read,
+    Command, CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore,
+    StateView, read,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, Event, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest,
-    RangeRequest, Revision, RevisionEvents, Role, SealedSecret, WatchBatch, WatchRequest,
+    ClusterId, Event, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding,
+    PutRequest, RangeRequest, Revision, RevisionEvents, Role, SealedSecret, WatchBatch,
+    WatchRequest,
 };
 use rand::seq::SliceRandom;
 use rand::{Rng, RngCore};
@@ -100,8 +101,10 @@ impl RestoreRecovery {
         if !has_complete_state(cluster, host) || !cluster.hosts()[host].runs() {
             return false;
         }
-        self.backup =
-            Some(StateBackup { store: cluster.hosts()[host].store().snapshot(), at: cluster.now() });
+        self.backup = Some(StateBackup {
+            store: cluster.hosts()[host].store().snapshot(),
+            at: cluster.now(),
+        });
         self.counts.add("backups made", 1);
         true
     }
@@ -116,7 +119,8 @@ impl RestoreRecovery {
             return false;
         }
         let machines = cluster.hosts().iter().map(|host| host.gone(&mut self.random)).collect();
-        let voters = |host: &Host| host.store().view(read::applied).map_or(0, |at| at.conf.voters.len());
+        let voters =
+            |host: &Host| host.store().view(read::applied).map_or(0, |at| at.conf.voters.len());
         let fewest = cluster.hosts().iter().map(voters).filter(|voters| *voters > 0).min();
         let minority = fewest.map_or(0, |voters| (voters - 1) / 2);
         self.lost = Some(QuorumLoss { survivor, machines, minority, at: cluster.now() });
@@ -176,21 +180,30 @@ impl RestoreRecovery {
         };
         let restored = match StateMachine::restore(store, &plan).map_err(storage_failure)? {
             Ok(restored) => restored,
-            Err(rejection) => return violation(CHECK, format!("the backup cannot be restored: {rejection}")),
+            Err(rejection) => {
+                return violation(CHECK, format!("the backup cannot be restored: {rejection}"));
+            }
         };
         self.counts.add("backups restored", 1);
         restores::check_successor(&original, store)?;
         let handed = changes.head();
         check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
         let credentials = credentials(store, certificate, ended.wall(0))?;
-        let first =
-            FirstMember { cluster, record, credentials, store: store.clone(), boundary: restored.applied };
+        let first = FirstMember {
+            cluster,
+            record,
+            credentials,
+            store: store.clone(),
+            boundary: restored.applied,
+        };
         let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
         successor.run_and_check(&mut self.random, Vec::new(), self.has_managers)?;
         self.counts.add("fences acquired again after a restore", successor.reopened_fences());
         self.counts.add("requests completed after a restore", successor.done);
-        self.counts
-            .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
+        self.counts.add(
+            "watchers of a former cluster notified of the compaction",
+            successor.compactions_seen,
+        );
         Ok(())
     }
 
@@ -216,7 +229,8 @@ impl RestoreRecovery {
         let mut machine = StateMachine::open(one.store.clone())
             .map_err(storage_failure)?
             .expect("the survivor has a state");
-        let sure = raft_kv_replica::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
+        let sure =
+            raft_kv_replica::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
         if read_store(&one.store, read::is_partially_applied)? {
             // Production code rejects this survivor too. Another member or a backup is needed.
             self.counts.add("survivors with a partially applied rollback", 1);
@@ -234,7 +248,8 @@ impl RestoreRecovery {
         let members = read_store(&one.store, read::members)?;
         let trusted = read_store(&one.store, read::trusted)?;
         let record = self.record("s0");
-        let certificate = SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
+        let certificate =
+            SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
         let epoch = NewEpoch {
             member: record.clone(),
             node: certificate.record(Role::Manager, &record.name, ended.wall(0)),
@@ -245,7 +260,10 @@ impl RestoreRecovery {
         let original = one.store.snapshot();
         let boundary = machine.begin_epoch(&epoch).map_err(storage_failure)?;
         restores::check_successor(&original, &one.store)?;
-        check_rejected(&one.store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
+        check_rejected(
+            &one.store,
+            rejected.into_iter().chain(members.iter().map(|it| it.record.id)),
+        )?;
         // The new epoch rejects members that the survivor never knew, without notifying them.
         // Operators must wipe such hosts.
         let all = machines.len();
@@ -254,7 +272,8 @@ impl RestoreRecovery {
         machines.retain(|machine| !machine.member || known(machine.id));
         self.counts.add("members unknown to the survivor", (all - machines.len()) as u64);
         let credentials = credentials(&one.store, certificate, ended.wall(0))?;
-        let first = FirstMember { cluster: ended.id, record, credentials, store: one.store, boundary };
+        let first =
+            FirstMember { cluster: ended.id, record, credentials, store: one.store, boundary };
         let mut successor = Successor::begin(seed ^ 2, ended, first, at, kept.max(changes.head()))?;
         // Some hosts of the old epoch, too few for a quorum, return with their data. The others are
         // empty.
@@ -264,8 +283,10 @@ impl RestoreRecovery {
         successor.run_and_check(&mut self.random, machines, self.has_managers)?;
         self.counts.add("fences acquired again in a new epoch", successor.reopened_fences());
         self.counts.add("requests completed in a new epoch", successor.done);
-        self.counts
-            .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
+        self.counts.add(
+            "watchers of a former cluster notified of the compaction",
+            successor.compactions_seen,
+        );
         self.counts.add("members of an old epoch rejected", successor.turned_away);
         Ok(())
     }
@@ -289,8 +310,9 @@ fn credentials(
 /// Whether a member has an undamaged state without a partially applied rollback.
 pub(crate) fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
     let member = &cluster.hosts()[host];
-    let whole =
-        read_store(member.store(), |view| Ok(read::holds_state(view)? && !read::is_partially_applied(view)?));
+    let whole = read_store(member.store(), |view| {
+        Ok(read::holds_state(view)? && !read::is_partially_applied(view)?)
+    });
     whole.unwrap_or(false) && !member.has_damaged_state() && !cluster.is_witness(host)
 }
 
@@ -330,12 +352,19 @@ fn check_rejected(store: &MemoryStore, ids: impl Iterator<Item = NodeId>) -> Che
 }
 
 /// Checks that the state has, at `revision`, the keys that the changes up to `to` have left.
-fn same_keys(store: &MemoryStore, revision: Revision, changes: &ChangeHistory, to: Revision) -> CheckResult {
+fn same_keys(
+    store: &MemoryStore,
+    revision: Revision,
+    changes: &ChangeHistory,
+    to: Revision,
+) -> CheckResult {
     let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
     let found = read_store(store, |view| read::range(view, &request))?;
     let found = match found {
         Ok((_, response)) => response.kvs,
-        Err(rejection) => return violation(CHECK, format!("revision {to} cannot be read: {rejection}")),
+        Err(rejection) => {
+            return violation(CHECK, format!("revision {to} cannot be read: {rejection}"));
+        }
     };
     let right = replay(changes.iter().take_while(|change| change.revision <= to));
     let right: Vec<KeyValue> = right.into_values().collect();
@@ -397,8 +426,11 @@ impl Successor {
         let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options.clone() };
         let old = ended.ids().collect();
         let mut keys = KeyInvariants::default();
-        let inherited =
-            restores::keys(&first.store).into_iter().map(|kv| Event { kind: EventKind::Put, kv, prev: None });
+        let inherited = restores::keys(&first.store).into_iter().map(|kv| Event {
+            kind: EventKind::Put,
+            kv,
+            prev: None,
+        });
         keys.changed(&inherited.collect::<Vec<_>>())?;
         Ok(Self {
             cluster: Cluster::successor(seed, options, first, ended.now().max(at)),
@@ -434,7 +466,8 @@ impl Successor {
         // A watcher resumes at a revision of the former cluster.
         let start_revision = random.random_range(FIRST..=self.base);
         let request = WatchRequest::new(KeyRange::all()).from_revision(start_revision);
-        self.watcher = self.cluster.watch(0, request).map(|key| key.expect("the watch request is valid"));
+        self.watcher =
+            self.cluster.watch(0, request).map(|key| key.expect("the watch request is valid"));
         let mut number = 0;
         while self.cluster.now() < begun + DISTURBED {
             let host = random.random_range(0..self.cluster.hosts().len());
@@ -475,7 +508,8 @@ impl Successor {
     }
 
     fn reopened_fences(&self) -> u64 {
-        self.closed_fences.iter().filter(|key| !self.keys.progress.fences[*key].is_closed).count() as u64
+        self.closed_fences.iter().filter(|key| !self.keys.progress.fences[*key].is_closed).count()
+            as u64
     }
 
     fn put(&mut self, host: HostId, number: u64, random: &mut ChaCha8Rng) {
@@ -518,7 +552,10 @@ impl Successor {
                 let id = self.cluster.hosts()[host].id();
                 if leadership.leader == Some(id) {
                     if self.old.contains(&id) {
-                        return violation(CHECK, format!("the former member {id} leads: {leadership:?}"));
+                        return violation(
+                            CHECK,
+                            format!("the former member {id} leads: {leadership:?}"),
+                        );
                     }
                     return self.elections.leads(leadership.term, id);
                 }
@@ -540,7 +577,9 @@ impl Successor {
                 return self.keys.leases_changed(&leases);
             }
             ClusterEvent::Response(_, ticket, result) => return self.answered(ticket, result),
-            ClusterEvent::Watched(key, batch) if Some(key) == self.watcher => return self.watched(&batch),
+            ClusterEvent::Watched(key, batch) if Some(key) == self.watcher => {
+                return self.watched(&batch);
+            }
             _ => {}
         }
         Ok(())
@@ -552,7 +591,9 @@ impl Successor {
                 self.turned_away += 1;
                 self.cluster.join(host);
             }
-            StopReason::Crashed | StopReason::Clean => self.cluster.restart(host, Duration::from_millis(400)),
+            StopReason::Crashed | StopReason::Clean => {
+                self.cluster.restart(host, Duration::from_millis(400))
+            }
             _ => return violation(CHECK, format!("m{host} stopped: {why:?}")),
         }
         Ok(())
@@ -569,7 +610,10 @@ impl Successor {
                 }
                 violation(
                     CHECK,
-                    format!("revision {revision} was used again; the new cluster started at {}", self.base),
+                    format!(
+                        "revision {revision} was used again; the new cluster started at {}",
+                        self.base
+                    ),
                 )
             }
             Err(Error::Rejected(Rejection::QuotaExceeded { .. })) => {
@@ -589,7 +633,9 @@ impl Successor {
                 self.compactions_seen += 1;
                 Ok(())
             }
-            batch => violation(CHECK, format!("a watcher of the former cluster received {batch:?}")),
+            batch => {
+                violation(CHECK, format!("a watcher of the former cluster received {batch:?}"))
+            }
         }
     }
 

@@ -133,7 +133,8 @@ thread_local! {
 /// Records panics of all threads for the report of their run instead of printing them.
 pub fn quiet_panics() {
     std::panic::set_hook(Box::new(|info| {
-        let place = info.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
+        let place =
+            info.location().map(|at| format!("{}:{}", at.file(), at.line())).unwrap_or_default();
         let message = info.payload().downcast_ref::<String>().map(String::as_str);
         let message = message.or_else(|| info.payload().downcast_ref::<&str>().copied());
         let text = message.unwrap_or("a panic without a message");
@@ -153,7 +154,8 @@ pub fn run(seed: u64, options: &RunOptions) -> RunReport {
             Ok(Err(violation)) => Some(violation),
             Err(payload) => {
                 let message = payload.downcast_ref::<String>().cloned();
-                let message = message.or_else(|| payload.downcast_ref::<&str>().map(ToString::to_string));
+                let message =
+                    message.or_else(|| payload.downcast_ref::<&str>().map(ToString::to_string));
                 let message = PANIC_MESSAGE.with(|last| last.borrow_mut().take()).or(message);
                 Some(Violation::new("no panic", message.unwrap_or_default()))
             }
@@ -194,7 +196,8 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     let ms = |random: &mut ChaCha8Rng, least: u64, most: u64| {
         Duration::from_millis(random.random_range(least..most))
     };
-    let network = NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
+    let network =
+        NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
     let voters = if random.random_bool(0.75) { 3 } else { 5 };
     let standbys = standbys::choose(seed, voters);
     let hosts = voters + standbys.iter().filter(|kind| **kind != MemberKind::Witness).count();
@@ -229,8 +232,16 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     let drift = if random.random_bool(0.5) { 0.05 } else { 0.0 };
     let points = PointParams::of(seed);
     let step_keys = points.step_keys;
-    let options =
-        ClusterOptions { hosts, standbys, network, log, log_retention, recent_bytes, step_keys, text };
+    let options = ClusterOptions {
+        hosts,
+        standbys,
+        network,
+        log,
+        log_retention,
+        recent_bytes,
+        step_keys,
+        text,
+    };
     (options, params, points, drift)
 }
 
@@ -249,7 +260,8 @@ impl SeedRun {
             cluster.set_speed(host, Speed { clock, ..Speed::default() });
         }
         let nemesis = Nemesis::new(seed, normal_network, options.intensity);
-        let workload = Workload::new(seed, params, points, hosts, nemesis.fastest_clock(1.0 + drift));
+        let workload =
+            Workload::new(seed, params, points, hosts, nemesis.fastest_clock(1.0 + drift));
         let workload_timers = workload.workload_timers();
         Self {
             seed,
@@ -344,9 +356,12 @@ impl SeedRun {
         if self.run_until(until, |seed_run| seed_run.upgrader.is_done(&seed_run.cluster))? {
             return Ok(());
         }
-        let levels: Vec<_> =
-            (0..self.cluster.hosts().len()).map(|host| self.cluster.cluster_version(host)).collect();
-        blocked(&format!("every host has the next build, but the cluster version did not rise: {levels:?}"))
+        let levels: Vec<_> = (0..self.cluster.hosts().len())
+            .map(|host| self.cluster.cluster_version(host))
+            .collect();
+        blocked(&format!(
+            "every host has the next build, but the cluster version did not rise: {levels:?}"
+        ))
     }
 
     /// Waits until all rotations have ended. A rotation without a deadline may continue if it only
@@ -355,7 +370,10 @@ impl SeedRun {
         let over = |seed_run: &Self| {
             let hosts = 0..seed_run.cluster.hosts().len();
             let back = hosts.clone().all(|host| !seed_run.cluster.is_excluded(host));
-            back && seed_run.cluster.leader().is_some_and(|leader| seed_run.waits_for_lost_nodes(leader))
+            back && seed_run
+                .cluster
+                .leader()
+                .is_some_and(|leader| seed_run.waits_for_lost_nodes(leader))
         };
         if self.run_until(since + REJOINING, over)? {
             return Ok(());
@@ -381,14 +399,20 @@ impl SeedRun {
                 let far = trusted
                     .rotation
                     .is_some_and(|it| to_seconds(it.deadline) > self.cluster.wall(leader) + 1000);
-                far && pending.iter().all(|id| self.cluster.hosts().iter().all(|host| host.id() != *id))
+                far && pending
+                    .iter()
+                    .all(|id| self.cluster.hosts().iter().all(|host| host.id() != *id))
             }
             _ => false,
         }
     }
 
     /// Whether a write succeeds at one of the hosts in time.
-    pub(crate) fn write_succeeds(&mut self, hosts: &[HostId], time: Duration) -> Result<bool, Violation> {
+    pub(crate) fn write_succeeds(
+        &mut self,
+        hosts: &[HostId],
+        time: Duration,
+    ) -> Result<bool, Violation> {
         // The key does not exist, so the state machine rejects the write. The request passes
         // through the log but changes nothing.
         let put = PutRequest { ignore_value: true, key: "probe".into(), ..PutRequest::default() };
@@ -396,8 +420,8 @@ impl SeedRun {
         self.retry_until(hosts, &Command::Put(put).into(), time, is_rejected)
     }
 
-    /// Sends a request to the hosts again and again, as a client would. Returns whether a response was `wanted`
-    /// within `time`.
+    /// Sends a request to the hosts again and again, as a client would. Returns whether a response
+    /// was `wanted` within `time`.
     pub(crate) fn retry_until(
         &mut self,
         hosts: &[HostId],
@@ -408,7 +432,8 @@ impl SeedRun {
         let deadline = self.cluster.now() + time;
         let mut found = false;
         while !found && self.cluster.now() < deadline {
-            let tickets = hosts.iter().filter_map(|host| self.cluster.ask(*host, request.clone(), time));
+            let tickets =
+                hosts.iter().filter_map(|host| self.cluster.ask(*host, request.clone(), time));
             self.probes.extend(tickets.map(|ticket| (ticket, None)));
             let next = self.cluster.now() + Duration::from_millis(200);
             found = self.run_until(next, |run| run.probes.values().flatten().any(&wanted))?;
@@ -422,7 +447,9 @@ impl SeedRun {
         self.workload.stop_requests();
         self.managers.iter().for_each(Managers::end);
         self.run_until(healed + QUIET, |_| false)?;
-        self.run_until(healed + QUIET + Duration::from_secs(20), |seed_run| seed_run.has_converged())?;
+        self.run_until(healed + QUIET + Duration::from_secs(20), |seed_run| {
+            seed_run.has_converged()
+        })?;
         let rotten = self.cluster.hosts().iter().position(|host| host.has_damaged_state());
         if let Some(host) = rotten {
             let detail = format!("m{host} continued with a damaged state");
@@ -517,7 +544,9 @@ impl SeedRun {
                 }
                 self.workload.answered(&mut self.cluster, host, ticket, result)
             }
-            ClusterEvent::Watched(key, batch) => self.workload.watched(key, &batch, &self.invariants.changes),
+            ClusterEvent::Watched(key, batch) => {
+                self.workload.watched(key, &batch, &self.invariants.changes)
+            }
             ClusterEvent::Timer(token) => self.timer_expired(token),
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::PartiallyApplied(host) => {
@@ -534,7 +563,9 @@ impl SeedRun {
                 }
                 Ok(())
             }
-            ClusterEvent::DamageFound(host) => self.workload.read_damaged_state(&self.cluster, host),
+            ClusterEvent::DamageFound(host) => {
+                self.workload.read_damaged_state(&self.cluster, host)
+            }
             ClusterEvent::TrustChanged(host) => {
                 if let Some((delay, timer)) = self.operator.trust_changed(&self.cluster, host) {
                     let now = self.cluster.now();
@@ -616,8 +647,9 @@ impl SeedRun {
         };
         self.stops.add(kind, 1);
         let full = self.cluster.hosts()[host].has_limited_space();
-        let excused =
-            full || self.cluster.hosts()[host].is_disk_damaged() || self.nemesis.take_disk_error(host);
+        let excused = full
+            || self.cluster.hosts()[host].is_disk_damaged()
+            || self.nemesis.take_disk_error(host);
         promises::ended(host, why, excused)?;
         self.workload.stopped(host);
         self.upgrader.stopped(&mut self.cluster, host, why);
@@ -660,10 +692,13 @@ impl SeedRun {
             &self.archiver.counts,
             &meetings,
         ];
-        for (what, count) in parts.into_iter().flat_map(|part| part.0.clone()).chain(self.event_counts()) {
+        for (what, count) in
+            parts.into_iter().flat_map(|part| part.0.clone()).chain(self.event_counts())
+        {
             *counts.entry(what.to_owned()).or_default() += count;
         }
-        counts.insert("runs in which almost nothing happened".to_owned(), u64::from(self.is_idle()));
+        counts
+            .insert("runs in which almost nothing happened".to_owned(), u64::from(self.is_idle()));
         counts.retain(|_, count| *count > 0);
         let at = self.cluster.now();
         let unknown = |operation: &&Operation| operation.outcome == OperationOutcome::Unknown;
@@ -734,10 +769,12 @@ mod tests {
 
     #[test]
     fn roots_are_rotated_under_faults() {
-        let options = RunOptions { faults: Duration::from_secs(15), rotate: true, ..RunOptions::default() };
+        let options =
+            RunOptions { faults: Duration::from_secs(15), rotate: true, ..RunOptions::default() };
         let reports: Vec<RunReport> = (0..4).map(|seed| run(seed, &options)).collect();
         reports.iter().for_each(|report| assert_eq!(report.failure, None, "seed {}", report.seed));
-        let settled = |report: &RunReport| report.counts.get("rotations settled").copied().unwrap_or(0);
+        let settled =
+            |report: &RunReport| report.counts.get("rotations settled").copied().unwrap_or(0);
         assert!(reports.iter().map(settled).sum::<u64>() > 2);
     }
 }

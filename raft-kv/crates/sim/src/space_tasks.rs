@@ -99,6 +99,7 @@ impl SpaceTasks {
 }
 
 fn low_space_alarms(cluster: &Cluster, host: HostId) -> Option<Vec<NodeId>> {
-    let alarms = cluster.hosts()[host].runs().then(|| cluster.read(host, read::alarms))?.ok()?.into_iter();
+    let alarms =
+        cluster.hosts()[host].runs().then(|| cluster.read(host, read::alarms))?.ok()?.into_iter();
     Some(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
 }

@@ -14,8 +14,8 @@ use crate::scheduler::stream;
 /// Interval between the decisions of operators.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(700);
 
-/// The special members of a seed with 3 or 5 voters. A witness is one of these voters, and comes last. About 40 % of
-/// all runs have one.
+/// The special members of a seed with 3 or 5 voters. A witness is one of these voters, and comes
+/// last. About 40 % of all runs have one.
 pub(crate) fn choose(seed: u64, voters: usize) -> Vec<MemberKind> {
     let replica = MemberKind::Replica;
     match stream(seed, "standbys").random_range(0..18) {
@@ -45,13 +45,17 @@ impl Cluster {
         Some(self.hosts.len() - 1).filter(|host| self.is_witness(*host))
     }
 
-    /// Whether the cluster survives the loss of this host's disk. With a witness, the disk of another member
-    /// may be the only one with the newest writes.
+    /// Whether the cluster survives the loss of this host's disk. With a witness, the disk of
+    /// another member may be the only one with the newest writes.
     pub(crate) fn can_lose_disk(&self, host: HostId) -> bool {
-        let Some(witness) = self.witness_host().filter(|witness| *witness != host) else { return true };
+        let Some(witness) = self.witness_host().filter(|witness| *witness != host) else {
+            return true;
+        };
         let ends = [host, witness].map(|host| self.hosts[host].log_end());
         let mut others = (0..witness).filter(|other| *other != host);
-        others.all(|other| ends.iter().all(|end| end.is_some_and(|end| end <= self.hosts[other].promise())))
+        others.all(|other| {
+            ends.iter().all(|end| end.is_some_and(|end| end <= self.hosts[other].promise()))
+        })
     }
 
     /// Whether every host has a member in the part that it should have, as the leader sees it.
@@ -70,6 +74,10 @@ pub(crate) fn remove_last_member_with_data(cluster: &mut Cluster) {
     let members = cluster.hosts()[leader].replica().map_or(&[][..], |leader| leader.members());
     let count = |role| members.iter().filter(|member| member.role == role).count();
     if (count(MemberRole::Voter), count(MemberRole::Witness)) == (1, 1) {
-        cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(cluster.hosts()[leader].id())), TICK);
+        cluster.ask(
+            leader,
+            NodeRequest::Conf(ConfChange::Remove(cluster.hosts()[leader].id())),
+            TICK,
+        );
     }
 }

@@ -23,7 +23,9 @@ fn crash_moment(cluster: &Cluster, event: &ClusterEvent) -> Option<(Fault, HostI
         {
             Some((Fault::CrashAtElection, *host))
         }
-        ClusterEvent::Applied { host, installed: true, .. } => Some((Fault::CrashAfterInstall, *host)),
+        ClusterEvent::Applied { host, installed: true, .. } => {
+            Some((Fault::CrashAfterInstall, *host))
+        }
         ClusterEvent::Applied { host, at, .. } if !at.conf.learners.is_empty() => {
             Some((Fault::CrashInJoin, *host))
         }
@@ -34,7 +36,11 @@ fn crash_moment(cluster: &Cluster, event: &ClusterEvent) -> Option<(Fault, HostI
 
 impl Nemesis {
     /// Decides whether a process is killed because of an event, and when.
-    pub(crate) fn at(&mut self, cluster: &Cluster, event: &ClusterEvent) -> Option<(Duration, RunTimer)> {
+    pub(crate) fn at(
+        &mut self,
+        cluster: &Cluster,
+        event: &ClusterEvent,
+    ) -> Option<(Duration, RunTimer)> {
         if self.over || self.ends == Duration::MAX || self.crash_moments.is_empty() {
             return None;
         }

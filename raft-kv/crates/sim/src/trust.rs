@@ -13,8 +13,8 @@ use raft_kv_store::{Command, RotationAction, StateStore, StateView, read};
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
-    CertifiedNode, NodeId, NodeStanding, Role, RootDigest, RotationPhase, SealedSecret, TrustChange,
-    TrustState,
+    CertifiedNode, NodeId, NodeStanding, Role, RootDigest, RotationPhase, SealedSecret,
+    TrustChange, TrustState,
 };
 use rand::{Rng, RngCore};
 
@@ -84,7 +84,9 @@ impl Cluster {
 
     /// The open connections: the node that dialed and the node that it reached, with the
     /// certificates that they presented.
-    pub fn links(&self) -> impl Iterator<Item = ((NodeId, NodeId), (SimCertificate, SimCertificate))> + '_ {
+    pub fn links(
+        &self,
+    ) -> impl Iterator<Item = ((NodeId, NodeId), (SimCertificate, SimCertificate))> + '_ {
         self.ca.links.iter().map(|(ends, link)| (*ends, link.shown))
     }
 
@@ -98,7 +100,8 @@ impl Cluster {
 
     /// The same, if the dialed member asks no other member.
     fn own_handshake_failure(&self, dialer: HostId, server: HostId) -> Option<HandshakeFailure> {
-        let (Some(from), Some(to)) = (&self.hosts[dialer].credentials, &self.hosts[server].credentials)
+        let (Some(from), Some(to)) =
+            (&self.hosts[dialer].credentials, &self.hosts[server].credentials)
         else {
             return Some(HandshakeFailure::Unknown);
         };
@@ -117,8 +120,10 @@ impl Cluster {
 
     /// Whether `stranger` is a member according to another member that `asking` knows and reaches.
     fn is_known_to_others(&self, stranger: HostId, asking: HostId) -> bool {
-        let stranger =
-            self.hosts[stranger].credentials.as_ref().map(|credentials| credentials.certificate.node);
+        let stranger = self.hosts[stranger]
+            .credentials
+            .as_ref()
+            .map(|credentials| credentials.certificate.node);
         let Some(stranger) = stranger else { return false };
         // A member that has just joined has no state, so it knows no members.
         let members = |host: HostId| {
@@ -138,7 +143,8 @@ impl Cluster {
 
     /// Whether a frame arrives over a connection. Opens a connection if there is none.
     pub(crate) fn connected(&mut self, from: NodeId, to: NodeId) -> bool {
-        let (Some(dialer), Some(server)) = (self.host_by_id.get(&from).copied(), self.running(to)) else {
+        let (Some(dialer), Some(server)) = (self.host_by_id.get(&from).copied(), self.running(to))
+        else {
             return false;
         };
         let open = self.ca.links.get(&(from, to)).map(|link| link.shown.0.serial);
@@ -175,7 +181,8 @@ impl Cluster {
                     format!("m{server} and m{dialer}: handshake failed, {why:?}")
                 });
                 let delay = Duration::from_millis(self.streams.trust.random_range(1..100));
-                self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
+                self.scheduler
+                    .after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
                 false
             }
         }
@@ -189,7 +196,8 @@ impl Cluster {
 
     /// Schedules a check of a member's certificate and trusted roots.
     pub(crate) fn check_certificate_soon(&mut self, host: HostId) {
-        let delay = span(&mut self.streams.trust, Duration::from_micros(100), Duration::from_millis(20));
+        let delay =
+            span(&mut self.streams.trust, Duration::from_micros(100), Duration::from_millis(20));
         self.check_certificate_after(host, delay);
     }
 
@@ -223,7 +231,8 @@ impl Cluster {
     }
 
     fn check_certificate(&mut self, host: HostId) -> bool {
-        let (Some(trusted), Some(credentials)) = (self.trusted(host), self.hosts[host].credentials.clone())
+        let (Some(trusted), Some(credentials)) =
+            (self.trusted(host), self.hosts[host].credentials.clone())
         else {
             return false;
         };
@@ -271,8 +280,10 @@ impl Cluster {
         let newest = record.is_some_and(|record| {
             record.issuer == trusted.issuing_root().digest && record.serial == serial[..]
         });
-        let introducing = trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
-        let saving_certificate = self.ca.saving_certificate.get(&host) == Some(&self.hosts[host].incarnation);
+        let introducing =
+            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let saving_certificate =
+            self.ca.saving_certificate.get(&host) == Some(&self.hosts[host].incarnation);
         if newest
             || introducing
             || saving_certificate
@@ -281,7 +292,8 @@ impl Cluster {
             return newest || introducing;
         }
         let previous_key = Some(certificate.key());
-        let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
+        let certificate =
+            SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let node = certificate.record(Role::Manager, &self.hosts[host].name, self.wall(host));
         let node = CertifiedNode { previous_key, ..node };
         self.propose(
@@ -310,15 +322,20 @@ impl Cluster {
         let conf = self.hosts[host].applied().map(|at| at.conf).unwrap_or_default();
         let alone = conf.voters.len() + conf.learners.len() == 1;
         let own = self.hosts[host].credentials.as_ref().map(|credentials| credentials.certificate);
-        seen.extend(own.filter(|_| alone).map(|certificate| (id, certificate.root, certificate.serial)));
+        seen.extend(
+            own.filter(|_| alone).map(|certificate| (id, certificate.root, certificate.serial)),
+        );
         let news = |(id, root, serial): (NodeId, RootDigest, u64)| {
             let is_trusted = trusted.roots.iter().any(|known| known.digest == root);
-            let record = self.record_of(host, id).filter(|it| it.issuer == root && it.verified != Some(root));
+            let record = self
+                .record_of(host, id)
+                .filter(|it| it.issuer == root && it.verified != Some(root));
             let newest = |it: &CertifiedNode| it.serial == serial.to_be_bytes()[..];
             record.filter(|it| is_trusted && newest(it)).map(|it| (id, it))
         };
         let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(news).collect();
-        if !nodes.is_empty() && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Report))
+        if !nodes.is_empty()
+            && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Report))
         {
             self.propose(host, TrustChange::verified(nodes.values()), TrustProposal::Report);
         }
@@ -366,14 +383,18 @@ impl Cluster {
         ticket: Ticket,
         result: &Result<NodeResponse, Error>,
     ) -> bool {
-        let Some((host, incarnation, proposal)) = self.ca.proposals.remove(&ticket) else { return false };
+        let Some((host, incarnation, proposal)) = self.ca.proposals.remove(&ticket) else {
+            return false;
+        };
         match proposal {
             TrustProposal::Certificate(certificate) if result.is_ok() => {
                 let most = SAVING.max(self.hosts[host].speed.sync);
                 let delay = span(&mut self.streams.trust, Duration::from_micros(50), most);
                 self.ca.saving_certificate.insert(host, incarnation);
-                self.scheduler
-                    .after(delay, ScheduledEvent::CertificateSaved(host, incarnation, Box::new(certificate)));
+                self.scheduler.after(
+                    delay,
+                    ScheduledEvent::CertificateSaved(host, incarnation, Box::new(certificate)),
+                );
             }
             TrustProposal::Readmission(excluded_host, certificate) if result.is_ok() => {
                 self.readmitted(host, excluded_host, certificate)
@@ -403,14 +424,17 @@ impl Cluster {
         let trust_settings = leader.and_then(|leader| self.trust_settings(leader));
         let credentials = self.hosts[host].credentials.as_ref().filter(|_| self.hosts[host].member);
         match (trust_settings, credentials) {
-            (Some(trust_settings), Some(credentials)) => !trust_settings.accepts(&credentials.certificate),
+            (Some(trust_settings), Some(credentials)) => {
+                !trust_settings.accepts(&credentials.certificate)
+            }
             _ => false,
         }
     }
 
     /// Whether a rotation could exclude a member: one is in progress, or was requested recently.
     pub fn may_exclude(&self) -> bool {
-        let lately = self.ca.rotated.is_some_and(|at| self.now() < at + TIMEOUT + Duration::from_secs(3));
+        let lately =
+            self.ca.rotated.is_some_and(|at| self.now() < at + TIMEOUT + Duration::from_secs(3));
         let rotates = |host| self.trusted(host).is_some_and(|trusted| trusted.rotation.is_some());
         lately || (0..self.hosts.len()).any(rotates)
     }
@@ -425,7 +449,8 @@ impl Cluster {
             |proposal| matches!(proposal, TrustProposal::Readmission(host, _) if *host == excluded_host),
         );
         let Some(trusted) = self.trusted(contact).filter(|_| !asked) else { return };
-        let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
+        let certificate =
+            SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let now = self.wall(contact);
         let node = certificate.record(Role::Manager, &name, now);
         self.propose(
@@ -448,7 +473,9 @@ impl Cluster {
             // The process starts with the new files, so its existing connections are closed.
             self.disconnect(excluded_host);
             self.counts.readmitted += 1;
-            self.trace.line(self.scheduler.now(), || format!("m{excluded_host} is readmitted by m{contact}"));
+            self.trace.line(self.scheduler.now(), || {
+                format!("m{excluded_host} is readmitted by m{contact}")
+            });
         }
     }
 
@@ -461,18 +488,26 @@ impl Cluster {
         // The cross certificates that lead to earlier roots follow.
         let earlier = active.cross.as_deref().unwrap_or_default();
         authority.cross = Some([&active.digest.0[..], earlier].concat().into());
-        let id = trusted.rotation.as_ref().map_or(0, |rotation| rotation.id).max(trusted.trust_revision) + 1;
+        let id =
+            trusted.rotation.as_ref().map_or(0, |rotation| rotation.id).max(trusted.trust_revision)
+                + 1;
         let now = self.wall(host);
         let deadline = now.saturating_add(deadline);
         self.ca.rotated = Some(self.now());
-        self.request_trust_change(host, TrustChange::Rotate { id, authority, deadline, stolen, now });
+        self.request_trust_change(
+            host,
+            TrustChange::Rotate { id, authority, deadline, stolen, now },
+        );
     }
 
     /// Requests from a member to abort a rotation.
     pub fn abort_rotation(&mut self, host: HostId, deadline: i64) {
         let now = self.wall(host);
         self.ca.rotated = Some(self.now());
-        self.request_trust_change(host, TrustChange::Abort { deadline: now.saturating_add(deadline), now });
+        self.request_trust_change(
+            host,
+            TrustChange::Abort { deadline: now.saturating_add(deadline), now },
+        );
     }
 
     /// Issues a certificate to a client that never appears again.
@@ -480,12 +515,16 @@ impl Cluster {
         let Some(trusted) = self.trusted(host) else { return };
         let id = NodeId(self.streams.trust.next_u64() | 1);
         let now = self.wall(host);
-        let certificate = SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
+        let certificate =
+            SimCertificate::of(trusted.issuing_root(), id, self.streams.trust.next_u64());
         let node = CertifiedNode {
             expires: Some(from_seconds(now + lifetime)),
             ..certificate.record(Role::Client, "lost", now)
         };
-        self.request_trust_change(host, TrustChange::Issue { node: node.into(), renewal: false, now });
+        self.request_trust_change(
+            host,
+            TrustChange::Issue { node: node.into(), renewal: false, now },
+        );
     }
 
     pub(crate) fn request_trust_change(&mut self, host: HostId, change: TrustChange) {
@@ -505,7 +544,9 @@ impl Cluster {
             let known = |it: &CertifiedNode| (it.id, it.issuer.0[7], it.verified.map(|by| by.0[7]));
             let nodes: Vec<_> = nodes.iter().map(known).collect();
             self.trace.line(self.scheduler.now(), || {
-                format!("m{host} knows {nodes:?} at trust revision {trust_revision:?}, {rotation:?}")
+                format!(
+                    "m{host} knows {nodes:?} at trust revision {trust_revision:?}, {rotation:?}"
+                )
             });
         }
         self.happened.push(ClusterEvent::TrustChanged(host));

@@ -24,7 +24,9 @@ impl Cluster {
             WatchPoll::Read(wanted) => {
                 let keys = process.hub.keys(key.id).expect("it was just polled").clone();
                 self.counts.watch_reads += 1;
-                let read = |view: &dyn StateView| read_history(view, Query { keys, wanted, max_matches: 8 });
+                let read = |view: &dyn StateView| {
+                    read_history(view, Query { keys, wanted, max_matches: 8 })
+                };
                 let history = match self.hosts[host].visible_state().view(read) {
                     Ok(history) => history,
                     Err(failed) => return self.failed(host, failed),
@@ -39,7 +41,8 @@ impl Cluster {
                 return;
             }
         }
-        let delay = span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_micros(500));
+        let delay =
+            span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_micros(500));
         self.scheduler.after(delay, ScheduledEvent::Watch(key));
     }
 }

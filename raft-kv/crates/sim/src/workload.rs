@@ -180,7 +180,9 @@ impl Workload {
         changes: &ChangeHistory,
     ) -> Result<Option<Duration>, crate::checks::Violation> {
         match timer {
-            WorkloadTimer::Client(_) | WorkloadTimer::PointMaintenance(_) | WorkloadTimer::Administrator
+            WorkloadTimer::Client(_)
+            | WorkloadTimer::PointMaintenance(_)
+            | WorkloadTimer::Administrator
                 if self.quiet =>
             {
                 Ok(None)
@@ -272,20 +274,29 @@ impl Workload {
         self.history.len() - 1
     }
 
-    fn send(&mut self, cluster: &mut Cluster, host: HostId, mut what: NodeRequest, pending: PendingRequest) {
+    fn send(
+        &mut self,
+        cluster: &mut Cluster,
+        host: HostId,
+        mut what: NodeRequest,
+        pending: PendingRequest,
+    ) {
         let timeout = Duration::from_millis(self.random.random_range(1500..7000));
         let client = pending.client;
         let position = pending.position;
         if let NodeRequest::Command { origin, .. } = &mut what {
             origin.idempotency_key = pending.once;
-            origin.caller = pending.name.as_ref().map(|name| caller(cluster, host, name)).unwrap_or_default();
+            origin.caller =
+                pending.name.as_ref().map(|name| caller(cluster, host, name)).unwrap_or_default();
         }
         match cluster.ask(host, what, timeout) {
             Some(ticket) => {
                 self.clients[client].busy = Some(position);
                 self.pending.insert(ticket, pending);
             }
-            None if pending.retries == 0 => self.finish(cluster, client, position, OperationOutcome::NotDone),
+            None if pending.retries == 0 => {
+                self.finish(cluster, client, position, OperationOutcome::NotDone)
+            }
             None => self.finish(cluster, client, position, OperationOutcome::Unknown),
         }
     }
@@ -299,7 +310,10 @@ impl Workload {
             // The result that is kept for one user is never returned to another, so each user has
             // separate IDs.
             let user = name.as_ref().map_or(0, |name| u64::from(crc32c::crc32c(name.as_bytes())));
-            IdempotencyKey { client: user << 32 | (client as u64 + 1), seq: self.clients[client].once }
+            IdempotencyKey {
+                client: user << 32 | (client as u64 + 1),
+                seq: self.clients[client].once,
+            }
         });
         (once, name)
     }
@@ -327,8 +341,10 @@ impl Workload {
                 if let CommandResponse::Lease { id, .. } = &answer {
                     self.leases.acknowledged(*id, self.history[position].invoked, now)?;
                 }
-                if let (OperationInput::Command(Command::Point(change)), CommandResponse::Point(reply)) =
-                    (&self.history[position].input, &answer)
+                if let (
+                    OperationInput::Command(Command::Point(change)),
+                    CommandResponse::Point(reply),
+                ) = (&self.history[position].input, &answer)
                 {
                     self.point_clients.record_response(change, reply);
                 }
@@ -339,7 +355,9 @@ impl Workload {
                 OperationOutcome::Renewed
             }
             Ok(NodeResponse::Done) => OperationOutcome::Unknown,
-            Err(Error::Rejected(rejection)) if pending.retries == 0 => OperationOutcome::Rejected(rejection),
+            Err(Error::Rejected(rejection)) if pending.retries == 0 => {
+                OperationOutcome::Rejected(rejection)
+            }
             Err(Error::NotDone(_)) if pending.retries == 0 => OperationOutcome::NotDone,
             // An earlier attempt may have been executed.
             Err(Error::Rejected(_)) => OperationOutcome::Unknown,
@@ -363,11 +381,19 @@ impl Workload {
         let pending = PendingRequest { retries: pending.retries + 1, ..pending };
         match pick(&mut self.random, &running) {
             Some(host) => self.send(cluster, host, command.into(), pending),
-            None => self.finish(cluster, pending.client, pending.position, OperationOutcome::Unknown),
+            None => {
+                self.finish(cluster, pending.client, pending.position, OperationOutcome::Unknown)
+            }
         }
     }
 
-    fn finish(&mut self, cluster: &Cluster, client: usize, position: usize, outcome: OperationOutcome) {
+    fn finish(
+        &mut self,
+        cluster: &Cluster,
+        client: usize,
+        position: usize,
+        outcome: OperationOutcome,
+    ) {
         self.clients[client].busy = None;
         self.settle(cluster, position, outcome);
     }

@@ -1,5 +1,5 @@
-//! Tests of the simulator: seeds pass, a seed always gives the same trace, and mutations are found. `cargo
-//! xtask sim` runs many more seeds.
+//! Tests of the simulator: seeds pass, a seed always gives the same trace, and mutations are found.
+//! `cargo xtask sim` runs many more seeds.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ fn without_faults_there_are_few_elections_and_no_failed_requests() {
 
 #[test]
 fn one_seed_gives_one_trace() {
-    let options = RunOptions { text: true, faults: Duration::from_secs(10), ..RunOptions::default() };
+    let options =
+        RunOptions { text: true, faults: Duration::from_secs(10), ..RunOptions::default() };
     let (one, two) = (check(5, &options), check(5, &options));
     assert_eq!(one.trace, two.trace);
     assert_eq!(one.trace_hash, two.trace_hash);
@@ -55,7 +56,8 @@ fn lasting_faults_detect_a_leader_that_stays_and_renewals_that_wait() {
     for mutation in [mutation::StalledLeaderStays, mutation::RenewAfterApply] {
         let faults = Duration::from_secs(1);
         let options = RunOptions { mutation: Some(mutation), faults, ..RunOptions::default() };
-        let is_found = |seed| run(seed, &options).failure.is_some_and(|it| it.check.contains("lasting"));
+        let is_found =
+            |seed| run(seed, &options).failure.is_some_and(|it| it.check.contains("lasting"));
         assert!((0..200).any(is_found), "{mutation:?} was not detected in 200 seeds");
     }
 }
@@ -88,8 +90,12 @@ fn each_invariant_over_all_features_detects_a_mutation() {
         (mutation::ArchiveOmitsSecurity, "a restored cluster equals the original"),
     ] {
         let faults = Duration::from_secs(15);
-        let options =
-            RunOptions { together: true, mutation: Some(mutation), faults, ..RunOptions::default() };
+        let options = RunOptions {
+            together: true,
+            mutation: Some(mutation),
+            faults,
+            ..RunOptions::default()
+        };
         let is_found = |seed| run(seed, &options).failure.is_some_and(|it| it.check == check);
         assert!((0..40).any(is_found), "{check:?} did not detect {mutation:?} in 40 seeds");
     }

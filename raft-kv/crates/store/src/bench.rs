@@ -20,7 +20,12 @@ pub fn bytes(text: &str) -> Bytes {
 pub fn genesis() -> Genesis {
     Genesis {
         cluster: ClusterId(99),
-        member: MemberRecord { id: VOTER, name: "one".into(), addr: "one:1".into(), ..Default::default() },
+        member: MemberRecord {
+            id: VOTER,
+            name: "one".into(),
+            addr: "one:1".into(),
+            ..Default::default()
+        },
         authority: authority(1),
         node: CertifiedNode {
             expires: until(1000),
@@ -133,7 +138,8 @@ impl Bench {
     }
 
     pub fn history(&self, from: Revision) -> Result<Vec<RevisionEvents>, Rejection> {
-        let read = self.view(|view| read::history(view, (from, 0), i64::MAX - 1, usize::MAX)).unwrap();
+        let read =
+            self.view(|view| read::history(view, (from, 0), i64::MAX - 1, usize::MAX)).unwrap();
         read.map(|(changes, _)| changes)
     }
 
@@ -157,10 +163,15 @@ pub fn payload(commands: &[impl Into<Proposal> + Clone], index: Index) -> Commit
     payload_of(VOTER, commands, index)
 }
 
-fn payload_of(member: NodeId, commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
+fn payload_of(
+    member: NodeId,
+    commands: &[impl Into<Proposal> + Clone],
+    index: Index,
+) -> CommittedPayload {
     let request = |seq| RequestId { member, boot: BOOT, seq };
-    let proposals =
-        (0..).zip(commands).map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
+    let proposals = (0..)
+        .zip(commands)
+        .map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
     CommittedPayload::Proposals(
         EntryData { proposals: proposals.collect(), time: 10 * index as i64 }.to_bytes(),
     )
@@ -189,7 +200,12 @@ pub fn annotated(annotation: Annotation, command: impl Into<Proposal>) -> Propos
 }
 
 /// The record of a node whose certificate [`verified`] names by its root.
-pub fn certified(id: NodeId, role: Role, name: impl Into<String>, root: RootDigest) -> CertifiedNode {
+pub fn certified(
+    id: NodeId,
+    role: Role,
+    name: impl Into<String>,
+    root: RootDigest,
+) -> CertifiedNode {
     CertifiedNode { serial: serial(root), ..CertifiedNode::new(id, role, name, root) }
 }
 

@@ -1,4 +1,5 @@
-//! The replicated state machine. [`StateMachine`] applies committed entries; [`read`] has all reads.
+//! The replicated state machine. [`StateMachine`] applies committed entries; [`read`] has all
+//! reads.
 //!
 //! | Module | Holds |
 //! |---|---|
@@ -20,9 +21,11 @@
 //! `apply/entry.rs`. The compiler names the other places.
 //!
 //! # Invariants
-//! - The same entries produce the same records on every member, however they are grouped into batches.
+//! - The same entries produce the same records on every member, however they are grouped into
+//!   batches.
 //! - A rejected command changes nothing. A batch is written completely or not at all.
-//! - The node and the caller of a command are checked when it is applied, whatever was checked before.
+//! - The node and the caller of a command are checked when it is applied, whatever was checked
+//!   before.
 //! - Behavior depends on the cluster version in the state, never on the version of the build.
 //! - Every record has a class, and `StateClass::effect` decides what an operation does with it.
 //! - Only [`StateMachine`] writes to the tables. Invalid stored bytes are reported as damage.

@@ -30,14 +30,15 @@ pub const SKIPPED_KEY_BYTES: usize = 32;
 /// Number of earlier deleted keys that cost a command as much as one key that it reads. The store
 /// keeps deleted keys for a while, and a search of their range skips them one by one.
 pub const SKIPPED_KEYS_PER_READ: u64 = 16;
-/// Maximum number of earlier deleted keys that one transaction may skip, or any request of a user that is not
-/// an administrator.
+/// Maximum number of earlier deleted keys that one transaction may skip, or any request of a user
+/// that is not an administrator.
 pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
 /// Maximum number of earlier deleted keys that any other delete, or the end of a lease, may skip.
 pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
-/// Maximum number of keys that one rollback of a client may change, unless it is an administrator. With
-/// authentication, this also limits its deletes, transactions and undos, and the changes since the revision of
-/// its new rollback point. Every [`VALUE_READ_BYTES`] of a value count as another key.
+/// Maximum number of keys that one rollback of a client may change, unless it is an administrator.
+/// With authentication, this also limits its deletes, transactions and undos, and the changes since
+/// the revision of its new rollback point. Every [`VALUE_READ_BYTES`] of a value count as another
+/// key.
 pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
 /// Maximum number of fences.
 pub const MAX_FENCES: usize = 1_000;
@@ -55,8 +56,9 @@ pub const MAX_RETRY_RESPONSE_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
 pub const MIN_LEASE_TTL: i64 = 2;
-/// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys, values and
-/// [`DELETE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are deleted.
+/// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys,
+/// values and [`DELETE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are
+/// deleted.
 pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of leases that one log entry expires.
 pub const MAX_LEASES_PER_EXPIRY: usize = 256;
@@ -133,7 +135,8 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
 /// Maximum number of old versions that one compaction step removes between two batches of entries.
 pub const COMPACT_STEP_KEYS: usize = 1000;
-/// Size that each change counts in the history besides the replaced value and twice its key, in bytes.
+/// Size that each change counts in the history besides the replaced value and twice its key, in
+/// bytes.
 pub const HISTORY_CHANGE_BYTES: usize = 128;
 /// Maximum number of rollback points, not counting those created by rollbacks. Computing a
 /// difference opens one scan for each.
@@ -145,8 +148,8 @@ pub const MAX_CLIENT_POINTS: usize = 256;
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.
 pub const MAX_ALL_UNDO_POINTS: usize = 64;
-/// Rollback points together may keep old versions of this many times the size of the quota, or of the largest state
-/// that one of them may have. Beyond that, the oldest points are removed.
+/// Rollback points together may keep old versions of this many times the size of the quota, or of
+/// the largest state that one of them may have. Beyond that, the oldest points are removed.
 pub const POINT_BYTES_FACTOR: u64 = 2;
 /// They may always keep this many bytes.
 pub const MIN_POINT_BYTES: u64 = 64 * 1024 * 1024;
@@ -183,8 +186,8 @@ pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
 pub const MAX_REASON_BYTES: usize = 256;
 /// Maximum number of changes that one page of the history or of a difference examines.
 pub const MAX_DIFF_STEPS: u64 = 10_000;
-/// Maximum size of the keys and values in one page of the history or of a difference, in bytes. A single
-/// larger key has its own page.
+/// Maximum size of the keys and values in one page of the history or of a difference, in bytes. A
+/// single larger key has its own page.
 pub const MAX_DIFF_PAGE_BYTES: usize = 1024 * 1024;
 
 // Recovery and restore
@@ -192,8 +195,9 @@ pub const MAX_DIFF_PAGE_BYTES: usize = 1024 * 1024;
 /// The highest revision that the store can be raised to. It leaves as many revisions above it for
 /// later writes.
 pub const MAX_RAISED_REVISION: i64 = 1 << 62;
-/// Maximum size of the recent changes of leases, nodes, users and settings that a member keeps in memory for
-/// archivers, in bytes. An archiver that is further behind gets all these records instead.
+/// Maximum size of the recent changes of leases, nodes, users and settings that a member keeps in
+/// memory for archivers, in bytes. An archiver that is further behind gets all these records
+/// instead.
 pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
 
 // The Raft log and its clock
@@ -208,6 +212,7 @@ const _: () = {
     assert!(2 * MAX_TXN_DEPTH + 7 <= raft_kv_types::codec::MAX_DEPTH as usize);
     assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RANGE_BYTES);
     assert!(
-        ROLLBACK_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
+        ROLLBACK_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES
+            && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
     );
 };

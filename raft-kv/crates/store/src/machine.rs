@@ -8,8 +8,8 @@ use raft_kv_types::crash::Point;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::{to_seconds, to_seconds_or_max};
 use raft_kv_types::{
-    ClusterId, ClusterVersion, CommittedEntry, ConfState, Index, NodeId, Revision, SnapshotMeta, Term,
-    TrustState, Usage, crash,
+    ClusterId, ClusterVersion, CommittedEntry, ConfState, Index, NodeId, Revision, SnapshotMeta,
+    Term, TrustState, Usage, crash,
 };
 
 use crate::apply::batch::{AppliedState, ApplyBatch, ApplyOptions};
@@ -48,7 +48,10 @@ impl<S: StateStore> StateMachine<S> {
     /// # Panics
     /// If the store is not empty, or if `genesis` has no cluster ID or member ID.
     pub fn create(store: &S, genesis: &Genesis) -> Result<(), StorageFailure> {
-        assert!(genesis.cluster.0 != 0 && genesis.member.id.0 != 0, "a cluster and its member have IDs");
+        assert!(
+            genesis.cluster.0 != 0 && genesis.member.id.0 != 0,
+            "a cluster and its member have IDs"
+        );
         let held = store.view(|view| view.get(Table::Meta, meta::CLUSTER_VERSION))?;
         assert!(held.is_none(), "a new cluster starts on an empty store");
         let conf = ConfState { voters: vec![genesis.member.id], ..ConfState::default() };
@@ -56,7 +59,8 @@ impl<S: StateStore> StateMachine<S> {
         let roots = vec![genesis.authority.clone()];
         let trusted = TrustState { trust_revision: 1, roots, ..TrustState::default() };
         let node = &genesis.node;
-        let meta = |key: &'static [u8], value: Bytes| (Table::Meta, Bytes::from_static(key), Some(value));
+        let meta =
+            |key: &'static [u8], value: Bytes| (Table::Meta, Bytes::from_static(key), Some(value));
         let mut writes = vec![
             meta(meta::CLUSTER_VERSION, cluster_version::supported().to_bytes()),
             meta(meta::APPLIED, applied.to_bytes()),
@@ -69,8 +73,16 @@ impl<S: StateStore> StateMachine<S> {
             (Table::Members, member_key(genesis.member.id), Some(genesis.member.to_bytes())),
             (Table::Trust, trust::trusted_key(), Some(trusted.to_bytes())),
             (Table::Trust, trust::node_key(node.id), Some(node.to_bytes())),
-            (Table::Trust, trust::ends_key(to_seconds_or_max(node.expires), node.id), Some(().to_bytes())),
-            (Table::Trust, Bytes::from_static(trust::EXPIRY_TIME), Some(to_seconds(node.issued).to_bytes())),
+            (
+                Table::Trust,
+                trust::ends_key(to_seconds_or_max(node.expires), node.id),
+                Some(().to_bytes()),
+            ),
+            (
+                Table::Trust,
+                Bytes::from_static(trust::EXPIRY_TIME),
+                Some(to_seconds(node.issued).to_bytes()),
+            ),
         ];
         for (id, token) in &genesis.tokens {
             writes.push((Table::Trust, trust::token_key(id), Some(token.to_bytes())));
@@ -109,7 +121,8 @@ impl<S: StateStore> StateMachine<S> {
         self
     }
 
-    /// Sets whether events have the previous version even if that needs another read. By default they do.
+    /// Sets whether events have the previous version even if that needs another read. By default
+    /// they do.
     pub fn want_previous(&mut self, is_wanted: bool) {
         self.options.wants_previous = is_wanted;
     }
@@ -169,9 +182,9 @@ impl<S: StateStore> StateMachine<S> {
     /// Applies entries in order and writes the results to the store.
     ///
     /// Most entries share one batch, which also records the applied index. An entry whose command
-    /// [must be applied alone](crate::Command::must_apply_alone) has its own batches, and only the last
-    /// one records the index. After a crash in between, applying the same entry again continues
-    /// where it stopped. Nothing may be published before this function returns.
+    /// [must be applied alone](crate::Command::must_apply_alone) has its own batches, and only the
+    /// last one records the index. After a crash in between, applying the same entry again
+    /// continues where it stopped. Nothing may be published before this function returns.
     ///
     /// # Panics
     /// If the entries do not directly follow the applied index, or if one does not contain valid
@@ -185,7 +198,11 @@ impl<S: StateStore> StateMachine<S> {
     /// Prepares to [`apply`](Self::apply) entries step by step. Nothing is written before the first
     /// call of [`advance`](Self::advance).
     pub fn begin(&self, entries: Vec<CommittedEntry>) -> ApplyProgress {
-        ApplyProgress { rest: entries.into_iter(), multi_batch: None, output: ApplyOutput::default() }
+        ApplyProgress {
+            rest: entries.into_iter(),
+            multi_batch: None,
+            output: ApplyOutput::default(),
+        }
     }
 
     /// Writes the next batch. Returns whether there are more. Until the last batch is written,
@@ -194,7 +211,8 @@ impl<S: StateStore> StateMachine<S> {
         self.advance_while(work, || true)
     }
 
-    /// Like [`advance`](Self::advance). The batch gets entries after its first one only while it `has_time`.
+    /// Like [`advance`](Self::advance). The batch gets entries after its first one only while it
+    /// `has_time`.
     pub fn advance_while(
         &mut self,
         work: &mut ApplyProgress,
@@ -204,7 +222,8 @@ impl<S: StateStore> StateMachine<S> {
             let first = work.rest.next();
             let more = std::iter::from_fn(|| if has_time() { work.rest.next() } else { None });
             let mut entries = first.into_iter().chain(more);
-            let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut entries))?;
+            let (prepared, multi_batch) =
+                self.store.view(|view| self.prepare(view, &mut entries))?;
             if prepared.state.applied.index != self.state.applied.index {
                 self.write_batch(prepared, &mut work.output)?;
             }
@@ -327,7 +346,11 @@ impl<S: StateStore> StateMachine<S> {
     }
 
     /// Executes the next step of an entry that needs its own batches.
-    fn step(&self, view: &dyn StateView, multi_batch: &MultiBatchEntry) -> Result<EntryStep, StorageFailure> {
+    fn step(
+        &self,
+        view: &dyn StateView,
+        multi_batch: &MultiBatchEntry,
+    ) -> Result<EntryStep, StorageFailure> {
         let mut batch = self.new_batch(view);
         Ok(match apply_step(&mut batch, multi_batch)? {
             None => EntryStep::More(batch.into_writes()),
@@ -342,22 +365,25 @@ impl<S: StateStore> StateMachine<S> {
     }
 }
 
-/// The archived records that the entry `index` has changed, if any. Earlier entries of the batch have made
-/// the first `leases` changes of leases.
+/// The archived records that the entry `index` has changed, if any. Earlier entries of the batch
+/// have made the first `leases` changes of leases.
 fn record_changes(
     batch: &mut ApplyBatch,
     index: Index,
     leases: usize,
 ) -> Result<Option<RecordChanges>, StorageFailure> {
     let mut places = batch.overlay.take_archived();
-    for LeaseChange::Granted { id, .. } | LeaseChange::Ended { id } in &batch.output.leases[leases..] {
+    for LeaseChange::Granted { id, .. } | LeaseChange::Ended { id } in
+        &batch.output.leases[leases..]
+    {
         places.push((Table::Lease, lease_key(*id)));
     }
     if places.is_empty() {
         return Ok(None);
     }
-    let with_value =
-        |(table, key): (Table, Bytes)| batch.view().get(table, &key).map(|value| ((table, key), value));
+    let with_value = |(table, key): (Table, Bytes)| {
+        batch.view().get(table, &key).map(|value| ((table, key), value))
+    };
     Ok(Some(RecordChanges {
         position: Position { revision: batch.state.revision, index },
         time: batch.entry.authors.time().unwrap_or_default(),

@@ -5,10 +5,10 @@
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
-    KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest, RangeResponse, Revision,
-    RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, report,
+    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest,
+    Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
+    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage,
+    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, report,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys};
@@ -22,7 +22,8 @@ pub use crate::history::compact::is_collected;
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::keys_changed;
 pub use crate::history::points::{
-    PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space, schedules,
+    PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space,
+    schedules,
 };
 pub use crate::history::retention::{history_usage, is_compaction_due, is_time_report_due};
 pub use crate::history::retention_record::RetentionRecord;
@@ -33,7 +34,9 @@ pub use crate::kv::hash::hash;
 pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;
 use crate::kv::{count_cache, range, txn};
-pub use crate::lease::{all as leases, granted as lease, grants as lease_grants, keys as lease_keys};
+pub use crate::lease::{
+    all as leases, granted as lease, grants as lease_grants, keys as lease_keys,
+};
 pub use crate::members::changes::removed;
 use crate::members::cluster_version;
 pub use crate::members::epoch::epoch;
@@ -46,8 +49,8 @@ pub use crate::quota::live_usage::{recount, usage};
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
-    had_other_members, node, nodes, predecessors, purge_plan, revocation, revoked_members, rotation_action,
-    seal_step, sealing, standing, token, tokens, trusted,
+    had_other_members, node, nodes, predecessors, purge_plan, revocation, revoked_members,
+    rotation_action, seal_step, sealing, standing, token, tokens, trusted,
 };
 use crate::{history, members, trust};
 
@@ -58,12 +61,15 @@ pub fn erase_to(view: &dyn StateView) -> Result<Index, StorageFailure> {
 }
 
 /// Reads a range of keys. Also returns the current revision of the store.
-pub fn range(view: &dyn StateView, request: &RangeRequest) -> StateResult<(Revision, RangeResponse)> {
+pub fn range(
+    view: &dyn StateView,
+    request: &RangeRequest,
+) -> StateResult<(Revision, RangeResponse)> {
     range_counted(view, request, None)
 }
 
-/// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the range.
-/// With a count, only the keys in the response are read.
+/// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the
+/// range. With a count, only the keys in the response are read.
 pub fn range_counted<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -75,9 +81,13 @@ pub fn range_counted<K: KeyCollector>(
         check_revision(view, &request.range, request.revision, current, compacted)?;
         let at = read_at(view, request.revision, current)?;
         let known = match remembered {
-            Some(known) => {
-                count_cache::update_count(view, &request.range, known, at.unwrap_or(current), bounds)?
-            }
+            Some(known) => count_cache::update_count(
+                view,
+                &request.range,
+                known,
+                at.unwrap_or(current),
+                bounds,
+            )?,
             None => None,
         };
         Ok((current, range::collect(view, request, at, known)?))
@@ -97,7 +107,8 @@ pub fn page(
         request.validate()?;
         let current = current_revision(view)?;
         check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
-        let (kvs, more) = range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
+        let (kvs, more) =
+            range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
         Ok((current, kvs, more))
     })())
 }
@@ -118,7 +129,8 @@ pub fn measure(
     })())
 }
 
-/// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a key.
+/// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a
+/// key.
 pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage> {
     let at = read_at(view, 0, current_revision(view)?)?;
     split_rejection(crate::kv::tree::tree(view, request, at))
@@ -176,8 +188,10 @@ pub fn txn_read_only(view: &dyn StateView, request: &Txn) -> StateResult<(Revisi
     split_rejection((|| {
         validate_txn(request)?;
         if !request.is_read_only() {
-            let rejection =
-                Rejection::invalid("transaction", "it may write, so it can't be executed as a read");
+            let rejection = Rejection::invalid(
+                "transaction",
+                "it may write, so it can't be executed as a read",
+            );
             return Err(ApplyError::Rejected(rejection));
         }
         let current = current_revision(view)?;
@@ -222,8 +236,11 @@ pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
 /// Without a rotation, other members reject these members until they have a new certificate.
 pub fn stranded(view: &dyn StateView) -> Result<StrandedMembers, StorageFailure> {
     let trusted = trusted(view)?;
-    let target =
-        trusted.rotation.as_ref().filter(|it| it.phase == RotationPhase::Reissue).map(|it| it.target);
+    let target = trusted
+        .rotation
+        .as_ref()
+        .filter(|it| it.phase == RotationPhase::Reissue)
+        .map(|it| it.target);
     let stays = |issuer| match target {
         Some(target) => issuer == target,
         None => trusted.accepts(issuer),
@@ -252,7 +269,11 @@ pub fn admit_change(view: &dyn StateView, change: &ConfChange) -> StateResult<()
 }
 
 /// Rejects a new member that could not be added even after the member `old` was removed.
-pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> StateResult<()> {
+pub fn admit_replacement(
+    view: &dyn StateView,
+    change: &ConfChange,
+    old: NodeId,
+) -> StateResult<()> {
     split_rejection(members::changes::admit_replacement(view, change, old))
 }
 
@@ -283,8 +304,8 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage
     split_rejection(history::diff::diff(view, request))
 }
 
-/// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack of
-/// space.
+/// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack
+/// of space.
 pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
     split_rejection(undo::preview(view, request))
 }

@@ -98,11 +98,18 @@ pub struct Alert {
     /// When the alert was resolved; `None` while it is active.
     pub ended: Option<SystemTime>,
 }
-wire_struct!(Alert { kind, subject, text, first as millis, last as millis, count, ended as optional_millis });
+wire_struct!(Alert {
+    kind, subject, text, first as millis, last as millis, count, ended as optional_millis
+});
 
 impl Alert {
     /// An active alert that was raised once, at the time `at`.
-    pub fn new(kind: AlertKind, subject: impl Into<String>, text: impl Into<String>, at: SystemTime) -> Self {
+    pub fn new(
+        kind: AlertKind,
+        subject: impl Into<String>,
+        text: impl Into<String>,
+        at: SystemTime,
+    ) -> Self {
         let subject = subject.into();
         let text = text.into();
         Self { kind, subject, text, first: at, last: at, count: 1, ended: None }

@@ -28,15 +28,21 @@ pub enum Caller {
     },
     /// An external client with an administrator's certificate. Permissions are not checked.
     Administrator,
-    /// Like [`Anonymous`](Self::Anonymous), but while authentication is disabled, it may also change tasks and state.
+    /// Like [`Anonymous`](Self::Anonymous), but while authentication is disabled, it may also
+    /// change tasks and state.
     Orchestrator,
-    /// A client with etcd's rights that named no user. While authentication is disabled, it may do everything.
-    /// Unlike an administrator, it is checked again when its command is applied.
+    /// A client with etcd's rights that named no user. While authentication is disabled, it may do
+    /// everything. Unlike an administrator, it is checked again when its command is applied.
     EtcdClient,
 }
 wire_enum!(Caller {
-    1 => Internal, 2 => Anonymous, 3 => User { name, revision }, 4 => Bearer { token }, 5 => Administrator,
-    6 => Orchestrator, 7 => EtcdClient,
+    1 => Internal,
+    2 => Anonymous,
+    3 => User { name, revision },
+    4 => Bearer { token },
+    5 => Administrator,
+    6 => Orchestrator,
+    7 => EtcdClient,
 });
 
 impl Caller {
@@ -141,9 +147,16 @@ pub enum AuthChange {
     },
 }
 wire_enum!(AuthChange {
-    1 => Enable { token_key }, 2 => Disable, 3 => UserAdd { name, password }, 4 => UserDelete { name },
-    5 => UserPassword { name, password }, 6 => UserGrant { name, role }, 7 => UserRevoke { name, role },
-    8 => RoleAdd { role }, 9 => RoleDelete { role }, 10 => RoleGrant { role, permission },
+    1 => Enable { token_key },
+    2 => Disable,
+    3 => UserAdd { name, password },
+    4 => UserDelete { name },
+    5 => UserPassword { name, password },
+    6 => UserGrant { name, role },
+    7 => UserRevoke { name, role },
+    8 => RoleAdd { role },
+    9 => RoleDelete { role },
+    10 => RoleGrant { role, permission },
     11 => RoleRevoke { role, range },
 });
 
@@ -185,7 +198,11 @@ pub enum AuthQueryResponse {
     /// The permissions of a role, ordered by range.
     Permissions(Vec<Permission>),
 }
-wire_enum!(AuthQueryResponse { 1 => Status { enabled, revision }, 2 => Names(names), 3 => Permissions(permissions) });
+wire_enum!(AuthQueryResponse {
+    1 => Status { enabled, revision },
+    2 => Names(names),
+    3 => Permissions(permissions),
+});
 
 /// A problem of a member that the whole cluster knows about.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -211,7 +228,11 @@ pub enum AlarmRequest {
     /// Deactivates an alarm of a member.
     Deactivate(NodeId, AlarmKind),
 }
-wire_enum!(AlarmRequest { 1 => List(kind), 2 => Activate(node, kind), 3 => Deactivate(node, kind) });
+wire_enum!(AlarmRequest {
+    1 => List(kind),
+    2 => Activate(node, kind),
+    3 => Deactivate(node, kind),
+});
 
 /// A checksum over the keys of one member. Members with the same revision have the same checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -217,7 +217,8 @@ impl<T: Wire> Wire for Vec<T> {
             return malformed("a list is longer than its bytes");
         }
         input.nested(|input| {
-            // A long list grows while it is decoded: an item may be much larger in memory than in the input.
+            // A long list grows while it is decoded: an item may be much larger in memory than in
+            // the input.
             let mut items = Vec::with_capacity(len.min(USUAL_ITEMS));
             for _ in 0..len {
                 items.push(T::decode(input)?);
@@ -286,8 +287,8 @@ impl Wire for () {
     }
 }
 
-/// Implements [`Wire`] for a struct by encoding the fields in the given order. `as` names the form of
-/// a time; see `types::time`. `+ Default` also implements `Default`, with times in 1970.
+/// Implements [`Wire`] for a struct by encoding the fields in the given order. `as` names the form
+/// of a time; see `types::time`. `+ Default` also implements `Default`, with times in 1970.
 #[macro_export]
 macro_rules! wire_struct {
     ($name:ident + Default { $($field:ident $(as $form:ident)?),* $(,)? }) => {
@@ -318,9 +319,9 @@ macro_rules! wire_struct {
     };
 }
 
-/// Like [`wire_struct`], for a report that other builds read. It begins with its length, so it can grow: an
-/// older build skips the fields that it does not know. Fields that are added after a release go behind
-/// a `;`. They have their default if an older build has sent the report.
+/// Like [`wire_struct`], for a report that other builds read. It begins with its length, so it can
+/// grow: an older build skips the fields that it does not know. Fields that are added after a
+/// release go behind a `;`. They have their default if an older build has sent the report.
 ///
 /// Not for requests, commands or stored records: a member must never ignore a part of those.
 #[macro_export]
@@ -357,8 +358,8 @@ macro_rules! wire_report {
 
 /// Implements [`Wire`] for an enum: a tag byte followed by the fields of the variant.
 ///
-/// A released tag must keep its meaning forever. A variant may be preceded by `#[cfg]`. `as` names the
-/// form of a time, as in [`wire_struct`].
+/// A released tag must keep its meaning forever. A variant may be preceded by `#[cfg]`. `as` names
+/// the form of a time, as in [`wire_struct`].
 #[macro_export]
 macro_rules! wire_enum {
     ($name:ty { $($(#[$attribute:meta])* $tag:literal => $variant:ident $(( $($item:ident),* ))? $({ $($field:ident $(as $form:ident)?),* $(,)? })?),* $(,)? }) => {
@@ -406,7 +407,10 @@ mod tests {
     #[test]
     fn an_older_build_skips_added_fields_and_reads_what_follows() {
         let new = (vec![New { term: 1, zone: "east".into() }, New::default()], true);
-        assert_eq!(Wire::from_bytes(new.to_bytes()), Ok((vec![Old { term: 1 }, Old { term: 0 }], true)));
+        assert_eq!(
+            Wire::from_bytes(new.to_bytes()),
+            Ok((vec![Old { term: 1 }, Old { term: 0 }], true))
+        );
         assert_eq!(Wire::from_bytes(new.to_bytes()), Ok(new));
     }
 

@@ -26,11 +26,16 @@ pub enum Error {
     #[error("stopped: {0}")]
     Stopped(String),
 }
-wire_enum!(Error { 1 => Rejected(rejection), 2 => NotDone(why), 3 => Unknown(why), 4 => Stopped(why) });
+wire_enum!(Error {
+    1 => Rejected(rejection),
+    2 => NotDone(why),
+    3 => Unknown(why),
+    4 => Stopped(why),
+});
 
 impl Error {
-    /// Stands in for an encoded error whose reason only a newer build knows. The first byte still tells
-    /// whether the request can have changed something.
+    /// Stands in for an encoded error whose reason only a newer build knows. The first byte still
+    /// tells whether the request can have changed something.
     pub fn of_newer_build(encoded: &[u8]) -> Self {
         let why = || "the member has given a reason that only a newer client can show".to_owned();
         match encoded {
@@ -40,8 +45,8 @@ impl Error {
         }
     }
 
-    /// Whether a read that has failed with this error may succeed later, or on another member. This does not
-    /// make it safe to repeat a write: see [`Error::Unknown`].
+    /// Whether a read that has failed with this error may succeed later, or on another member. This
+    /// does not make it safe to repeat a write: see [`Error::Unknown`].
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Rejected(Rejection::HandshakeFailed { .. }) => true,
@@ -58,7 +63,9 @@ impl Error {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
                 NotDone::Unreachable(_) | NotDone::Witness | NotDone::Lagging { .. } => {
-                    NotDone::Unreachable("the request can't be served at the moment; try again later".into())
+                    NotDone::Unreachable(
+                        "the request can't be served at the moment; try again later".into(),
+                    )
                 }
                 NotDone::NoLeader
                 | NotDone::NotLeader
@@ -72,7 +79,9 @@ impl Error {
                 | NotDone::TooManyWrongPasswords { .. } => why,
             }),
             Self::Unknown(why) => Self::Unknown(why),
-            Self::Stopped(_) => Self::Stopped("the node has stopped; connect to another one".into()),
+            Self::Stopped(_) => {
+                Self::Stopped("the node has stopped; connect to another one".into())
+            }
         }
     }
 }
@@ -110,7 +119,9 @@ pub enum NotDone {
     NoState,
     /// The client already has its share of something that is limited, such as watches. The share is
     /// smaller if many clients use the same.
-    #[error("this client has used up its share of the {what}; end some of them, or try again later")]
+    #[error(
+        "this client has used up its share of the {what}; end some of them, or try again later"
+    )]
     LimitReached {
         /// What is limited, for example `watches of this member`.
         what: String,
@@ -135,7 +146,9 @@ pub enum NotDone {
         retry_after: Duration,
     },
     /// The member can't tell that its data is as new as its `max_lag` requires.
-    #[error("this member may be more than {max_lag:?} behind the cluster; read from another member")]
+    #[error(
+        "this member may be more than {max_lag:?} behind the cluster; read from another member"
+    )]
     Lagging {
         /// The allowed lag.
         max_lag: Duration,
@@ -145,11 +158,19 @@ pub enum NotDone {
     Witness,
 }
 wire_enum!(NotDone {
-    1 => NoLeader, 2 => NotLeader, 3 => Busy, 4 => ShuttingDown, 5 => Deadline, 6 => ChangeInProgress,
-    7 => Unreachable(why), 8 => NoState, 9 => LimitReached { what },
+    1 => NoLeader,
+    2 => NotLeader,
+    3 => Busy,
+    4 => ShuttingDown,
+    5 => Deadline,
+    6 => ChangeInProgress,
+    7 => Unreachable(why),
+    8 => NoState,
+    9 => LimitReached { what },
     20 => TooManyJoinFailures { retry_after as whole_seconds },
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
-    22 => Lagging { max_lag as micros }, 23 => Witness,
+    22 => Lagging { max_lag as micros },
+    23 => Witness,
 });
 
 impl NotDone {
@@ -173,7 +194,9 @@ pub enum Unknown {
     #[error("the connection was lost after the request was sent")]
     ConnectionLost,
     /// This member caught up by a snapshot, which does not contain the response.
-    #[error("this member fell behind and installed a snapshot, which does not contain the response")]
+    #[error(
+        "this member fell behind and installed a snapshot, which does not contain the response"
+    )]
     SkippedBySnapshot,
     /// The node stopped after the request was forwarded or proposed.
     #[error("this node stopped while the cluster was processing the request")]
@@ -181,8 +204,8 @@ pub enum Unknown {
     /// The transaction was executed, but its ranges had grown too large for a response since it was
     /// sent.
     #[error(
-        "the transaction was executed, but its ranges are too large for a response; read them in a request \
-        of their own"
+        "the transaction was executed, but its ranges are too large for a response; read them in a \
+         request of their own"
     )]
     ResponseTooLarge,
     /// The response is of a kind that this build does not know.
@@ -190,8 +213,13 @@ pub enum Unknown {
     UnreadableResponse,
 }
 wire_enum!(Unknown {
-    1 => Deadline, 2 => LeaderChanged, 3 => ConnectionLost, 4 => ShuttingDown, 5 => SkippedBySnapshot,
-    6 => ResponseTooLarge, 7 => UnreadableResponse,
+    1 => Deadline,
+    2 => LeaderChanged,
+    3 => ConnectionLost,
+    4 => ShuttingDown,
+    5 => SkippedBySnapshot,
+    6 => ResponseTooLarge,
+    7 => UnreadableResponse,
 });
 
 /// Why a request was rejected. Nothing was changed.
@@ -263,7 +291,9 @@ pub enum Rejection {
         revision: Revision,
     },
     /// The requested revision has been compacted.
-    #[error("revision {requested} has been compacted; the oldest available revision is {compacted}")]
+    #[error(
+        "revision {requested} has been compacted; the oldest available revision is {compacted}"
+    )]
     Compacted {
         /// The requested revision.
         requested: Revision,
@@ -280,8 +310,8 @@ pub enum Rejection {
     },
     /// `ignore_value` or `ignore_lease` was set for a key that does not exist.
     #[error(
-        "the key does not exist, so its value or lease can't be kept; put it without ignore_value and \
-        ignore_lease"
+        "the key does not exist, so its value or lease can't be kept; put it without ignore_value \
+         and ignore_lease"
     )]
     KeyNotFound,
     /// Both a value and `ignore_value` were given.
@@ -328,7 +358,9 @@ pub enum Rejection {
     },
     /// A leader proposed this command, but a later leader's term had begun when the entry was
     /// written.
-    #[error("this command comes from the leader of term {decided}, which was replaced in term {applied}")]
+    #[error(
+        "this command comes from the leader of term {decided}, which was replaced in term {applied}"
+    )]
     StaleLeader {
         /// Term of the leader that proposed the command.
         decided: u64,
@@ -343,8 +375,8 @@ pub enum Rejection {
     },
     /// Another member already uses this name or address.
     #[error(
-        "the {field} {value:?} is used by member {owner}; choose another one, or remove that member \
-        first"
+        "the {field} {value:?} is used by member {owner}; choose another one, or remove that \
+         member first"
     )]
     MemberConflict {
         /// Which of the two it is.
@@ -388,8 +420,9 @@ pub enum Rejection {
         /// Why, and what to do.
         why: String,
     },
-    /// No trusted connection came about, and no verified manager has said why. The certificate of either side may be
-    /// wrong, but anyone at the server's address can cause this error. A program that runs for long tries again.
+    /// No trusted connection came about, and no verified manager has said why. The certificate of
+    /// either side may be wrong, but anyone at the server's address can cause this error. A program
+    /// that runs for long tries again.
     #[error("certificate rejected: {why}")]
     HandshakeFailed {
         /// Why, and what to do.
@@ -397,26 +430,28 @@ pub enum Rejection {
     },
     /// The node was removed from the cluster. No new certificate helps.
     #[error(
-        "certificate rejected: this node was removed from the cluster; it must join again, a member with an empty \
-        data directory"
+        "certificate rejected: this node was removed from the cluster; it must join again, a \
+         member with an empty data directory"
     )]
     NodeRemoved,
-    /// The worker has missed the rotation after a theft. It gets no certificate until an operator readmits it.
+    /// The worker has missed the rotation after a theft. It gets no certificate until an operator
+    /// readmits it.
     #[error(
-        "certificate rejected: this worker is excluded; run `raft-kv node readmit --workers` on a member"
+        "certificate rejected: this worker is excluded; run `raft-kv node readmit --workers` on a \
+         member"
     )]
     WorkerExcluded,
     /// The backup key is older than a theft.
     #[error(
-        "invalid backup key: it is from before `ca rotate --stolen` or a restore without the old secrets, or from a \
-        machine with a wrong clock, so a thief may have it; create another one with `raft-kv backup key FILE`, and \
-        start a new archive or a full backup with that"
+        "invalid backup key: it is from before `ca rotate --stolen` or a restore without the old \
+         secrets, or from a machine with a wrong clock, so a thief may have it; create another one \
+         with `raft-kv backup key FILE`, and start a new archive or a full backup with that"
     )]
     BackupKeyOutdated,
     /// The role of the caller's certificate does not allow this request.
     #[error(
-        "a {role} certificate does not allow this request; use the certificate of a member: run the \
-        command on its machine, with `--data-dir DIR`"
+        "a {role} certificate does not allow this request; use the certificate of a member: run \
+         the command on its machine, with `--data-dir DIR`"
     )]
     NotAllowed {
         /// The role of the caller's certificate.
@@ -508,8 +543,8 @@ pub enum Rejection {
     },
     /// A write by a leader that has been replaced.
     #[error(
-        "this write comes from the leader of term {term}, which was replaced in term {held}; stop its \
-        tasks"
+        "this write comes from the leader of term {term}, which was replaced in term {held}; stop \
+         its tasks"
     )]
     Fenced {
         /// Term of the leader that sent the write.
@@ -517,11 +552,12 @@ pub enum Rejection {
         /// Newest known term.
         held: u64,
     },
-    /// A write under a fence that its term has not acquired, or only before a restore or a recovery.
+    /// A write under a fence that its term has not acquired, or only before a restore or a
+    /// recovery.
     #[error(
-        "this term has not acquired the fence since the cluster was created, restored or recovered; each new \
-        leader must do that (`Fence::acquire`, or `fence/acquire` in JSON), with a term above all that were \
-        ever used (this cluster knows of {held})"
+        "this term has not acquired the fence since the cluster was created, restored or \
+         recovered; each new leader must do that (`Fence::acquire`, or `fence/acquire` in JSON), \
+         with a term above all that were ever used (this cluster knows of {held})"
     )]
     FenceClosed {
         /// Newest known term; 0 if there is none.
@@ -539,8 +575,8 @@ pub enum Rejection {
     },
     /// A newer session of the same node has replaced this one.
     #[error(
-        "this session was replaced by a newer one of the same node; two workers may be using the same \
-        certificate"
+        "this session was replaced by a newer one of the same node; two workers may be using the \
+         same certificate"
     )]
     SessionReplaced,
     /// The member has the maximum number of worker sessions.
@@ -548,8 +584,8 @@ pub enum Rejection {
     TooManySessions,
     /// The cluster has the maximum number of fences.
     #[error(
-        "the cluster already has {max} fences, which is the limit; use the name of an existing one, and keep a \
-         name when the leader changes"
+        "the cluster already has {max} fences, which is the limit; use the name of an existing \
+         one, and keep a name when the leader changes"
     )]
     TooManyFences {
         /// The limit.
@@ -557,8 +593,8 @@ pub enum Rejection {
     },
     /// The write would exceed the storage quota.
     #[error(
-        "the write would exceed the quota of {quota} bytes; the live keys and values already have {live} \
-        bytes. Delete keys, or raise the quota with `raft-kv quota set`"
+        "the write would exceed the quota of {quota} bytes; the live keys and values already have \
+         {live} bytes. Delete keys, or raise the quota with `raft-kv quota set`"
     )]
     QuotaExceeded {
         /// Size of all live keys and values before the write, in bytes.
@@ -568,8 +604,8 @@ pub enum Rejection {
     },
     /// The receiver of a snapshot does not have enough free disk space for it.
     #[error(
-        "the snapshot needs {needed} bytes on the receiver's disk, but only {free} are free; free some \
-        space there, and the snapshot is sent again automatically"
+        "the snapshot needs {needed} bytes on the receiver's disk, but only {free} are free; free \
+         some space there, and the snapshot is sent again automatically"
     )]
     InsufficientDiskSpace {
         /// Required free space, in bytes: the rest of the snapshot and the disk reserve.
@@ -579,8 +615,8 @@ pub enum Rejection {
     },
     /// Keys have changed since the revision to undo.
     #[error(
-        "the undo would overwrite later changes of {keys} of its keys, such as that of \"{key}\" in revision \
-        {changed}; undo those first, or allow it to overwrite them"
+        "the undo would overwrite later changes of {keys} of its keys, such as that of \"{key}\" \
+         in revision {changed}; undo those first, or allow it to overwrite them"
     )]
     UndoConflict {
         /// The first of these keys, escaped.
@@ -592,26 +628,59 @@ pub enum Rejection {
     },
 }
 wire_enum!(Rejection {
-    1 => EmptyKey, 2 => KeyTooLarge { len, max }, 3 => ValueTooLarge { len, max },
-    4 => RequestTooLarge { len, max }, 5 => TooManyOps { list, len, max }, 6 => NestedTooDeep { max },
-    7 => DuplicateKey { key }, 8 => EmptyRange, 9 => NegativeLimit { limit },
-    10 => NegativeRevision { revision }, 11 => Compacted { requested, compacted },
-    12 => FutureRevision { requested, current }, 13 => KeyNotFound, 14 => ValueProvided,
-    15 => LeaseProvided, 16 => LeaseNotFound { id }, 17 => LeaseExists { id },
-    18 => LeaseOutOfBounds { field, value, min, max }, 19 => RequestSuperseded { seq, newest },
-    20 => StaleLeader { decided, applied }, 21 => MemberNotFound { id },
-    22 => MemberConflict { field, value, owner }, 23 => MemberRequired { id, why },
-    24 => InvalidMemberChange { id, why }, 25 => TooManyMembers { max }, 26 => InvalidJoinToken { why },
-    27 => CertificateRejected { why }, 28 => NotAllowed { role }, 29 => Invalid { field, why },
-    30 => Malformed { what }, 31 => Auth(why), 32 => AlarmActive { kind },
-    33 => ResponseTooLarge { max }, 40 => QuotaExceeded { live, quota },
+    1 => EmptyKey,
+    2 => KeyTooLarge { len, max },
+    3 => ValueTooLarge { len, max },
+    4 => RequestTooLarge { len, max },
+    5 => TooManyOps { list, len, max },
+    6 => NestedTooDeep { max },
+    7 => DuplicateKey { key },
+    8 => EmptyRange,
+    9 => NegativeLimit { limit },
+    10 => NegativeRevision { revision },
+    11 => Compacted { requested, compacted },
+    12 => FutureRevision { requested, current },
+    13 => KeyNotFound,
+    14 => ValueProvided,
+    15 => LeaseProvided,
+    16 => LeaseNotFound { id },
+    17 => LeaseExists { id },
+    18 => LeaseOutOfBounds { field, value, min, max },
+    19 => RequestSuperseded { seq, newest },
+    20 => StaleLeader { decided, applied },
+    21 => MemberNotFound { id },
+    22 => MemberConflict { field, value, owner },
+    23 => MemberRequired { id, why },
+    24 => InvalidMemberChange { id, why },
+    25 => TooManyMembers { max },
+    26 => InvalidJoinToken { why },
+    27 => CertificateRejected { why },
+    28 => NotAllowed { role },
+    29 => Invalid { field, why },
+    30 => Malformed { what },
+    31 => Auth(why),
+    32 => AlarmActive { kind },
+    33 => ResponseTooLarge { max },
+    40 => QuotaExceeded { live, quota },
     41 => InsufficientDiskSpace { needed, free },
-    45 => ReservedPrefix, 46 => VersionConflict { what, given, stored }, 47 => Exists { what },
-    48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
-    51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
-    54 => FenceClosed { held }, 55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
-    58 => BackupKeyOutdated, 59 => TooManyFences { max }, 60 => HandshakeFailed { why },
-    61 => NodeRemoved, 62 => WorkerExcluded,
+    45 => ReservedPrefix,
+    46 => VersionConflict { what, given, stored },
+    47 => Exists { what },
+    48 => ObjectNotFound { what },
+    49 => NameTaken { kind, name },
+    50 => InUse { what, by },
+    51 => InvalidTaskChange { task, why },
+    52 => Fenced { term, held },
+    53 => BatchTooLarge { what, len, max },
+    54 => FenceClosed { held },
+    55 => SessionReplaced,
+    56 => TooManySessions,
+    57 => UndoConflict { key, changed, keys },
+    58 => BackupKeyOutdated,
+    59 => TooManyFences { max },
+    60 => HandshakeFailed { why },
+    61 => NodeRemoved,
+    62 => WorkerExcluded,
 });
 
 /// What no two members can have in common.
@@ -637,8 +706,8 @@ impl std::fmt::Display for MemberField {
 fn alarmed(kind: AlarmKind) -> String {
     match kind {
         AlarmKind::NoSpace | AlarmKind::Corrupt => format!(
-            "the alarm {kind:?} is active; see `etcdctl alarm list`, fix its cause, then run `etcdctl \
-            alarm disarm`"
+            "the alarm {kind:?} is active; see `etcdctl alarm list`, fix its cause, then run \
+             `etcdctl alarm disarm`"
         ),
         AlarmKind::DiskLow => "the disk of a member is nearly full, so writes that need space are \
             rejected; free some space there (the log of that member names its data directory), or \
@@ -681,12 +750,17 @@ impl Rejection {
             | Self::TooManySessions
             | Self::TooManyFences { .. }
             | Self::ResponseTooLarge { .. } => self,
-            Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },
-            Self::CertificateRejected { .. } | Self::HandshakeFailed { .. } => Self::CertificateRejected {
-                why: "it is no longer trusted, or none could be issued; try again later, and if that does \
-                    not help, let this node join again"
-                    .into(),
-            },
+            Self::InvalidJoinToken { .. } => {
+                Self::InvalidJoinToken { why: "request a new one".into() }
+            }
+            Self::CertificateRejected { .. } | Self::HandshakeFailed { .. } => {
+                Self::CertificateRejected {
+                    why:
+                        "it is no longer trusted, or none could be issued; try again later, and if \
+                      that does not help, let this node join again"
+                            .into(),
+                }
+            }
             Self::TooManyOps { .. }
             | Self::DuplicateKey { .. }
             | Self::LeaseOutOfBounds { .. }
@@ -731,8 +805,8 @@ pub enum AuthRejection {
     Denied,
     /// Authentication is enabled and the request names no user.
     #[error(
-        "authentication is enabled, but the request names no user; log in, or use a certificate that \
-        was issued for a user"
+        "authentication is enabled, but the request names no user; log in, or use a certificate \
+         that was issued for a user"
     )]
     NoUser,
     /// The token is unknown, has expired, or belongs to a user that was changed.
@@ -756,8 +830,8 @@ pub enum AuthRejection {
     /// The change would remove what the user `root` needs while authentication is enabled, or the
     /// permission covers no key.
     #[error(
-        "invalid change: while authentication is enabled, the user root must keep the role root, and a \
-        permission must cover at least one key"
+        "invalid change: while authentication is enabled, the user root must keep the role root, \
+         and a permission must cover at least one key"
     )]
     InvalidAuthManagement,
     /// A user with this name exists already.
@@ -792,30 +866,47 @@ pub enum AuthRejection {
     NoPassword,
     /// The request needs an administrator, and authentication is disabled.
     #[error(
-        "this request needs an administrator: use the data directory of a member (`--data-dir`), or a \
-        certificate that was issued with `--admin`"
+        "this request needs an administrator: use the data directory of a member (`--data-dir`), \
+         or a certificate that was issued with `--admin`"
     )]
     NotAdministrator,
     /// The request could change tasks and state, and authentication is disabled.
     #[error(
-        "this request also covers the keys with the prefix \"_rk/\", which are reserved for tasks and \
-        state: choose a prefix without them, or send it as an administrator (`--data-dir` of a member, or a \
-        certificate that was issued with `--admin`)"
+        "this request also covers the keys with the prefix \"_rk/\", which are reserved for tasks \
+         and state: choose a prefix without them, or send it as an administrator (`--data-dir` of \
+         a member, or a certificate that was issued with `--admin`)"
     )]
     ReservedKeys,
     /// The request changes tasks or state, and authentication is disabled.
     #[error(
-        "only managers can change tasks and state: use a certificate that was issued with `--orchestrator` or \
-        `--admin`, or the data directory of a member (`--data-dir`)"
+        "only managers can change tasks and state: use a certificate that was issued with \
+         `--orchestrator` or `--admin`, or the data directory of a member (`--data-dir`)"
     )]
     NotOrchestrator,
 }
 wire_enum!(AuthRejection {
-    1 => Denied, 2 => NoUser, 3 => InvalidToken, 4 => OldRevision, 5 => Failed, 6 => NotEnabled,
-    7 => RootMissing, 8 => RootRoleMissing, 9 => InvalidAuthManagement, 10 => UserExists, 11 => UserNotFound,
-    12 => UserEmpty, 13 => RoleExists, 14 => RoleNotFound, 15 => RoleEmpty, 16 => RoleNotGranted,
-    17 => PermissionNotGranted, 18 => PermissionMissing, 19 => NoPassword, 20 => NotAdministrator,
-    21 => ReservedKeys, 22 => NotOrchestrator,
+    1 => Denied,
+    2 => NoUser,
+    3 => InvalidToken,
+    4 => OldRevision,
+    5 => Failed,
+    6 => NotEnabled,
+    7 => RootMissing,
+    8 => RootRoleMissing,
+    9 => InvalidAuthManagement,
+    10 => UserExists,
+    11 => UserNotFound,
+    12 => UserEmpty,
+    13 => RoleExists,
+    14 => RoleNotFound,
+    15 => RoleEmpty,
+    16 => RoleNotGranted,
+    17 => PermissionNotGranted,
+    18 => PermissionMissing,
+    19 => NoPassword,
+    20 => NotAdministrator,
+    21 => ReservedKeys,
+    22 => NotOrchestrator,
 });
 
 impl From<AuthRejection> for Rejection {
@@ -857,16 +948,16 @@ impl StorageFailure {
                 "the disk is full: free some space, then restart this member"
             }
             std::io::ErrorKind::PermissionDenied => {
-                "start this member as the owner of its data directory; if other users own some of the \
-                files, correct that with `chown -R`"
+                "start this member as the owner of its data directory; if other users own some of \
+                 the files, correct that with `chown -R`"
             }
             // RocksDB reports this only in the text of the error.
             _ if error.to_string().contains("Too many open files") => {
                 "allow this process to open more files (`ulimit -n`), then restart this member"
             }
             _ => {
-                "check the disk, then restart this member; if the disk is faulty, remove the member and \
-                let it join again"
+                "check the disk, then restart this member; if the disk is faulty, remove the \
+                 member and let it join again"
             }
         };
         Self {
@@ -884,9 +975,9 @@ impl StorageFailure {
 }
 
 /// What to do about damaged data.
-const DAMAGED: &str = "the data of this member is damaged: restart it, and it gets its data from the \
-    other members; if they reject it, remove it from the cluster (`raft-kv member rm`), empty its data \
-    directory and let it join again";
+const DAMAGED: &str = "the data of this member is damaged: restart it, and it gets its data from \
+                       the other members; if they reject it, remove it from the cluster (`raft-kv \
+                       member rm`), empty its data directory and let it join again";
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,5 @@
-//! Durations, counted in buckets. Recording one takes two atomic additions and no lock, so it can be
-//! done for every request.
+//! Durations, counted in buckets. Recording one takes two atomic additions and no lock, so it can
+//! be done for every request.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -70,7 +70,8 @@ mod tests {
         ] {
             let histogram = Histogram::default();
             histogram.clone().record(Duration::from_nanos(nanos));
-            let filled: Vec<_> = histogram.buckets().into_iter().filter(|(_, count)| *count > 0).collect();
+            let filled: Vec<_> =
+                histogram.buckets().into_iter().filter(|(_, count)| *count > 0).collect();
             assert_eq!((filled, histogram.sum()), (vec![(bound, 1)], Duration::from_nanos(nanos)));
         }
     }

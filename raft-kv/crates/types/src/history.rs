@@ -7,16 +7,16 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::{
-    KeptCounts, KeptKey, KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_report,
-    wire_struct,
+    KeptCounts, KeptKey, KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum,
+    wire_report, wire_struct,
 };
 
 /// How the author of a change was identified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AuthorKind {
-    /// The program that runs a member, such as an orchestrator's manager, or a command that used the
-    /// member's certificate.
+    /// The program that runs a member, such as an orchestrator's manager, or a command that used
+    /// the member's certificate.
     #[default]
     Member,
     /// A client with a certificate of the cluster.
@@ -51,7 +51,9 @@ wire_struct!(Author { kind, user, name, node, member, reason, on_behalf_of });
 impl Author {
     /// Whether `who` is the name of the user or of the certificate, or the ID of the node.
     pub fn is(&self, who: &str) -> bool {
-        self.user == who || self.name == who || self.node.is_some_and(|node| node.to_string() == who)
+        self.user == who
+            || self.name == who
+            || self.node.is_some_and(|node| node.to_string() == who)
     }
 }
 
@@ -65,7 +67,9 @@ impl fmt::Display for Author {
             (AuthorKind::Member, _) => write!(f, "member {}", self.name),
             // Clients can choose their names.
             (AuthorKind::Client, Some(node)) => write!(f, "client {} ({node})", self.name),
-            (AuthorKind::Client | AuthorKind::ExternalClient, _) => write!(f, "client {}", self.name),
+            (AuthorKind::Client | AuthorKind::ExternalClient, _) => {
+                write!(f, "client {}", self.name)
+            }
         }?;
         if !self.on_behalf_of.is_empty() {
             write!(f, ", on behalf of {:?}", self.on_behalf_of)?;
@@ -84,8 +88,8 @@ pub struct Attribution {
 }
 wire_struct!(Attribution { author, time as millis });
 
-/// What a command's author is recorded with, besides the node and the user that send it. Empty fields
-/// add nothing.
+/// What a command's author is recorded with, besides the node and the user that send it. Empty
+/// fields add nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Annotation {
     /// The reason that the client gave.
@@ -107,8 +111,8 @@ wire_struct!(Annotation { reason, common_name, user, node, on_behalf_of });
 pub struct KeyChange {
     /// The key.
     pub key: Bytes,
-    /// The revision of the change. In a difference, that of the key's last change; 0 if it is no longer
-    /// known.
+    /// The revision of the change. In a difference, that of the key's last change; 0 if it is no
+    /// longer known.
     pub revision: Revision,
     /// The author and time of that revision. `None` if they were compacted.
     pub by: Option<Attribution>,
@@ -116,8 +120,8 @@ pub struct KeyChange {
     pub old: Option<KeyValue>,
     /// The key after the change; `None` if it was deleted.
     pub new: Option<KeyValue>,
-    /// Whether the change is known only because a rollback point keeps it. The previous value and some
-    /// earlier changes are missing then.
+    /// Whether the change is known only because a rollback point keeps it. The previous value and
+    /// some earlier changes are missing then.
     pub compacted: bool,
 }
 wire_report!(KeyChange { key, revision, by, old, new, compacted });
@@ -137,10 +141,13 @@ pub struct HistoryRequest {
     pub limit: u64,
     /// [`HistoryPage::next`] of the previous page; `None` for the first page.
     pub page: Option<Bytes>,
-    /// Whether a range of several keys has, of the reserved ones, only the objects: no tasks, workers or status.
+    /// Whether a range of several keys has, of the reserved ones, only the objects: no tasks,
+    /// workers or status.
     pub without_tasks: bool,
 }
-wire_struct!(HistoryRequest { range, revision, since as optional_millis, by, limit, page, without_tasks });
+wire_struct!(HistoryRequest {
+    range, revision, since as optional_millis, by, limit, page, without_tasks
+});
 
 setters!(HistoryRequest {
     without_tasks: bool,
@@ -187,7 +194,12 @@ pub enum Moment {
         at: SystemTime,
     },
 }
-wire_enum!(Moment { 1 => Now, 2 => Revision(revision), 3 => Point(name), 4 => Time { at as millis } });
+wire_enum!(Moment {
+    1 => Now,
+    2 => Revision(revision),
+    3 => Point(name),
+    4 => Time { at as millis },
+});
 
 /// Requests a page of the differences between two states.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -200,8 +212,8 @@ pub struct DiffRequest {
     pub to: Moment,
     /// The maximum number of differences in the page; 0 for as many as fit.
     pub limit: u64,
-    /// [`DiffPage::next`] of the previous page; `None` for the first page. All pages compare the same two
-    /// revisions.
+    /// [`DiffPage::next`] of the previous page; `None` for the first page. All pages compare the
+    /// same two revisions.
     pub page: Option<Bytes>,
     /// Return only the counts, without keys and values.
     pub count_only: bool,
@@ -218,8 +230,8 @@ impl DiffRequest {
         Self { range: KeyRange::all(), from, to, ..Self::default() }
     }
 
-    /// Requests the first page of the differences that a rollback to `point` would revert, of all keys or
-    /// of those with a prefix. The rollback creates exactly one event for each.
+    /// Requests the first page of the differences that a rollback to `point` would revert, of all
+    /// keys or of those with a prefix. The rollback creates exactly one event for each.
     pub fn since_point(point: impl Into<String>, prefix: Option<Bytes>) -> Self {
         let request = Self::new(Moment::Point(point.into()), Moment::Now);
         Self { range: point_range(prefix.as_ref()), for_rollback: true, ..request }
@@ -234,10 +246,11 @@ pub struct DiffPage {
     pub from: Revision,
     /// The revision with the new values.
     pub to: Revision,
-    /// Keys with another value or lease, each once. They are in ascending order if a rollback point has the
-    /// earlier revision. The list may be empty although more pages follow.
+    /// Keys with another value or lease, each once. They are in ascending order if a rollback point
+    /// has the earlier revision. The list may be empty although more pages follow.
     pub changes: Vec<KeyChange>,
-    /// With [`DiffRequest::for_rollback`]: the keys that differ, but that a rollback leaves as they are.
+    /// With [`DiffRequest::for_rollback`]: the keys that differ, but that a rollback leaves as they
+    /// are.
     pub kept: Vec<KeptKey>,
     /// The counts for this page. The sum over all pages is the total.
     pub counts: DiffCounts,
@@ -259,7 +272,8 @@ pub struct DiffCounts {
     /// Keys that were compared. This can exceed the number of differences, because a key may have
     /// been changed back.
     pub compared: u64,
-    /// Keys that differ, but that a rollback leaves as they are. The other counts do not include them.
+    /// Keys that differ, but that a rollback leaves as they are. The other counts do not include
+    /// them.
     pub kept: KeptCounts,
 }
 wire_struct!(DiffCounts { created, changed, deleted, compared, kept });
@@ -327,4 +341,13 @@ pub struct UndoPreview {
     /// These later changes, from the values of the revision to the current ones.
     pub conflicts: Vec<KeyChange>,
 }
-wire_report!(UndoPreview { revision, by, keys, changes, kept_keys, kept, conflicting_keys, conflicts });
+wire_report!(UndoPreview {
+    revision,
+    by,
+    keys,
+    changes,
+    kept_keys,
+    kept,
+    conflicting_keys,
+    conflicts
+});

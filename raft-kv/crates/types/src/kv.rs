@@ -384,7 +384,13 @@ pub enum CompareTarget {
     /// The lease.
     Lease(LeaseId),
 }
-wire_enum!(CompareTarget { 0 => Version(v), 1 => Create(v), 2 => Mod(v), 3 => Value(v), 4 => Lease(v) });
+wire_enum!(CompareTarget {
+    0 => Version(v),
+    1 => Create(v),
+    2 => Mod(v),
+    3 => Value(v),
+    4 => Lease(v),
+});
 
 /// One condition of a transaction. Every key of the range must satisfy it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -410,7 +416,12 @@ pub enum TxnOp {
     /// Runs a nested transaction.
     Txn(Txn),
 }
-wire_enum!(TxnOp { 1 => Range(request), 2 => Put(request), 3 => Delete(request), 4 => Txn(request) });
+wire_enum!(TxnOp {
+    1 => Range(request),
+    2 => Put(request),
+    3 => Delete(request),
+    4 => Txn(request),
+});
 
 /// Evaluates conditions, then executes one of two lists of operations. This is atomic and creates
 /// at most one revision.
@@ -445,7 +456,12 @@ pub enum TxnOpResponse {
     /// The response to a nested transaction.
     Txn(TxnResponse),
 }
-wire_enum!(TxnOpResponse { 1 => Range(response), 2 => Put(response), 3 => Delete(response), 4 => Txn(response) });
+wire_enum!(TxnOpResponse {
+    1 => Range(response),
+    2 => Put(response),
+    3 => Delete(response),
+    4 => Txn(response),
+});
 
 /// The response to a [`Txn`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

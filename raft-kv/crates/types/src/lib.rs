@@ -19,8 +19,8 @@
 //! - The hooks for tests do nothing without the feature `test-hooks`.
 //!
 //! # What it must not know
-//! Any other crate of raft-kv, files and sockets. A change here rebuilds everything, so a type that only
-//! one crate needs belongs to that crate.
+//! Any other crate of raft-kv, files and sockets. A change here rebuilds everything, so a type that
+//! only one crate needs belongs to that crate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -90,11 +90,16 @@ pub type Index = u64;
 /// The cluster version: what the builds of all members support.
 pub type ClusterVersion = u32;
 
-/// Escapes the control characters in a text, so that text from another node can't forge a line of a log.
+/// Escapes the control characters in a text, so that text from another node can't forge a line of a
+/// log.
 pub fn one_line(text: &str) -> String {
     let mut line = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() { line.extend(character.escape_default()) } else { line.push(character) }
+        if character.is_control() {
+            line.extend(character.escape_default())
+        } else {
+            line.push(character)
+        }
     }
     line
 }
@@ -147,9 +152,14 @@ impl NodeId {
     /// A shorter prefix would too often be a name, such as `b` or `db`, and select another node.
     const MIN_PREFIX_DIGITS: usize = 6;
 
-    /// The nodes that an operator may mean by `given`: the one with this whole ID, or else all with this name or
-    /// with these first digits of an ID, at least six. `describe` returns the ID and the name of a node.
-    pub fn select<'a, T>(given: &str, nodes: &'a [T], describe: impl Fn(&T) -> (Self, &str)) -> Vec<&'a T> {
+    /// The nodes that an operator may mean by `given`: the one with this whole ID, or else all with
+    /// this name or with these first digits of an ID, at least six. `describe` returns the ID and
+    /// the name of a node.
+    pub fn select<'a, T>(
+        given: &str,
+        nodes: &'a [T],
+        describe: impl Fn(&T) -> (Self, &str),
+    ) -> Vec<&'a T> {
         let lower = given.to_ascii_lowercase();
         if let Some(node) = nodes.iter().find(|node| describe(node).0.to_string() == lower) {
             return vec![node];

@@ -10,18 +10,19 @@ pub const MAX_KEY_BYTES: usize = 32 * 1024;
 pub const MAX_VALUE_BYTES: usize = 1024 * 1024 + 512 * 1024 - MAX_KEY_BYTES;
 /// Maximum size of an encoded request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 1024 * 1024 + 512 * 1024;
-/// Maximum number of operations in each of a transaction's three lists for a client, unless `raft-kv etcd` has
-/// `--max-txn-ops`.
+/// Maximum number of operations in each of a transaction's three lists for a client, unless
+/// `raft-kv etcd` has `--max-txn-ops`.
 pub const MAX_TXN_OPS: usize = 128;
-/// Maximum number of operations in each list of a transaction in the member's own process, and the highest `--max-txn-ops`.
+/// Maximum number of operations in each list of a transaction in the member's own process, and the
+/// highest `--max-txn-ops`.
 pub const MAX_STORE_TXN_OPS: usize = 32 * 1024;
 
 // Ranges and watches
 
 /// Maximum size of the response to a range request, in bytes. Larger ranges must be read in pages.
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
-/// Default timeout of a request. A member adds twice the amount by which its election timeout exceeds
-/// the default.
+/// Default timeout of a request. A member adds twice the amount by which its election timeout
+/// exceeds the default.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 // Members, nodes and certificates

@@ -65,8 +65,9 @@ impl ConfState {
         self.voters.contains(&id)
     }
 
-    /// Whether the members for which `counts` is true are a majority of the voters. Without voters there is no
-    /// majority: a member that has just joined knows none, and must not conclude that the others agree.
+    /// Whether the members for which `counts` is true are a majority of the voters. Without voters
+    /// there is no majority: a member that has just joined knows none, and must not conclude that
+    /// the others agree.
     pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         self.voters.iter().filter(|id| counts(**id)).count() > self.voters.len() / 2
     }
@@ -96,7 +97,12 @@ pub enum ConfChange {
     /// Adds a member of this kind as a learner.
     AddAs(MemberRecord, MemberKind),
 }
-wire_enum!(ConfChange { 1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => AddAs(record, kind) });
+wire_enum!(ConfChange {
+    1 => AddLearner(record),
+    2 => Promote(id),
+    3 => Remove(id),
+    4 => AddAs(record, kind),
+});
 
 impl ConfChange {
     /// Adds a member that becomes a voter, or else one of this kind.
@@ -166,7 +172,9 @@ mod tests {
 
     #[test]
     fn a_quorum_is_a_majority_of_the_voters() {
-        let ids = |digits: &str| Vec::from_iter(digits.bytes().map(|digit| NodeId((digit - b'0').into())));
+        let ids = |digits: &str| {
+            Vec::from_iter(digits.bytes().map(|digit| NodeId((digit - b'0').into())))
+        };
         // The voters, the members that count, and whether they are a quorum.
         for (voters, counted, expect) in [
             ("1", "1", true),
@@ -177,7 +185,11 @@ mod tests {
             ("", "123", false),
         ] {
             let conf = ConfState { voters: ids(voters), learners: ids("9") };
-            assert_eq!(conf.is_quorum(|id| ids(counted).contains(&id)), expect, "{counted} in {conf:?}");
+            assert_eq!(
+                conf.is_quorum(|id| ids(counted).contains(&id)),
+                expect,
+                "{counted} in {conf:?}"
+            );
         }
     }
 }

@@ -9,11 +9,13 @@ use crate::{NodeId, wire_enum, wire_struct};
 pub struct MemberRecord {
     /// The member's node ID, which is also its Raft ID.
     pub id: NodeId,
-    /// A human-readable name, unique among members; empty until an [announced](Self::is_announced) member has joined.
+    /// A human-readable name, unique among members; empty until an [announced](Self::is_announced)
+    /// member has joined.
     pub name: String,
     /// The address for members, joining nodes and clients, as `host:port`.
     pub addr: String,
-    /// The URL of the etcd API, usually `https://host:port`, or empty if the member does not serve it.
+    /// The URL of the etcd API, usually `https://host:port`, or empty if the member does not serve
+    /// it.
     pub client_url: String,
 }
 wire_struct!(MemberRecord { id, name, addr, client_url });
@@ -55,7 +57,11 @@ impl std::fmt::Display for StaleDirectory {
                 write!(f, "other members have seen a later run of this member, number {newest}")
             }
             Self::Promised { term, index: 0 } => {
-                write!(f, "other members have its vote in term {term}, which the directory does not contain")
+                write!(
+                    f,
+                    "other members have its vote in term {term}, which the directory does not \
+                     contain"
+                )
             }
             Self::Promised { term, index } => write!(
                 f,
@@ -95,8 +101,8 @@ pub enum MemberRole {
     Learner,
     /// Replicates the log and never votes: see [`MemberKind::Replica`](crate::MemberKind::Replica).
     Replica,
-    /// Votes, but has no keys: see [`MemberKind::Witness`](crate::MemberKind::Witness). It is a learner until it
-    /// has caught up.
+    /// Votes, but has no keys: see [`MemberKind::Witness`](crate::MemberKind::Witness). It is a
+    /// learner until it has caught up.
     Witness,
 }
 wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Witness });
@@ -129,7 +135,8 @@ pub enum Role {
     Client,
     /// A worker; may access only its own tasks.
     Worker,
-    /// The member that only votes. It has no secrets of the cluster, and may neither read nor change keys.
+    /// The member that only votes. It has no secrets of the cluster, and may neither read nor
+    /// change keys.
     Witness,
 }
 wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker, 4 => Witness });

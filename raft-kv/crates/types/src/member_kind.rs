@@ -9,7 +9,8 @@ use crate::{NodeId, wire_enum};
 pub enum MemberKind {
     /// A read replica. It has all data and serves clients, but never votes.
     Replica,
-    /// A voter without keys and values. It never leads, and serves no clients. A cluster has at most one.
+    /// A voter without keys and values. It never leads, and serves no clients. A cluster has at
+    /// most one.
     Witness,
     /// A learner as in etcd: it becomes a voter only on request.
     Learner,

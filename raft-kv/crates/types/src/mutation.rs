@@ -1,7 +1,8 @@
 //! Mutations: deliberate bugs that are enabled one at a time, to verify that the checkers can fail.
 //!
-//! Each crate declares its own with [`mutations!`](crate::mutations) in its `mutation.rs`, and breaks
-//! a property behind `mutation!(Name)`. Without the feature `test-hooks`, that is the constant `false`.
+//! Each crate declares its own with [`mutations!`](crate::mutations) in its `mutation.rs`, and
+//! breaks a property behind `mutation!(Name)`. Without the feature `test-hooks`, that is the
+//! constant `false`.
 
 /// A deliberate bug. A test or the simulator must detect it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,7 +40,8 @@ pub(crate) fn test_variable(name: &str) -> Option<String> {
     if cfg!(all(test_profile, debug_assertions)) { std::env::var(name).ok() } else { None }
 }
 
-/// Whether `mutation` is enabled on this thread, or for the whole process by the variable `RAFT_KV_MUTATION`.
+/// Whether `mutation` is enabled on this thread, or for the whole process by the variable
+/// `RAFT_KV_MUTATION`.
 #[cfg(any(test, feature = "test-hooks"))]
 pub fn active(mutation: Mutation) -> bool {
     static OF_PROCESS: std::sync::LazyLock<Option<String>> =

@@ -1,7 +1,7 @@
 //! Rollback points and rollbacks.
 //!
-//! A rollback point names a revision and keeps it readable. Times come from the member that proposes
-//! a command, because the state machine has no clock.
+//! A rollback point names a revision and keeps it readable. Times come from the member that
+//! proposes a command, because the state machine has no clock.
 
 use std::time::{Duration, SystemTime};
 
@@ -58,8 +58,9 @@ pub enum PointChange {
         /// The time at the leader, in milliseconds since 1970.
         now: i64,
     },
-    /// Restores data and desired state as they were at a point; see [`StateClass`](crate::StateClass). This
-    /// creates one revision, whose events are exactly the differences.
+    /// Restores data and desired state as they were at a point; see
+    /// [`StateClass`](crate::StateClass). This creates one revision, whose events are exactly the
+    /// differences.
     Rollback {
         /// The point's name.
         point: String,
@@ -82,7 +83,8 @@ wire_enum!(PointChange {
 /// What a rollback does with objects of the kind `secret`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SecretRollback {
-    /// It reverts them. It is rejected if one that was replaced or deleted would get a content from before a theft.
+    /// It reverts them. It is rejected if one that was replaced or deleted would get a content from
+    /// before a theft.
     #[default]
     Check,
     /// It leaves all of them as they are.
@@ -178,7 +180,8 @@ impl RollbackPoint {
         }
     }
 
-    /// The prefix of the keys that a rollback of `wanted` to this point restores; `None` if it keeps none of them.
+    /// The prefix of the keys that a rollback of `wanted` to this point restores; `None` if it
+    /// keeps none of them.
     pub fn common_prefix(&self, wanted: Option<&Bytes>) -> Option<Bytes> {
         let mut both = [self.prefix(), wanted.cloned().unwrap_or_default()];
         both.sort();
@@ -208,7 +211,11 @@ pub enum PointOrigin {
         prefix: Bytes,
     },
 }
-wire_enum!(PointOrigin { 1 => Request, 2 => Schedule { name }, 3 => Rollback { to, revision, prefix } });
+wire_enum!(PointOrigin {
+    1 => Request,
+    2 => Schedule { name },
+    3 => Rollback { to, revision, prefix },
+});
 
 /// Creates rollback points at regular intervals and keeps the newest ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -246,7 +253,12 @@ pub enum PointChangeResponse {
     /// The response to any other change.
     Done,
 }
-wire_enum!(PointChangeResponse { 1 => Created(point), 2 => Removed(point), 3 => RolledBack(done), 4 => Done });
+wire_enum!(PointChangeResponse {
+    1 => Created(point),
+    2 => Removed(point),
+    3 => RolledBack(done),
+    4 => Done,
+});
 
 /// The result of a rollback.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]

@@ -6,15 +6,16 @@ use serde::Serialize;
 
 use crate::{NodeId, Role, setters, wire_report, wire_struct};
 
-/// What a purge removes besides all tokens, all logins, and all administrators that are not kept. The node that
-/// sends it is always kept.
+/// What a purge removes besides all tokens, all logins, and all administrators that are not kept.
+/// The node that sends it is always kept.
 ///
 /// Nodes are given by their name, their ID, or its beginning.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Purge {
-    /// The earliest time at which the thief may have had access, by the leader's clock. Nodes and users that were
-    /// added since then are removed, and so are nodes that got a certificate from a member that is removed.
+    /// The earliest time at which the thief may have had access, by the leader's clock. Nodes and
+    /// users that were added since then are removed, and so are nodes that got a certificate from a
+    /// member that is removed.
     pub since: Option<SystemTime>,
     /// The nodes whose keys were stolen. They may have been removed already.
     pub remove: Vec<String>,
@@ -22,13 +23,16 @@ pub struct Purge {
     pub keep: Vec<String>,
     /// Users that are trusted, even if they have the role root or are new.
     pub keep_users: Vec<String>,
-    /// Whether the sender starts the rotation of the root itself, with a custom one. Otherwise the cluster
-    /// generates a root as soon as it has a new data key.
+    /// Whether the sender starts the rotation of the root itself, with a custom one. Otherwise the
+    /// cluster generates a root as soon as it has a new data key.
     pub has_custom_root: bool,
-    /// How many seconds the rotation waits for connected nodes; 0 for 30, and 1 more for every 20 nodes.
+    /// How many seconds the rotation waits for connected nodes; 0 for 30, and 1 more for every 20
+    /// nodes.
     pub deadline_seconds: u64,
 }
-wire_struct!(Purge { since as optional_millis, remove, keep, keep_users, has_custom_root, deadline_seconds });
+wire_struct!(Purge {
+    since as optional_millis, remove, keep, keep_users, has_custom_root, deadline_seconds
+});
 
 setters!(Purge {
     since: impl Into<Option<SystemTime>>,
@@ -67,7 +71,8 @@ impl ReportedNode {
 pub struct PurgeReport {
     /// The nodes that are removed.
     pub removed: Vec<ReportedNode>,
-    /// The nodes that stay and deserve a look: members, administrators, and those with a new certificate.
+    /// The nodes that stay and deserve a look: members, administrators, and those with a new
+    /// certificate.
     pub kept: Vec<ReportedNode>,
     /// The number of the other nodes that stay.
     pub other_nodes: u64,
@@ -85,8 +90,8 @@ pub struct PurgeReport {
     pub changed_roles: Vec<String>,
     /// The names of the clients that stay and have an orchestrator's certificate.
     pub orchestrators: Vec<String>,
-    /// The IDs of the first 10,000 tasks that were created or changed since the theft. They stay. If that time is compacted,
-    /// all tasks count.
+    /// The IDs of the first 10,000 tasks that were created or changed since the theft. They stay.
+    /// If that time is compacted, all tasks count.
     pub tasks: Vec<String>,
     /// The number of all such tasks.
     pub task_count: u64,
@@ -94,7 +99,8 @@ pub struct PurgeReport {
     pub fences: Vec<String>,
     /// Whether authentication is enabled.
     pub authentication: bool,
-    /// Whether autolock is on. The purge does not replace the unlock key, because an operator must store it.
+    /// Whether autolock is on. The purge does not replace the unlock key, because an operator must
+    /// store it.
     pub autolock: bool,
 }
 wire_report!(PurgeReport {

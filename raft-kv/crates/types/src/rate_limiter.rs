@@ -1,7 +1,9 @@
-//! The rate limiter behind all limits on requests, failures and bytes: the generic cell rate algorithm.
+//! The rate limiter behind all limits on requests, failures and bytes: the generic cell rate
+//! algorithm.
 //!
-//! Everything that is counted has a cost in time: at 100 requests a second, a request costs 10 ms. A key is
-//! within its rate while its costs are paid off no later than one burst from now. The time is an argument.
+//! Everything that is counted has a cost in time: at 100 requests a second, a request costs 10 ms.
+//! A key is within its rate while its costs are paid off no later than one burst from now. The time
+//! is an argument.
 
 use std::collections::BTreeMap;
 use std::ops::{Add, Sub};
@@ -17,8 +19,11 @@ pub struct RateLimiter<K, T = Instant> {
     paid_off: Mutex<BTreeMap<K, T>>,
 }
 
-impl<K: Ord + Clone, T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> RateLimiter<K, T> {
-    /// An idle key can spend `burst` at once. Beyond `max_keys`, those that owe the least are forgotten.
+impl<K: Ord + Clone, T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>>
+    RateLimiter<K, T>
+{
+    /// An idle key can spend `burst` at once. Beyond `max_keys`, those that owe the least are
+    /// forgotten.
     pub fn new(burst: Duration, max_keys: usize) -> Self {
         Self { burst, max_keys, paid_off: Mutex::default() }
     }

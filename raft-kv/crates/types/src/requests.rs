@@ -4,8 +4,8 @@
 use bytes::Bytes;
 
 use crate::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Revision,
-    SortOrder, SortTarget, Txn, TxnOp, WatchRequest,
+    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest,
+    Revision, SortOrder, SortTarget, Txn, TxnOp, WatchRequest,
 };
 
 /// Adds the constructors that all requests for a range of keys have.

@@ -6,11 +6,12 @@ use crate::error::Rejection;
 use crate::limits::{DEFAULT_HISTORY_AGE, MAX_AUTO_HISTORY_BYTES, MIN_HISTORY_BYTES};
 use crate::{setters, wire_enum, wire_report, wire_struct};
 
-/// The limits on the history, a setting of the cluster. A revision is compacted when it exceeds any of
-/// them.
+/// The limits on the history, a setting of the cluster. A revision is compacted when it exceeds any
+/// of them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// How long a revision is kept, in whole seconds. Only the time in which the cluster has a leader counts.
+    /// How long a revision is kept, in whole seconds. Only the time in which the cluster has a
+    /// leader counts.
     pub age: Option<Duration>,
     /// How many revisions are kept.
     pub revisions: Option<u64>,
@@ -21,11 +22,12 @@ wire_struct!(Retention { age as seconds_or_none, revisions, bytes });
 
 setters!(Retention { age: impl Into<Option<Duration>>, revisions: impl Into<Option<u64>>, bytes: HistoryBytes });
 
-/// The limit on the size of the history. One revision may exceed it until others have taken its place.
+/// The limit on the size of the history. One revision may exceed it until others have taken its
+/// place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryBytes {
-    /// As much as the quota, or less if the disk is small or nearly full; within [`MIN_HISTORY_BYTES`] and
-    /// [`MAX_AUTO_HISTORY_BYTES`].
+    /// As much as the quota, or less if the disk is small or nearly full; within
+    /// [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
     Auto,
     /// This many bytes; at least [`MIN_HISTORY_BYTES`].
     AtMost(u64),
@@ -68,7 +70,8 @@ impl Retention {
         }
         if matches!(self.bytes, HistoryBytes::AtMost(bytes) if bytes < MIN_HISTORY_BYTES) {
             let least = MIN_HISTORY_BYTES >> 20;
-            let why = format!("it must be at least {least} MiB, so that watches can follow large values");
+            let why =
+                format!("it must be at least {least} MiB, so that watches can follow large values");
             return Err(Rejection::invalid("size of the history", why));
         }
         Ok(())
@@ -79,14 +82,15 @@ impl Retention {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct HistoryUsage {
-    /// The size of the readable history in bytes: replaced and deleted values, and a record of each change.
+    /// The size of the readable history in bytes: replaced and deleted values, and a record of each
+    /// change.
     pub bytes: u64,
     /// The setting of the cluster.
     pub retention: Retention,
     /// The limit on `bytes` with the current quota and disks.
     pub max_bytes: Option<u64>,
-    /// The number of rollback points before the oldest readable revision. The versions that they keep are
-    /// not part of `bytes`.
+    /// The number of rollback points before the oldest readable revision. The versions that they
+    /// keep are not part of `bytes`.
     pub holding_points: u64,
 }
 wire_report!(HistoryUsage + Default { bytes, retention, max_bytes, holding_points });

@@ -40,7 +40,8 @@ impl Wire for DataKey {
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         let id = u64::decode(input)?;
         let bytes = input.take(32, "a data key is cut short")?;
-        let key: [u8; 32] = bytes.as_ref().try_into().or(malformed("a data key has the wrong size"))?;
+        let key: [u8; 32] =
+            bytes.as_ref().try_into().or(malformed("a data key has the wrong size"))?;
         Ok(Self { id, key: Zeroizing::new(key) })
     }
 }
@@ -73,8 +74,8 @@ impl SealedSecret {
     }
 }
 
-/// The next data key, while the members store it. They fetch it from each other: it is never in the log, so no
-/// key reveals a later one.
+/// The next data key, while the members store it. They fetch it from each other: it is never in the
+/// log, so no key reveals a later one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingDataKey {
     /// The number of the key.
@@ -99,8 +100,8 @@ pub struct SealingState {
     pub newest: DataKeyId,
     /// A thief may know the keys up to this number; 0 if there was no theft. Every purge raises it.
     pub stolen: DataKeyId,
-    /// The keys that encrypt objects of the kind `secret`, oldest first. They are never removed, because the history
-    /// and backups need them. One is empty if a restore has lost it.
+    /// The keys that encrypt objects of the kind `secret`, oldest first. They are never removed,
+    /// because the history and backups need them. One is empty if a restore has lost it.
     pub object_keys: Vec<SealedSecret>,
     /// How many of these encrypt nothing new, because a thief may know them.
     pub retired_object_keys: u64,
@@ -161,7 +162,9 @@ impl SealingState {
 
     /// The number of the key for new secret objects; `None` if one must be added first.
     pub fn object_key(&self) -> Option<u64> {
-        (self.object_keys.len() as u64).checked_sub(1).filter(|last| *last >= self.retired_object_keys)
+        (self.object_keys.len() as u64)
+            .checked_sub(1)
+            .filter(|last| *last >= self.retired_object_keys)
     }
 
     /// Whether no rotation of data keys is in progress.

@@ -1,7 +1,8 @@
-//! The inventory of all secrets: what each one protects, where it is, and how it is replaced after a theft.
+//! The inventory of all secrets: what each one protects, where it is, and how it is replaced after
+//! a theft.
 //!
-//! The page docs/src/reference/threat-model.md is generated from it. The process test `theft` does not compile
-//! until it tries a new secret.
+//! The page docs/src/reference/threat-model.md is generated from it. The process test `theft` does
+//! not compile until it tries a new secret.
 
 use crate::{Role, SecretLocation};
 
@@ -129,7 +130,8 @@ secrets! {
         name: "password",
         gives: "log in as its user; the hash lets a thief guess it",
         holders: "its user; members have the hash",
-        place: "the state, encrypted with the data key; unencrypted in the snapshots of `raft-kv etcd` and in exports",
+        place: "the state, encrypted with the data key; unencrypted in the snapshots of `raft-kv \
+                etcd` and in exports",
         replacement: ByOwner("set new ones with `raft-kv passwd USER`"),
     }
     BackupKey {
@@ -137,11 +139,13 @@ secrets! {
         gives: "read backups with all their secrets, and forge backups",
         holders: "operators and archivers",
         place: "a file of your choice",
-        replacement: ByOwner("the old ones are rejected; create one with `raft-kv backup key`, and start a new archive with it"),
+        replacement: ByOwner("the old ones are rejected; create one with `raft-kv backup key`, and \
+                              start a new archive with it"),
     }
     ExternalCredential {
         name: "credential of another system",
-        gives: "use an external signer or object storage, or pose as a member with the key of `etcd-key`",
+        gives: "use an external signer or object storage, or pose as a member with the key of \
+                `etcd-key`",
         holders: "the members and archivers that are configured with it",
         place: "their settings and environment",
         replacement: ByOwner("replace those that were on a stolen machine"),
@@ -149,7 +153,8 @@ secrets! {
     StoredSecret {
         name: "secret in a value or an object",
         gives: "whatever it is for",
-        holders: "members and clients that may read it; for an object of the kind `secret`, only managers and its workers",
+        holders: "members and clients that may read it; for an object of the kind `secret`, only \
+                  managers and its workers",
         place: "the log, the state and backups; only objects of the kind `secret` are encrypted",
         replacement: ByOwner("replace them at their source, also objects of the kind `secret`"),
     }
@@ -167,15 +172,18 @@ impl Role {
     /// What the thief of such a node can do until the node is removed.
     pub fn thief_can(self) -> &'static str {
         match self {
-            Self::Manager => "everything: all of them are fully trusted, and hold all data and secrets",
+            Self::Manager => {
+                "everything: all of them are fully trusted, and hold all data and secrets"
+            }
             Self::Witness => {
-                "see the members, nodes, users and roles, but no key, value or secret, and change only its own \
-                 record. With a changed program, it can lie as a voter: that can stop the cluster while it runs, or lose \
-                 acknowledged writes if a member fails, too"
+                "see the members, nodes, users and roles, but no key, value or secret, and change \
+                 only its own record. With a changed program, it can lie as a voter: that can stop \
+                 the cluster while it runs, or lose acknowledged writes if a member fails, too"
             }
             Self::Client => "what the certificate was issued for; as an administrator, everything",
             Self::Worker => {
-                "read its own tasks and the objects that they refer to, and report false statuses of them"
+                "read its own tasks and the objects that they refer to, and report false statuses \
+                 of them"
             }
         }
     }

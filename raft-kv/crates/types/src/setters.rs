@@ -15,7 +15,8 @@ macro_rules! setters {
     };
 }
 
-/// A struct expression for a `non_exhaustive` type of another crate. Other fields have their default, unless a base is given.
+/// A struct expression for a `non_exhaustive` type of another crate. Other fields have their
+/// default, unless a base is given.
 #[macro_export]
 macro_rules! report {
     (@value $field:ident) => { $field };

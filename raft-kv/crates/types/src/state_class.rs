@@ -1,8 +1,8 @@
 //! The classes of replicated state, and the table of what each operation does with each class.
 //!
-//! A new class, operation or family of keys does not compile until it has its cells here. Operations
-//! that select state ask this table, and a test of the store compares the others with it. The page
-//! docs/src/reference/state.md is generated from it.
+//! A new class, operation or family of keys does not compile until it has its cells here.
+//! Operations that select state ask this table, and a test of the store compares the others with
+//! it. The page docs/src/reference/state.md is generated from it.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -13,11 +13,14 @@ use crate::{LeaseId, wire_enum, wire_struct};
 
 /// Declares an enum whose variants have a name, and the list of all variants.
 macro_rules! listed {
-    ($(#[$meta:meta])* $name:ident { $(#[doc = $doc:literal] $variant:ident = $text:literal,)* }) => {
+    (
+        $(#[$meta:meta])*
+        $name:ident { $($(#[doc = $doc:literal])+ $variant:ident = $text:literal,)* }
+    ) => {
         $(#[$meta])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum $name {
-            $(#[doc = $doc] $variant,)*
+            $($(#[doc = $doc])+ $variant,)*
         }
 
         impl $name {
@@ -34,7 +37,7 @@ macro_rules! listed {
             /// A sentence that describes it.
             pub fn description(self) -> &'static str {
                 match self {
-                    $(Self::$variant => $doc.trim_start(),)*
+                    $(Self::$variant => concat!($($doc),+).trim_start(),)*
                 }
             }
         }
@@ -65,8 +68,15 @@ listed! {
     }
 }
 wire_enum!(StateClass {
-    1 => UserData, 2 => Desired, 3 => Observed, 4 => Leased, 5 => Control, 6 => Security, 7 => Membership,
-    8 => Settings, 9 => History,
+    1 => UserData,
+    2 => Desired,
+    3 => Observed,
+    4 => Leased,
+    5 => Control,
+    6 => Security,
+    7 => Membership,
+    8 => Settings,
+    9 => History,
 });
 
 listed! {
@@ -76,11 +86,13 @@ listed! {
         Rollback = "rollback",
         /// Objects depend on each other, so they can only be rolled back together.
         Undo = "undo",
-        /// Over the network, a range must contain all keys below `_rk/` or none. Leases themselves stay.
+        /// Over the network, a range must contain all keys below `_rk/` or none. Leases themselves
+        /// stay.
         DeleteRange = "delete of a range",
         /// What rollback points still need is kept.
         Compaction = "compaction",
-        /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of existing tasks.
+        /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of
+        /// existing tasks.
         Quota = "quota",
         /// It shows changes of keys. Other changes make no revision.
         History = "history and diff",
@@ -133,7 +145,8 @@ impl StateClass {
         match key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
             _ if lease != 0 => Self::Leased,
             false => Self::UserData,
-            // A manager's process can write other reserved keys. To leave them alone is the safe choice.
+            // A manager's process can write other reserved keys. To leave them alone is the safe
+            // choice.
             true => KeyFamily::of(key).map_or(Self::Observed, KeyFamily::class),
         }
     }
@@ -176,7 +189,8 @@ pub fn is_user_key(key: &[u8]) -> bool {
 }
 
 listed! {
-    /// The reserved keys that have the same first part after [`ORCHESTRATION_PREFIX`]. The name is that part.
+    /// The reserved keys that have the same first part after [`ORCHESTRATION_PREFIX`]. The name is
+    /// that part.
     KeyFamily {
         /// Objects.
         Object = "o",
@@ -216,7 +230,10 @@ impl KeyFamily {
     /// The family of a reserved key; `None` for all other keys.
     #[inline]
     pub fn of(key: &[u8]) -> Option<Self> {
-        let first = key.strip_prefix(ORCHESTRATION_PREFIX.as_bytes())?.split(|byte| *byte == b'/').next()?;
+        let first = key
+            .strip_prefix(ORCHESTRATION_PREFIX.as_bytes())?
+            .split(|byte| *byte == b'/')
+            .next()?;
         Self::ALL.iter().copied().find(|family| family.name().as_bytes() == first)
     }
 
@@ -243,9 +260,10 @@ impl KeyFamily {
         }
     }
 
-    /// Whether its keys can be written while space is lacking. Without them a full cluster could neither
-    /// change its leading manager, nor keep track of its workers, nor stop their tasks. Their size is limited,
-    /// and so is their number: by a limit of their own, or by that of the workers or tasks.
+    /// Whether its keys can be written while space is lacking. Without them a full cluster could
+    /// neither change its leading manager, nor keep track of its workers, nor stop their tasks.
+    /// Their size is limited, and so is their number: by a limit of their own, or by that of the
+    /// workers or tasks.
     pub fn is_essential(self) -> bool {
         match self {
             Self::Fence | Self::SessionKey => true,
@@ -330,8 +348,8 @@ impl std::fmt::Display for KeptCounts {
             (self.control, "of fences or cursors"),
         ];
         let parts = parts.into_iter().filter(|(keys, _)| *keys > 0);
-        let parts =
-            parts.map(|(keys, what)| format!("{keys} key{} {what}", if keys == 1 { "" } else { "s" }));
+        let parts = parts
+            .map(|(keys, what)| format!("{keys} key{} {what}", if keys == 1 { "" } else { "s" }));
         f.write_str(&parts.collect::<Vec<_>>().join("; "))
     }
 }
@@ -358,7 +376,8 @@ mod tests {
     #[test]
     fn one_prefix_covers_the_desired_state() {
         for family in KeyFamily::ALL {
-            let is_covered = format!("{ORCHESTRATION_PREFIX}{}", family.name()).starts_with(DESIRED_PREFIX);
+            let is_covered =
+                format!("{ORCHESTRATION_PREFIX}{}", family.name()).starts_with(DESIRED_PREFIX);
             assert_eq!(is_covered, family.class() == StateClass::Desired, "{family:?}");
         }
     }

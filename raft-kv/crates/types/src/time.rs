@@ -1,4 +1,5 @@
-//! Converts times. The log, the state and messages store them as whole seconds or milliseconds since
+//! Converts times. The log, the state and messages store them as whole seconds or milliseconds
+//! since
 //! 1970. Everywhere else they are a [`SystemTime`] or a [`Duration`].
 
 use std::time::{Duration, SystemTime};

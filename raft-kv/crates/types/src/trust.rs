@@ -12,8 +12,8 @@ use bytes::Bytes;
 use crate::codec::{Malformed, Reader, Wire};
 use crate::limits::{MAX_CLOCK_DIFFERENCE, REPLACED_CERTIFICATE_GRACE};
 use crate::{
-    AutolockStatus, DataKeyId, MemberRecord, NodeId, Purge, PurgeReport, ResealedSecret, Role, SealingKeys,
-    wire_enum, wire_report, wire_struct,
+    AutolockStatus, DataKeyId, MemberRecord, NodeId, Purge, PurgeReport, ResealedSecret, Role,
+    SealingKeys, wire_enum, wire_report, wire_struct,
 };
 
 macro_rules! digest {
@@ -204,8 +204,8 @@ pub struct CaRotation {
     /// When the rotation settles without the pending nodes, provided that a quorum of the members
     /// has migrated.
     pub deadline: SystemTime,
-    /// Whether the key of the old root was stolen. The rotation then waits only for a quorum and for connected
-    /// nodes, and excludes all others.
+    /// Whether the key of the old root was stolen. The rotation then waits only for a quorum and
+    /// for connected nodes, and excludes all others.
     pub stolen: bool,
     /// Whether the rotation returns to the previously active root.
     pub aborting: bool,
@@ -236,14 +236,15 @@ pub struct TrustState {
     /// Replaced roots, the newest first, without their keys. They are not trusted: a certificate of
     /// such a root is accepted only while it is the newest one of its node.
     pub replaced: Vec<CertificateAuthority>,
-    /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data key.
+    /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data
+    /// key.
     pub rotation_requested: bool,
     /// Whether that rotation waits for the operator's root, so that the leader generates none.
     pub awaits_custom_root: bool,
     /// The seconds that this rotation waits for connected nodes; 0 for the default.
     pub requested_deadline: u64,
-    /// The cross certificates that lead to stolen roots, the newest first. Only nodes that connect without a
-    /// certificate get them, so that an excluded worker recognizes its cluster.
+    /// The cross certificates that lead to stolen roots, the newest first. Only nodes that connect
+    /// without a certificate get them, so that an excluded worker recognizes its cluster.
     pub stolen_cross: Vec<Bytes>,
 }
 wire_struct!(TrustState {
@@ -308,11 +309,16 @@ pub enum IssuedFor {
         /// again, it has another one.
         created: u64,
     },
-    /// A manager that is no member. Like [`Anyone`](Self::Anyone), but it can also change tasks and state, and read
-    /// secrets.
+    /// A manager that is no member. Like [`Anyone`](Self::Anyone), but it can also change tasks and
+    /// state, and read secrets.
     Orchestrator,
 }
-wire_enum!(IssuedFor { 1 => Anyone, 2 => Administrator, 3 => User { name, created }, 4 => Orchestrator });
+wire_enum!(IssuedFor {
+    1 => Anyone,
+    2 => Administrator,
+    3 => User { name, created },
+    4 => Orchestrator,
+});
 
 impl IssuedFor {
     /// A user, for a request. The member that receives the request adds the revision.
@@ -353,15 +359,16 @@ pub struct CertifiedNode {
     pub serial: Bytes,
     /// When it got its first certificate, or later another role or name, by the leader's clock.
     pub enrolled: SystemTime,
-    /// The other members that have renewed its certificate, each with the last time in milliseconds since 1970.
-    /// Only such a member has checked that the new key is the node's. The ID 0 stands for all former members.
+    /// The other members that have renewed its certificate, each with the last time in milliseconds
+    /// since 1970. Only such a member has checked that the new key is the node's. The ID 0 stands
+    /// for all former members.
     pub renewed_by: Vec<(NodeId, i64)>,
     /// When its newest certificate was issued.
     pub issued: SystemTime,
     /// When the validity of its newest certificate begins. That of a renewed one begins later.
     pub valid_from: SystemTime,
-    /// Whether this record is from a backup, and the node has neither used its key here nor renewed it. Never
-    /// set for an administrator.
+    /// Whether this record is from a backup, and the node has neither used its key here nor renewed
+    /// it. Never set for an administrator.
     pub is_restored: bool,
     /// When its newest certificate expires; `None` if that is not known.
     pub expires: Option<SystemTime>,
@@ -465,7 +472,8 @@ impl TokenRecord {
     /// Whether the token can't be used any more at `now`. This includes a token that expires and
     /// was created while a clock was ahead: it would be valid for too long.
     pub fn has_expired(&self, now: SystemTime) -> bool {
-        let too_early = self.created.duration_since(now).is_ok_and(|early| early > MAX_CLOCK_DIFFERENCE);
+        let too_early =
+            self.created.duration_since(now).is_ok_and(|early| early > MAX_CLOCK_DIFFERENCE);
         self.expires.is_some_and(|at| at <= now || too_early)
     }
 }
@@ -508,8 +516,8 @@ pub enum TrustChange {
     Settle {
         /// The number of the rotation.
         id: u64,
-        /// New secrets of the join tokens, by ID. Tokens that are not listed are removed. The cluster
-        /// token stays the same, unless the key was stolen.
+        /// New secrets of the join tokens, by ID. Tokens that are not listed are removed. The
+        /// cluster token stays the same, unless the key was stolen.
         tokens: Vec<(String, SealedSecret)>,
         /// The time at the proposer.
         now: i64,
@@ -596,8 +604,8 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Announces the next data key, which the proposer has. It replaces an earlier one that has not become
-    /// active.
+    /// Announces the next data key, which the proposer has. It replaces an earlier one that has not
+    /// become active.
     KeyNext {
         /// The number of the key, which must be higher than all earlier ones.
         id: DataKeyId,
@@ -637,8 +645,8 @@ pub enum TrustChange {
     },
     /// Takes all access away from a thief, and requests a new data key and a new root.
     Purge(Box<Purge>),
-    /// Changes nothing, but has all members log the client that asks to add, promote or remove a member. The entry of a
-    /// membership change has no author.
+    /// Changes nothing, but has all members log the client that asks to add, promote or remove a
+    /// member. The entry of a membership change has no author.
     MemberRequest {
         /// The member.
         id: NodeId,
@@ -654,15 +662,30 @@ pub enum TrustChange {
     },
 }
 wire_enum!(TrustChange {
-    1 => Rotate { id, authority, deadline, stolen, now }, 2 => Reissue { id },
-    3 => Abort { deadline, now }, 4 => Settle { id, tokens, now },
-    5 => Issue { node, renewal, now },  7 => Failed { id, error },
-    8 => TokenCreate { id, token, now }, 9 => TokenRotate { id, secret, now }, 10 => TokenRevoke { id },
-    11 => NodeRemove { id, now }, 12 => NodeRole { id, role }, 13 => Readmit { id, until },
-    14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
-    30 => KeyNext { id, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id, token_key },
-    33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version }, 36 => Purge(purge),
-    37 => MemberRequest { id, action }, 38 => ObjectKey { number, key },
+    1 => Rotate { id, authority, deadline, stolen, now },
+    2 => Reissue { id },
+    3 => Abort { deadline, now },
+    4 => Settle { id, tokens, now },
+    5 => Issue { node, renewal, now },
+    7 => Failed { id, error },
+    8 => TokenCreate { id, token, now },
+    9 => TokenRotate { id, secret, now },
+    10 => TokenRevoke { id },
+    11 => NodeRemove { id, now },
+    12 => NodeRole { id, role },
+    13 => Readmit { id, until },
+    14 => Tidy { now },
+    15 => VerifiedCertificates { nodes },
+    16 => Confirmed { nodes, now },
+    30 => KeyNext { id, now },
+    31 => KeyStored { id, node },
+    32 => KeyActivate { id, token_key },
+    33 => Reseal { items },
+    34 => KeySettle { id },
+    35 => Unlock { key, version },
+    36 => Purge(purge),
+    37 => MemberRequest { id, action },
+    38 => ObjectKey { number, key },
 });
 
 impl TrustChange {
@@ -749,8 +772,8 @@ pub enum CaRequest {
     /// Streams changes of the trusted roots. Each response equals that to `Renew`, without a
     /// certificate chain.
     Watch {
-        /// The addresses at which a worker reaches members. If one is what a member advertises, there is no relay
-        /// in between, and the stream also has [`CaResponse::Managers`].
+        /// The addresses at which a worker reaches members. If one is what a member advertises,
+        /// there is no relay in between, and the stream also has [`CaResponse::Managers`].
         endpoints: Vec<String>,
     },
     /// Asks whether a node is a member, because the requesting member does not know it yet. Only
@@ -762,7 +785,8 @@ pub enum CaRequest {
     Autolock(bool),
     /// Returns the unlock key.
     UnlockKey,
-    /// Replaces the unlock key by this one, or by one that the cluster generates. The data keys are rotated.
+    /// Replaces the unlock key by this one, or by one that the cluster generates. The data keys are
+    /// rotated.
     UnlockKeyRotate(Option<SecretString>),
     /// Returns the data keys. Only for members.
     Keys,
@@ -777,12 +801,27 @@ pub enum CaRequest {
     },
 }
 wire_enum!(CaRequest {
-    1 => Status, 2 => Rotate { new, deadline, stolen }, 3 => Abort, 4 => Tokens,
-    5 => TokenCreate { role, issued_for, label, ttl, uses }, 6 => TokenRotate(id), 7 => TokenRevoke(id),
-    8 => Token(id), 9 => NodeRemove(id), 12 => NodeReadmit(id), 13 => Renew { request }, 14 => Watch { endpoints },
-    15 => FindMember(id), 16 => TokenAdd(text),
-    30 => AutolockStatus, 31 => Autolock(on), 32 => UnlockKey, 33 => UnlockKeyRotate(key), 34 => Keys,
-    35 => Purge(purge), 36 => PurgePlan { purge, root },
+    1 => Status,
+    2 => Rotate { new, deadline, stolen },
+    3 => Abort,
+    4 => Tokens,
+    5 => TokenCreate { role, issued_for, label, ttl, uses },
+    6 => TokenRotate(id),
+    7 => TokenRevoke(id),
+    8 => Token(id),
+    9 => NodeRemove(id),
+    12 => NodeReadmit(id),
+    13 => Renew { request },
+    14 => Watch { endpoints },
+    15 => FindMember(id),
+    16 => TokenAdd(text),
+    30 => AutolockStatus,
+    31 => Autolock(on),
+    32 => UnlockKey,
+    33 => UnlockKeyRotate(key),
+    34 => Keys,
+    35 => Purge(purge),
+    36 => PurgePlan { purge, root },
 });
 
 /// The response to a [`CaRequest`].
@@ -887,7 +926,8 @@ wire_report!(CaStatus + Default {
     now as seconds
 });
 
-/// Time after its deadline at which a rotation is blocked. One that can complete has completed by then.
+/// Time after its deadline at which a rotation is blocked. One that can complete has completed by
+/// then.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
 impl CaStatus {
@@ -904,7 +944,8 @@ impl CaStatus {
     /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS). If it has received a newer
     /// certificate that was not seen in use yet, the exclusion ends when it connects with that one.
     pub fn is_excluded(&self, node: &CertifiedNode) -> bool {
-        !node.has_accepted_root(|root| self.digests.contains(&root) || self.replaced.contains(&root))
+        !node
+            .has_accepted_root(|root| self.digests.contains(&root) || self.replaced.contains(&root))
     }
 }
 
@@ -967,13 +1008,14 @@ impl CertifiedNode {
     /// one, or the previous one until shortly after the newest was first used.
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         // A time in the future is that of a wrong clock.
-        let distance = |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
+        let distance =
+            |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
         let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE;
         self.key == *key || self.previous_key == Some(*key) && self.replaced.is_none_or(recently)
     }
 
-    /// Whether the node may have got a certificate for this key, valid from this time, after the backup
-    /// that this record is from. It may then connect with it, too.
+    /// Whether the node may have got a certificate for this key, valid from this time, after the
+    /// backup that this record is from. It may then connect with it, too.
     pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
         let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
         self.is_restored && is_newer
@@ -985,20 +1027,20 @@ impl CertifiedNode {
         self.key == *key || self.is_unconfirmed() && self.previous_key == Some(*key)
     }
 
-    /// The root of the certificate that the node uses, as far as is known. It may not have received the
-    /// newest one.
+    /// The root of the certificate that the node uses, as far as is known. It may not have received
+    /// the newest one.
     pub fn root_in_use(&self) -> RootDigest {
         self.verified.filter(|_| self.is_unconfirmed()).unwrap_or(self.issuer)
     }
 
-    /// Whether the roots of its newest certificate and of the one in use are both accepted. Otherwise it is
-    /// excluded, and a join token alone does not bring it back.
+    /// Whether the roots of its newest certificate and of the one in use are both accepted.
+    /// Otherwise it is excluded, and a join token alone does not bring it back.
     pub fn has_accepted_root(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
         is_accepted(self.issuer) && is_accepted(self.root_in_use())
     }
 
-    /// Whether a use of this key must be recorded, because it ends the acceptance of others: of the previous
-    /// key, or of those that the node may have got after a backup.
+    /// Whether a use of this key must be recorded, because it ends the acceptance of others: of the
+    /// previous key, or of those that the node may have got after a backup.
     pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
         self.key == *key && (self.is_unconfirmed() || self.is_restored)
     }

@@ -72,7 +72,10 @@ pub fn is_plain_name(name: &str) -> bool {
 
 fn value(value: &[u8]) -> Result<(), Rejection> {
     if value.len() > MAX_VALUE_BYTES {
-        return Err(Rejection::ValueTooLarge { len: value.len() as u64, max: MAX_VALUE_BYTES as u64 });
+        return Err(Rejection::ValueTooLarge {
+            len: value.len() as u64,
+            max: MAX_VALUE_BYTES as u64,
+        });
     }
     Ok(())
 }

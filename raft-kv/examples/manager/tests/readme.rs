@@ -55,12 +55,16 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let start = async || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_manager"));
         let manager =
-            Process::start(command.current_dir(&dir).args(["one", &member_addr, &client_addr])).unwrap();
-        let credentials = || Ok(raft_kv::certificates::credentials_of(&dir.path().join("data/one")).ok());
-        let (credentials, addr) = wait_for("the manager's certificate", LIMIT, credentials).unwrap();
+            Process::start(command.current_dir(&dir).args(["one", &member_addr, &client_addr]))
+                .unwrap();
+        let credentials =
+            || Ok(raft_kv::certificates::credentials_of(&dir.path().join("data/one")).ok());
+        let (credentials, addr) =
+            wait_for("the manager's certificate", LIMIT, credentials).unwrap();
         let connect = async {
             loop {
-                if let Ok(client) = Client::connect(std::slice::from_ref(&addr), credentials.clone()).await
+                if let Ok(client) =
+                    Client::connect(std::slice::from_ref(&addr), credentials.clone()).await
                     && client.get("ready").await.is_ok()
                     && let Ok(grpc) = channel(&client_addr, &credentials).await
                 {
@@ -75,11 +79,16 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let spec = |image: &str| format!(r#"{{"image": "{image}", "replicas": 2}}"#);
 
     let (mut manager, (client, grpc)) = start().await;
-    let config = Config::new(dir.path().join("worker"), "worker").manager(&member_addr, &client_addr);
-    let mut agent = Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
+    let config =
+        Config::new(dir.path().join("worker"), "worker").manager(&member_addr, &client_addr);
+    let mut agent =
+        Agent::start(config.token(client.join_token(Role::Worker).await.unwrap())).await.unwrap();
     let orchestrator = Orchestrator::new(client, SystemClock);
     let object = Some(messages::object(Object::new(key.clone(), "web", spec("web:1"))));
-    StateClient::new(grpc).create(CreateObjectRequest { object, ..Default::default() }).await.unwrap();
+    StateClient::new(grpc)
+        .create(CreateObjectRequest { object, ..Default::default() })
+        .await
+        .unwrap();
     let is_deployed = async {
         while orchestrator.object(&key).await.unwrap().unwrap().status != "web:1" {
             tokio::time::sleep(PAUSE).await;
@@ -110,7 +119,10 @@ async fn the_manager_runs_a_service_and_rolls_back_after_it_was_killed() {
     let mut worker = orchestrator.worker(agent.id()).await.unwrap().unwrap();
     worker.availability = Availability::Drain;
     let node = Some(messages::node(worker));
-    TasksClient::new(grpc).update_node(UpdateNodeRequest { node, ..Default::default() }).await.unwrap();
+    TasksClient::new(grpc)
+        .update_node(UpdateNodeRequest { node, ..Default::default() })
+        .await
+        .unwrap();
     while !agent.tasks().is_empty() {
         tokio::time::timeout(LIMIT, agent.next()).await.expect("the worker is drained").unwrap();
     }

@@ -1,8 +1,8 @@
-//! Reads the services of a Compose file. Shows that a spec may have any format that the orchestrator
-//! chooses: serde reads the options into the types that are stored.
+//! Reads the services of a Compose file. Shows that a spec may have any format that the
+//! orchestrator chooses: serde reads the options into the types that are stored.
 //!
-//! Options that the example does not support are ignored with a warning. Unsupported values of other
-//! options are rejected.
+//! Options that the example does not support are ignored with a warning. Unsupported values of
+//! other options are rejected.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -222,7 +222,8 @@ pub fn parse(text: &str, variables: &mut Variables) -> Result<Project, String> {
         Err(why) => Err(format!("services.{name}: {why}")),
     };
     let services = file.services.into_iter().map(service).collect::<Result<_, _>>()?;
-    let unset = variables.missing.iter().map(|name| format!("the variable {name} is not set; it is empty"));
+    let unset =
+        variables.missing.iter().map(|name| format!("the variable {name} is not set; it is empty"));
     warnings.extend(unset);
     Ok(Project { name: file.name, services, warnings })
 }
@@ -240,7 +241,9 @@ fn merge(yaml: &mut Yaml) -> Result<(), serde_yaml_ng::Error> {
 
 /// Checks the name of a project by the rules of Compose.
 pub fn project_name(name: &str) -> Result<String, String> {
-    match name.starts_with(|first: char| first.is_ascii_alphanumeric()) && name.chars().all(is_in_names) {
+    match name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(is_in_names)
+    {
         true => Ok(name.to_owned()),
         false => Err(format!("{name:?} is not a valid project name; use a-z, 0-9, _ and -")),
     }
@@ -250,14 +253,17 @@ fn is_in_names(symbol: char) -> bool {
     matches!(symbol, 'a'..='z' | '0'..='9' | '_' | '-')
 }
 
-/// The name of the directory. Files other than `compose.yaml` add their own, because several of them
-/// can be in a directory.
+/// The name of the directory. Files other than `compose.yaml` add their own, because several of
+/// them can be in a directory.
 fn default_name(path: &Path) -> String {
     let text = |part: Option<&OsStr>| part.unwrap_or_default().to_string_lossy().to_lowercase();
     let dir = text(path.parent().and_then(Path::file_name));
     let file = text(path.file_stem());
-    let name =
-        if ["compose", "docker-compose"].contains(&file.as_str()) { dir } else { format!("{dir}-{file}") };
+    let name = if ["compose", "docker-compose"].contains(&file.as_str()) {
+        dir
+    } else {
+        format!("{dir}-{file}")
+    };
     let name: String = name.chars().filter(|symbol| is_in_names(*symbol)).collect();
     match name.trim_start_matches(['_', '-']) {
         "" => "default".to_owned(),
@@ -275,9 +281,11 @@ impl Options {
             let value = value.or_else(|| variables.values.get(&name).cloned())?;
             Some((name, value))
         };
-        let run = Run { command, environment: self.environment.into_iter().filter_map(value).collect() };
+        let run =
+            Run { command, environment: self.environment.into_iter().filter_map(value).collect() };
         let replicas = self.deploy.replicas;
-        Service { project: String::new(), run, deploy: self.deploy, point: String::new() }.scaled(replicas)
+        Service { project: String::new(), run, deploy: self.deploy, point: String::new() }
+            .scaled(replicas)
     }
 }
 
@@ -302,12 +310,16 @@ fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     }
     match Words::deserialize(from)? {
         Words::List(words) => Ok(words),
-        Words::Line(line) => shlex::split(&line).ok_or_else(|| Error::custom("a quote is not closed")),
+        Words::Line(line) => {
+            shlex::split(&line).ok_or_else(|| Error::custom("a quote is not closed"))
+        }
     }
 }
 
 /// Reads a number, also from a string, because a replaced variable is one.
-fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(from: D) -> Result<T, D::Error> {
+fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(
+    from: D,
+) -> Result<T, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "it must be a number")]
     enum Number {
@@ -321,7 +333,9 @@ fn number<'de, D: Deserializer<'de>, T: TryFrom<u64, Error: Display>>(from: D) -
     T::try_from(number).map_err(Error::custom)
 }
 
-fn environment<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, Option<String>>, D::Error> {
+fn environment<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<BTreeMap<String, Option<String>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "it must be a mapping, or a list of NAME=VALUE")]
     enum Pairs {
@@ -351,7 +365,8 @@ impl TryFrom<String> for Constraint {
             ["node.role", "node.hostname", "node.id"].contains(&subject)
                 || subject.starts_with("node.labels.")
         };
-        let pair = |sign| text.split_once(sign).map(|(subject, value)| (subject.trim(), value.trim()));
+        let pair =
+            |sign| text.split_once(sign).map(|(subject, value)| (subject.trim(), value.trim()));
         match (pair("=="), pair("!=")) {
             (Some((subject, value)), _) | (None, Some((subject, value)))
                 if known(subject) && !value.is_empty() =>
@@ -360,7 +375,8 @@ impl TryFrom<String> for Constraint {
                 Ok(Self { subject: subject.to_owned(), equal, value: value.to_owned() })
             }
             _ => Err(format!(
-                "constraint {text:?}: write node.labels.NAME, node.role, node.hostname or node.id, == or !=, and a value"
+                "constraint {text:?}: write node.labels.NAME, node.role, node.hostname or node.id, \
+                 == or !=, and a value"
             )),
         }
     }

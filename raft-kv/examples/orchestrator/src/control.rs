@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use raft_kv::orchestration::{
-    Alert, Availability, Clock, ObjectBy, Page, SystemClock, Task, TaskBy, TaskState, Typed, Worker,
-    WorkerState,
+    Alert, Availability, Clock, ObjectBy, Page, SystemClock, Task, TaskBy, TaskState, Typed,
+    Worker, WorkerState,
 };
 use raft_kv::{Error, LocalMember, NodeId, Rejection, Role};
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,8 @@ impl ManagerCommand {
 }
 
 fn pair<T: std::str::FromStr>(text: &str) -> Result<(String, T), String> {
-    let parsed = text.split_once('=').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
+    let parsed =
+        text.split_once('=').and_then(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
     parsed.ok_or_else(|| "expected NAME=VALUE".to_owned())
 }
 
@@ -153,13 +154,17 @@ async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error>
             Ok(json!({ "point": point, "changed": changed }))
         }
         ManagerCommand::Ps => ps(store).await,
-        ManagerCommand::Nodes => Ok(store.workers(Page::all()).await?.items.iter().map(node_value).collect()),
+        ManagerCommand::Nodes => {
+            Ok(store.workers(Page::all()).await?.items.iter().map(node_value).collect())
+        }
         ManagerCommand::Node { node: given, label, availability } => {
             let workers = store.workers(Page::all()).await?.items;
             let [node] = NodeId::select(&given, &workers, |node| (node.id, &node.name))[..] else {
-                return Err(
-                    Rejection::invalid("node", format!("{given:?} matches no node, or several")).into()
-                );
+                return Err(Rejection::invalid(
+                    "node",
+                    format!("{given:?} matches no node, or several"),
+                )
+                .into());
             };
             let mut node = node.clone();
             node.labels.retain(|(name, _)| label.iter().all(|(new, _)| new != name));
@@ -226,9 +231,12 @@ async fn ps(store: &Store) -> Result<Value, Error> {
     let row = |task: &Task| {
         let node = nodes.iter().find(|node| Some(node.id) == task.node);
         let run: Value = serde_json::from_slice(&task.spec).unwrap_or_default();
-        let age = Duration::from_secs(now.duration_since(task.status.at).unwrap_or_default().as_secs());
+        let age =
+            Duration::from_secs(now.duration_since(task.status.at).unwrap_or_default().as_secs());
         // The description of a worker is the directory of its logs.
-        let log = |node: &Worker| format!("{}/{}.log", String::from_utf8_lossy(&node.description), task.id);
+        let log = |node: &Worker| {
+            format!("{}/{}.log", String::from_utf8_lossy(&node.description), task.id)
+        };
         json!({
             "id": task.id,
             "service": task.service,
@@ -258,7 +266,8 @@ fn node_value(node: &Worker) -> Value {
         Availability::Pause => "pause",
         Availability::Drain => "drain",
     };
-    let labels: BTreeMap<&String, &String> = node.labels.iter().map(|(name, value)| (name, value)).collect();
+    let labels: BTreeMap<&String, &String> =
+        node.labels.iter().map(|(name, value)| (name, value)).collect();
     json!({
         "id": node.id.to_string(), "name": node.name, "state": state,
         "availability": availability, "labels": labels,
@@ -270,7 +279,8 @@ pub fn send(dir: &Path, command: &ManagerCommand) -> Result<Value, String> {
     let asked = || {
         let (_folder, path) = socket_path(dir)?;
         let mut stream = UnixStream::connect(path)?;
-        let user = std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
+        let user =
+            std::env::var("SUDO_USER").or_else(|_| std::env::var("USER")).unwrap_or_default();
         writeln!(stream, "{}", serde_json::to_string(&(user, command))?)?;
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line)?;

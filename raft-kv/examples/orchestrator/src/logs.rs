@@ -1,5 +1,6 @@
 //! The output of tasks. Workers write it to files of a limited size. The command `logs` asks a
-//! manager for the paths of these files and reads them, so it must run on the machine of the worker.
+//! manager for the paths of these files and reads them, so it must run on the machine of the
+//! worker.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,7 +17,8 @@ use crate::program::BoxError;
 
 /// The interval at which `--follow` looks for new output and new tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The characters of a task's ID that are shown. Fewer would too often be the name of a service, such as `db`.
+/// The characters of a task's ID that are shown. Fewer would too often be the name of a service,
+/// such as `db`.
 const SHORT_ID: usize = 6;
 
 #[derive(clap::Args, Debug)]
@@ -57,7 +59,8 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
     }
     let mut logs: BTreeMap<String, Option<LogReader>> = BTreeMap::new();
     loop {
-        let tasks: Vec<Task> = serde_json::from_value(control::send(data_dir, &ManagerCommand::Ps)?)?;
+        let tasks: Vec<Task> =
+            serde_json::from_value(control::send(data_dir, &ManagerCommand::Ps)?)?;
         for Task { id, service, slot, node, log } in tasks {
             let is_this_task = args.name.len() >= SHORT_ID && id.starts_with(&args.name);
             let Some(path) = log.filter(|_| service == args.name || is_this_task) else {
@@ -66,11 +69,16 @@ pub fn run(args: &LogsArgs, data_dir: &Path) -> Result<(), BoxError> {
             let name = format!("{service}.{slot}.{id:.SHORT_ID$}@{}", node.unwrap_or_default());
             let log = logs.entry(id).or_insert_with(|| {
                 let log = LogReader::open(path, args.tail.unwrap_or(usize::MAX));
-                log.inspect_err(|error| eprintln!("{name} has no log on this machine: {error}")).ok()
+                log.inspect_err(|error| eprintln!("{name} has no log on this machine: {error}"))
+                    .ok()
             });
             let Some(log) = log else { continue };
             for line in log.lines(args.follow)? {
-                writeln!(io::stdout(), "{name} | {}", String::from_utf8_lossy(&line).trim_end_matches('\n'))?;
+                writeln!(
+                    io::stdout(),
+                    "{name} | {}",
+                    String::from_utf8_lossy(&line).trim_end_matches('\n')
+                )?;
             }
         }
         if logs.is_empty() {
@@ -142,16 +150,21 @@ mod tests {
         let lines: Vec<String> = (0..100).map(|number| format!("line {number}\n")).collect();
         for line in &lines {
             task.write_all(line.as_bytes()).unwrap();
-            let read = std::iter::repeat_with(|| reader.lines(true).unwrap()).find(|lines| !lines.is_empty());
+            let read = std::iter::repeat_with(|| reader.lines(true).unwrap())
+                .find(|lines| !lines.is_empty());
             assert_eq!(read.unwrap(), [line.as_bytes()]);
         }
         task.write_all(b"the end").unwrap();
         drop(task);
         writer.join().unwrap().unwrap();
-        let last = |count| LogReader::open(log.clone(), count).unwrap().lines(false).unwrap().concat();
+        let last =
+            |count| LogReader::open(log.clone(), count).unwrap().lines(false).unwrap().concat();
         assert_eq!(String::from_utf8(last(2)).unwrap(), "line 99\nthe end");
         // The previous log is full.
         let all = lines.concat() + "the end";
-        assert_eq!(String::from_utf8(last(usize::MAX)).unwrap(), &all[all.len() - 100 - all.len() % 100..]);
+        assert_eq!(
+            String::from_utf8(last(usize::MAX)).unwrap(),
+            &all[all.len() - 100 - all.len() % 100..]
+        );
     }
 }

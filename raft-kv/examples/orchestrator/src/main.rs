@@ -54,7 +54,8 @@ enum Action {
 }
 
 fn main() -> ExitCode {
-    let _log = logging::init_with(Format::Text, std::env::var("RUST_LOG").as_deref().unwrap_or("warn"));
+    let _log =
+        logging::init_with(Format::Text, std::env::var("RUST_LOG").as_deref().unwrap_or("warn"));
     match run(Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
@@ -69,9 +70,10 @@ fn run(Args { action, data_dir, json }: Args) -> Result<(), BoxError> {
         Action::Manager(args) => {
             Builder::new_multi_thread().enable_all().build()?.block_on(manager::run(args, data_dir))
         }
-        Action::Worker(args) => {
-            Builder::new_current_thread().enable_all().build()?.block_on(worker::run(args, data_dir))
-        }
+        Action::Worker(args) => Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(worker::run(args, data_dir)),
         Action::Logs(args) => logs::run(&args, &data_dir),
         Action::Send(command) => {
             if let ManagerCommand::Deploy { file, .. } = &command {

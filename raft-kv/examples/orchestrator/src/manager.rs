@@ -1,5 +1,5 @@
-//! A manager: a member of the cluster in this process, the client listener of raft-kv's server, and a
-//! controller that schedules tasks while this member is the leader.
+//! A manager: a member of the cluster in this process, the client listener of raft-kv's server, and
+//! a controller that schedules tasks while this member is the leader.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -53,7 +53,8 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     let listener = ClientListener::builder(&node).workers(workers).open()?;
     let commands = tokio::spawn(control::serve(control::listen(&data_dir)?, node.local()));
     node.controller("scheduler").objects::<Service>().tasks().workers().spawn(reconcile);
-    // The same line that `raft-kv start --json` prints, because programs that start members read it.
+    // The same line that `raft-kv start --json` prints, because programs that start members read
+    // it.
     let line = json!({
         "event": "serving",
         "id": node.id().to_string(),
@@ -73,7 +74,8 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     Ok(node.shutdown().await?)
 }
 
-/// Brings the tasks of one service closer to its spec. If the service was deleted, they are removed.
+/// Brings the tasks of one service closer to its spec. If the service was deleted, they are
+/// removed.
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
     let service = leader.state().get::<Service>(&id)?;
     let spec = service.as_ref().map(|service| service.spec.clone());
@@ -91,10 +93,20 @@ async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
         return leader.alerts().end(AlertKind::NoCapacity, &id).await.map(|()| Next::Idle);
     };
     // A newer deployment, which the cache may not show yet, must not be rolled back.
-    if decision.roll_back.is_some() && leader.named(&service.name).await?.as_ref() == Some(&service) {
-        tracing::warn!(service.name, service.spec.point, "the deployment failed and is rolled back");
-        state::roll_back(&leader, &service.spec.project, Some(service.spec.point), Some(&service.name))
-            .await?;
+    if decision.roll_back.is_some() && leader.named(&service.name).await?.as_ref() == Some(&service)
+    {
+        tracing::warn!(
+            service.name,
+            service.spec.point,
+            "the deployment failed and is rolled back"
+        );
+        state::roll_back(
+            &leader,
+            &service.spec.project,
+            Some(service.spec.point),
+            Some(&service.name),
+        )
+        .await?;
     }
     if decision.no_room.is_empty() {
         leader.alerts().end(AlertKind::NoCapacity, &id).await?;

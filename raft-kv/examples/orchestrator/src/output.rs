@@ -20,7 +20,9 @@ pub fn print(response: &Value, columns: Option<&[&str]>, out: impl Write) -> io:
             }
         }
         (Value::Object(fields), Some(_)) => {
-            fields.iter().try_for_each(|(name, value)| writeln!(out, "{name}:\t{}", text(value)))?;
+            fields
+                .iter()
+                .try_for_each(|(name, value)| writeln!(out, "{name}:\t{}", text(value)))?;
         }
         (value, Some(_)) => writeln!(out, "{}", text(value))?,
     }

@@ -95,7 +95,8 @@ impl TaskProcesses {
 
     /// The IDs of all tasks that this worker knows.
     pub fn known_ids(&self) -> io::Result<BTreeSet<String>> {
-        let id = |path: PathBuf| path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let id =
+            |path: PathBuf| path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         fs::read_dir(&self.dir)?.map(|entry| Ok(id(entry?.path()))).collect()
     }
 
@@ -103,7 +104,10 @@ impl TaskProcesses {
         if self.running.remove(id).is_none() {
             // The task is not running here. Reports its final state, or `Shutdown` if it was never
             // started.
-            self.report(id, self.final_state(id).unwrap_or_else(|| FinalState::new(TaskState::Shutdown, "")));
+            self.report(
+                id,
+                self.final_state(id).unwrap_or_else(|| FinalState::new(TaskState::Shutdown, "")),
+            );
         }
     }
 
@@ -146,8 +150,11 @@ impl TaskProcesses {
         File::create(&log)?;
         let (output, input) = io::pipe()?;
         let (program, arguments) = run.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
-        let mut guard =
-            Command::new("sh").args(["-c", GUARD]).stdin(Stdio::piped()).process_group(0).spawn()?;
+        let mut guard = Command::new("sh")
+            .args(["-c", GUARD])
+            .stdin(Stdio::piped())
+            .process_group(0)
+            .spawn()?;
         let command = Command::new(program)
             .args(arguments)
             .envs(&run.environment)
@@ -193,7 +200,12 @@ impl Drop for TaskProcesses {
 
 impl FinalState {
     fn new(state: TaskState, error: &str) -> Self {
-        Self { state: state.number(), error: error.to_owned(), exit_code: None, at: SystemTime::now() }
+        Self {
+            state: state.number(),
+            error: error.to_owned(),
+            exit_code: None,
+            at: SystemTime::now(),
+        }
     }
 
     fn status(self) -> TaskStatus {
@@ -213,7 +225,9 @@ fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
         }
         match asked {
             None => {
-                if let Err(RecvTimeoutError::Disconnected) | Ok(()) = stopped.recv_timeout(POLL_INTERVAL) {
+                if let Err(RecvTimeoutError::Disconnected) | Ok(()) =
+                    stopped.recv_timeout(POLL_INTERVAL)
+                {
                     let _ = kill_process_group(group, Signal::TERM);
                     asked = Some(std::time::Instant::now());
                 }
@@ -233,7 +247,8 @@ fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
 }
 
 fn final_state_of(status: io::Result<ExitStatus>, asked: bool) -> FinalState {
-    let code = status.as_ref().ok().and_then(ExitStatus::code).and_then(|code| u32::try_from(code).ok());
+    let code =
+        status.as_ref().ok().and_then(ExitStatus::code).and_then(|code| u32::try_from(code).ok());
     let (state, error) = match status {
         _ if asked => (TaskState::Shutdown, String::new()),
         Ok(status) if status.success() => (TaskState::Complete, String::new()),
@@ -261,10 +276,12 @@ fn remaining(dir: &Path) -> io::Result<Vec<Pid>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let name = entry?.file_name();
-        let Some(pid) = name.to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw) else {
+        let Some(pid) = name.to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw)
+        else {
             continue;
         };
-        let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).unwrap_or_default();
+        let environment =
+            fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).unwrap_or_default();
         if environment.split(|byte| *byte == 0).any(|pair| pair == mark) {
             found.push(pid);
         }

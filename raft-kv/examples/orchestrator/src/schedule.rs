@@ -14,7 +14,9 @@ use raft_kv::orchestration::{
     Availability, CachedState, Change, Task, TaskState, TaskStatus, Worker, WorkerState,
 };
 
-use crate::compose::{Condition, Constraint, FailureAction, Order, RestartPolicy, Service, UpdateConfig};
+use crate::compose::{
+    Condition, Constraint, FailureAction, Order, RestartPolicy, Service, UpdateConfig,
+};
 
 /// The number of finished tasks kept for each slot, for users and to count restarts.
 const HISTORY: usize = 8;
@@ -90,7 +92,12 @@ impl ClusterState {
         for (name, service) in &self.services {
             let run = task_spec(service);
             let rows = (1..=service.deploy.replicas).map(|number| {
-                Slot::of(number, slots.remove(&(name, number)).unwrap_or_default(), &run, &self.nodes)
+                Slot::of(
+                    number,
+                    slots.remove(&(name, number)).unwrap_or_default(),
+                    &run,
+                    &self.nodes,
+                )
             });
             update_service((name, service, &run), rows.collect(), now, &mut decision);
             self.place(name, service, &mut decision);
@@ -109,13 +116,19 @@ impl ClusterState {
         let fits = |node: &&Worker| {
             node.state == WorkerState::Ready
                 && node.availability == Availability::Active
-                && service.deploy.placement.constraints.iter().all(|it| matches_constraint(it, node))
+                && service
+                    .deploy
+                    .placement
+                    .constraints
+                    .iter()
+                    .all(|it| matches_constraint(it, node))
         };
         let weight = |Worker { id, .. }: &Worker| {
             (*same.get(id).unwrap_or(&0), *self.loads.get(id).unwrap_or(&0), *id)
         };
         let mut nodes = BTreeSet::from_iter(self.nodes.values().filter(fits).map(weight));
-        for task in tasks.filter(|task| task.node.is_none() && task.slot <= service.deploy.replicas) {
+        for task in tasks.filter(|task| task.node.is_none() && task.slot <= service.deploy.replicas)
+        {
             let Some((same, load, node)) = nodes.pop_first() else {
                 return decision.no_room.extend([id.to_owned()]);
             };
@@ -144,12 +157,19 @@ struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    fn of(number: u64, tasks: Vec<&'a Task>, run: &Bytes, nodes: &BTreeMap<NodeId, Worker>) -> Self {
+    fn of(
+        number: u64,
+        tasks: Vec<&'a Task>,
+        run: &Bytes,
+        nodes: &BTreeMap<NodeId, Worker>,
+    ) -> Self {
         let mut slot = Self { number, ..Self::default() };
         for task in tasks {
-            let node = task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
+            let node =
+                task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
             let there = node.is_none_or(|node| node.is_some());
-            let drained = node.flatten().is_some_and(|node| node.availability == Availability::Drain);
+            let drained =
+                node.flatten().is_some_and(|node| node.availability == Availability::Drain);
             let ours = task.spec == *run;
             let ended = task.has_ended();
             slot.changed |= !ours;
@@ -177,7 +197,8 @@ impl<'a> Slot<'a> {
     }
 
     fn failed(&self) -> impl Iterator<Item = &&'a Task> {
-        let failed = |task: &&&Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+        let failed =
+            |task: &&&Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
         self.ended.iter().filter(failed)
     }
 
@@ -200,7 +221,8 @@ impl<'a> Slot<'a> {
     fn may_start(&self, restart: &RestartPolicy, now: SystemTime) -> bool {
         let Some(last) = self.ended.last() else { return true };
         let due = between(last.status.at, now) >= restart.delay;
-        let tries_left = restart.max_attempts.is_none_or(|most| self.failed().count() as u64 <= most);
+        let tries_left =
+            restart.max_attempts.is_none_or(|most| self.failed().count() as u64 <= most);
         match (last.status.state, restart.condition) {
             // A task that was stopped by a manager, or lost with its node, has not failed.
             (TaskState::Shutdown | TaskState::Orphaned, _) => true,
@@ -229,13 +251,16 @@ fn update_service(
 ) {
     let update = &service.deploy.update_config;
     let restart = &service.deploy.restart_policy;
-    if update.failure_action == FailureAction::Rollback && slots.iter().any(|slot| slot.update_failed(update))
+    if update.failure_action == FailureAction::Rollback
+        && slots.iter().any(|slot| slot.update_failed(update))
     {
         decision.roll_back = Some(name.to_owned());
         return;
     }
     let create = |slot| {
-        let kept = restart.max_attempts.map_or(HISTORY, |most| HISTORY.max(most.saturating_add(2) as usize));
+        let kept = restart
+            .max_attempts
+            .map_or(HISTORY, |most| HISTORY.max(most.saturating_add(2) as usize));
         Change::CreateTask(new_task(name, slot, run, now), Some(kept.min(MAX_HISTORY)))
     };
     let delays = slots.iter().flat_map(|slot| {
@@ -266,7 +291,9 @@ fn update_service(
         {
             changing += 1 - counted;
             match update.order {
-                Order::StopFirst => slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown)),
+                Order::StopFirst => {
+                    slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown))
+                }
                 Order::StartFirst => decision.changes.push(create(slot.number)),
             }
         }

@@ -1,5 +1,5 @@
-//! How services are stored. A deployment is one rollback point, and a transaction for every few changed
-//! services. If it is interrupted, the same command completes it.
+//! How services are stored. A deployment is one rollback point, and a transaction for every few
+//! changed services. If it is interrupted, the same command completes it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -26,15 +26,17 @@ impl Kind for Service {
     const INDEXES: &[Index] = &[Index::new("project", "/project")];
 }
 
-/// Replaces the services of a project, after it has created a rollback point. Returns the name of the point, or
-/// `None` if there was nothing to change.
+/// Replaces the services of a project, after it has created a rollback point. Returns the name of
+/// the point, or `None` if there was nothing to change.
 pub async fn deploy(
     store: &Store,
     project: &str,
     services: BTreeMap<String, Service>,
 ) -> Result<Option<String>, Error> {
-    let now = store.clock().now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-    let point = format!("{}{now:013}-{:04x}", point_prefix(project), store.clock().random() & 0xffff);
+    let now =
+        store.clock().now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
+    let point =
+        format!("{}{now:013}-{:04x}", point_prefix(project), store.clock().random() & 0xffff);
     let listed = store.list(ObjectBy::index("project", project)).await?;
     let is_valid = listed.invalid.is_empty();
     let before = by_name(listed);
@@ -43,8 +45,9 @@ pub async fn deploy(
         let name = format!("{project}_{name}");
         let new = Service { project: project.into(), point: point.clone(), ..service };
         // An unchanged service keeps its previous rollback point.
-        let unchanged =
-            before.get(&name).filter(|old| Service { point: point.clone(), ..(*old).clone() } == new);
+        let unchanged = before
+            .get(&name)
+            .filter(|old| Service { point: point.clone(), ..(*old).clone() } == new);
         wanted.insert(name, unchanged.cloned().unwrap_or(new));
     }
     if is_valid && wanted == before {
@@ -73,9 +76,11 @@ pub async fn roll_back(
         Some(point) => found.name == *point,
         None => found.name.starts_with(&point_prefix(project)),
     };
-    let none = || Rejection::invalid("rollback", format!("there is no rollback point for {project:?}"));
+    let none =
+        || Rejection::invalid("rollback", format!("there is no rollback point for {project:?}"));
     // The points are sorted by name, so the latest one is the last.
-    let point = store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(none)?;
+    let point =
+        store.store().points().await?.1.points.into_iter().rfind(matches).ok_or_else(none)?;
     let mut then = store.list_at(ObjectBy::index("project", project), point.revision).await?;
     if let Some((_, error)) = then.invalid.pop() {
         return Err(error);
@@ -97,7 +102,8 @@ pub async fn scale(store: &Store, name: &str, replicas: u64) -> Result<(), Error
     let scale = store.transact(async |tx| {
         let none = || Rejection::invalid("service", format!("{name:?} does not exist"));
         let service = tx.named::<Service>(name).await?.ok_or_else(none)?;
-        let scaled = service.spec.scaled(replicas).map_err(|why| Rejection::invalid("replicas", why))?;
+        let scaled =
+            service.spec.scaled(replicas).map_err(|why| Rejection::invalid("replicas", why))?;
         tx.save(name, &scaled).await
     });
     scale.await.map(drop)
@@ -137,7 +143,8 @@ fn by_name(services: Listing<Service>) -> BTreeMap<String, Service> {
     services.into_iter().map(|service| (service.name, service.spec)).collect()
 }
 
-/// The beginning of the names of all rollback points of a project. Names of projects contain no dot.
+/// The beginning of the names of all rollback points of a project. Names of projects contain no
+/// dot.
 fn point_prefix(project: &str) -> String {
     format!("{POINT_PREFIX}{project}.")
 }

@@ -20,7 +20,9 @@ impl Variables {
     /// The variables of the environment, and those of the file `.env` in this directory.
     pub fn read(dir: &Path) -> Result<Self, String> {
         let mut values = match dotenvy::from_path_iter(dir.join(".env")) {
-            Ok(pairs) => pairs.collect::<Result<BTreeMap<_, _>, _>>().map_err(|error| error.to_string())?,
+            Ok(pairs) => {
+                pairs.collect::<Result<BTreeMap<_, _>, _>>().map_err(|error| error.to_string())?
+            }
             // The file is optional.
             Err(_) => BTreeMap::new(),
         };
@@ -33,8 +35,12 @@ impl Variables {
     pub fn replace_all(&mut self, yaml: &mut Value) -> Result<(), String> {
         match yaml {
             Value::String(text) => *text = self.replace(text)?,
-            Value::Sequence(items) => items.iter_mut().try_for_each(|item| self.replace_all(item))?,
-            Value::Mapping(pairs) => pairs.values_mut().try_for_each(|value| self.replace_all(value))?,
+            Value::Sequence(items) => {
+                items.iter_mut().try_for_each(|item| self.replace_all(item))?
+            }
+            Value::Mapping(pairs) => {
+                pairs.values_mut().try_for_each(|value| self.replace_all(value))?
+            }
             _ => {}
         }
         Ok(())
@@ -71,7 +77,9 @@ impl Variables {
         let value = self.values.get(name).cloned();
         let (value, operation) = match operation.strip_prefix(':') {
             // After a colon, an empty value counts as missing.
-            Some(operation) if !operation.is_empty() => (value.filter(|text| !text.is_empty()), operation),
+            Some(operation) if !operation.is_empty() => {
+                (value.filter(|text| !text.is_empty()), operation)
+            }
             _ => (value, operation),
         };
         match (value, operation.chars().next()) {

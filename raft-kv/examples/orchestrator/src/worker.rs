@@ -53,7 +53,10 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
     let mut processes = TaskProcesses::open(&tasks, reports)?;
     let mut agent = Agent::start(config).await?;
     let reporter = agent.reporter();
-    raft_kv::logging::print(format!("{}\n", serde_json::json!({ "event": "working", "name": name })));
+    raft_kv::logging::print(format!(
+        "{}\n",
+        serde_json::json!({ "event": "working", "name": name })
+    ));
     loop {
         tokio::select! {
             changes = agent.next() => match changes {
@@ -67,10 +70,16 @@ async fn run_session(args: WorkerArgs, data_dir: &Path) -> Result<(), BoxError> 
 }
 
 /// Carries out the managers' orders.
-fn apply_changes(processes: &mut TaskProcesses, agent: &Agent, changes: Changes) -> Result<(), BoxError> {
+fn apply_changes(
+    processes: &mut TaskProcesses,
+    agent: &Agent,
+    changes: Changes,
+) -> Result<(), BoxError> {
     let mut gone = changes.removed;
     if changes.complete {
-        gone.extend(processes.known_ids()?.into_iter().filter(|id| !agent.tasks().contains_key(id)));
+        gone.extend(
+            processes.known_ids()?.into_iter().filter(|id| !agent.tasks().contains_key(id)),
+        );
     }
     gone.iter().for_each(|id| processes.forget(id));
     for task in changes.tasks.iter().filter_map(|id| agent.tasks().get(id)) {

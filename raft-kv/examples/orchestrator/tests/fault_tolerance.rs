@@ -40,9 +40,13 @@ impl TestCluster {
         let (managers, workers) = (vec![], vec![]);
         let mut cluster = Self { dir, managers, workers, authority: vec![], entries: vec![] };
         for number in 0..3 {
-            let (listen, etcd) = (free_addr().unwrap().to_string(), free_addr().unwrap().to_string());
+            let (listen, etcd) =
+                (free_addr().unwrap().to_string(), free_addr().unwrap().to_string());
             let mut words = vec!["manager".to_owned(), "--heartbeat".into(), HEARTBEAT_MS.into()];
-            words.extend(["--data-dir".into(), cluster.path(&format!("m{number}")).display().to_string()]);
+            words.extend([
+                "--data-dir".into(),
+                cluster.path(&format!("m{number}")).display().to_string(),
+            ]);
             words.extend(["--listen".into(), listen.clone(), "--etcd".into(), etcd.clone()]);
             if number > 0 {
                 words.extend(["--join".into(), cluster.authority[0].clone()]);
@@ -55,7 +59,11 @@ impl TestCluster {
         }
         let token = cluster.token_file("worker");
         for number in 0..2 {
-            let words = ["worker", "--data-dir", &cluster.path(&format!("w{number}")).display().to_string()];
+            let words = [
+                "worker",
+                "--data-dir",
+                &cluster.path(&format!("w{number}")).display().to_string(),
+            ];
             let mut words: Vec<String> = words.map(str::to_owned).into();
             words.extend(["--token-file".into(), token.clone()]);
             words.extend(["--authority".into(), cluster.authority.join(",")]);
@@ -103,14 +111,18 @@ impl TestCluster {
     /// Runs a command against a manager. Returns its output.
     fn print(&self, manager: usize, words: &[&str]) -> Result<String, String> {
         let mut words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-        words.extend(["--data-dir".into(), self.path(&format!("m{manager}")).display().to_string()]);
+        words
+            .extend(["--data-dir".into(), self.path(&format!("m{manager}")).display().to_string()]);
         Ok(run(&orchestrator(&words), &[])?.success()?)
     }
 
     /// Runs a command against a manager. Returns one JSON value per line of output.
     fn run(&self, manager: usize, words: &[&str]) -> Result<Vec<Value>, String> {
         let printed = self.print(manager, &[words, &["--json"]].concat())?;
-        printed.lines().map(|line| serde_json::from_str(line).map_err(|error| error.to_string())).collect()
+        printed
+            .lines()
+            .map(|line| serde_json::from_str(line).map_err(|error| error.to_string()))
+            .collect()
     }
 
     /// Writes a Compose file and deploys it.
@@ -128,9 +140,11 @@ impl TestCluster {
             last = format!("{rows:?}");
             let Ok(rows) = rows else { return Ok(None) };
             let web = rows.iter().filter(|row| row["service"] == "main_web");
-            let running = web.filter(|row| row["state"] == "running" && row["desired"] == "running");
+            let running =
+                web.filter(|row| row["state"] == "running" && row["desired"] == "running");
             let word = |row: &Value, name: &str| row[name].as_str().unwrap().to_owned();
-            let tasks: BTreeMap<_, _> = running.map(|row| (word(row, "id"), word(row, "node"))).collect();
+            let tasks: BTreeMap<_, _> =
+                running.map(|row| (word(row, "id"), word(row, "node"))).collect();
             Ok((tasks.len() == count).then_some(tasks))
         });
         found.unwrap_or_else(|_| {
@@ -170,13 +184,17 @@ services:
     // deployment of one removes its services and no others.
     wait_for("the last lines of the other project's output", || {
         let printed = cluster.print(1, &["logs", "other_web", "--tail", "2"]).ok()?;
-        let lines: Vec<&str> = printed.lines().filter_map(|line| Some(line.split_once(" | ")?.1)).collect();
+        let lines: Vec<&str> =
+            printed.lines().filter_map(|line| Some(line.split_once(" | ")?.1)).collect();
         (lines == ["two", "three"]).then_some(())
     });
     cluster.run(0, &["rollback", "other"]).unwrap();
     wait_for("the other project's task is removed", || {
         let tasks = cluster.run(0, &["ps"]).ok()?;
-        tasks.iter().all(|task| task["service"].as_str().unwrap().starts_with("main_")).then_some(())
+        tasks
+            .iter()
+            .all(|task| task["service"].as_str().unwrap().starts_with("main_"))
+            .then_some(())
     });
     assert_eq!(cluster.running(2, 4), first);
 
@@ -192,7 +210,11 @@ services:
     // Every manager is killed once, including the leader. The tasks continue to run.
     for manager in 0..3 {
         cluster.managers[manager].1 = None;
-        assert_eq!(cluster.running((manager + 1) % 3, 4), moved, "the end of a manager restarts no task");
+        assert_eq!(
+            cluster.running((manager + 1) % 3, 4),
+            moved,
+            "the end of a manager restarts no task"
+        );
         cluster.start_manager(manager);
     }
 
@@ -210,7 +232,8 @@ services:
         let started_ids = fs::read_to_string(&starts).unwrap();
         last.keys().all(|id| started_ids.lines().any(|line| line == id)).then_some(())
     });
-    let started_ids: Vec<String> = fs::read_to_string(&starts).unwrap().lines().map(str::to_owned).collect();
+    let started_ids: Vec<String> =
+        fs::read_to_string(&starts).unwrap().lines().map(str::to_owned).collect();
     let unique: BTreeSet<String> = started_ids.iter().cloned().collect();
     assert_eq!(started_ids.len(), unique.len(), "a task was started twice: {started_ids:?}");
     let rows = cluster.run(2, &["ps"]).unwrap();

@@ -1,9 +1,10 @@
-//! The file in which an archiver records that it is alive: where the archive ends, and the last time at
-//! which the cluster had no other changes. So a restore can tell an idle cluster from a stopped archiver,
-//! and notices if the last files were removed. If the cluster has shut out the archiver, the file says why.
+//! The file in which an archiver records that it is alive: where the archive ends, and the last
+//! time at which the cluster had no other changes. So a restore can tell an idle cluster from a
+//! stopped archiver, and notices if the last files were removed. If the cluster has shut out the
+//! archiver, the file says why.
 //!
-//! It is an incremental backup without changes, and is replaced each time. It must never name a position
-//! that no file has reached.
+//! It is an incremental backup without changes, and is replaced each time. It must never name a
+//! position that no file has reached.
 
 use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
@@ -27,12 +28,24 @@ pub(crate) fn write(
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
     let since = revision;
     let since_index = index;
-    let info = report!(BackupInfo { cluster, revision, index, since, since_index, made, version, follows });
+    let info = report!(BackupInfo {
+        cluster,
+        revision,
+        index,
+        since,
+        since_index,
+        made,
+        version,
+        follows
+    });
     let ended = ended.map(|why| StoredChange::Ended(why).block());
     part.write(info, key, ended.into_iter().chain([Bytes::new()]))?.0.finish()
 }
 
-fn read(file: &Location, key: Option<&BackupKey>) -> Result<(BackupInfo, Option<ArchiveEnd>), StartError> {
+fn read(
+    file: &Location,
+    key: Option<&BackupKey>,
+) -> Result<(BackupInfo, Option<ArchiveEnd>), StartError> {
     let mut reader = ChangesReader::open(file, key)?;
     let mut ended = None;
     while let Some(item) = reader.next()? {
@@ -58,21 +71,25 @@ impl Listing {
         let (recorded, ended) = match exists(&file)?.then(|| read(&file, key)) {
             None => (Err(format!("the file {ALIVE}, which records its end, is missing")), None),
             Some(Ok((info, ended))) => (Ok(info), ended),
-            Some(Err(StartError::Storage(failed))) => (Err(format!("{ALIVE}: {}", failed.why)), None),
+            Some(Err(StartError::Storage(failed))) => {
+                (Err(format!("{ALIVE}: {}", failed.why)), None)
+            }
             Some(Err(error)) => return Err(error),
         };
         let catalog = Catalog::read(folder)?;
         let end = match recorded {
-            Ok(info) if is_foreign(info.cluster, folder, &catalog, key)? => {
-                Err(format!("{ALIVE}, which records its end, belongs to another cluster, {}", info.cluster))
-            }
+            Ok(info) if is_foreign(info.cluster, folder, &catalog, key)? => Err(format!(
+                "{ALIVE}, which records its end, belongs to another cluster, {}",
+                info.cluster
+            )),
             recorded => recorded.and_then(|info| catalog.check_end(info.position()).map(|()| info)),
         };
         Ok(Self { catalog, end, ended })
     }
 }
 
-/// Whether the archive's backups are of another cluster than `cluster`. A recovery keeps the cluster's ID.
+/// Whether the archive's backups are of another cluster than `cluster`. A recovery keeps the
+/// cluster's ID.
 fn is_foreign(
     cluster: ClusterId,
     folder: &Location,

@@ -5,8 +5,8 @@
 //! backups are the starting points. A file must not count as obsolete if anything to be kept can't
 //! be restored without it.
 //!
-//! In object storage, several archivers may write at once. Their files then overlap, and contain the same
-//! revisions where they do.
+//! In object storage, several archivers may write at once. Their files then overlap, and contain
+//! the same revisions where they do.
 
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_store::archive::Position;
@@ -99,20 +99,24 @@ fn format_position(Position { revision, index }: Position) -> String {
 pub(crate) fn missing_file(after: Position, to: Position) -> String {
     let end = format_position(to);
     format!(
-        "a file is missing: changes-*-{end}-*{SUFFIX} or full-{end}-*{SUFFIX}; no file leads from revision {} \
-         (log entry {}) to revision {} (log entry {})",
+        "a file is missing: changes-*-{end}-*{SUFFIX} or full-{end}-*{SUFFIX}; no file leads from \
+         revision {} (log entry {}) to revision {} (log entry {})",
         after.revision, after.index, to.revision, to.index
     )
 }
 
 fn position(text: &str) -> Option<Position> {
     let (revision, index) = text.split_once('_')?;
-    Some(Position { revision: revision.parse().ok().filter(|it| *it > 0)?, index: index.parse().ok()? })
+    Some(Position {
+        revision: revision.parse().ok().filter(|it| *it > 0)?,
+        index: index.parse().ok()?,
+    })
 }
 
 /// Formats a time as in file names: 20261122T100000Z.
 fn format_time(seconds: i64) -> String {
-    let at = OffsetDateTime::from_unix_timestamp(seconds.clamp(0, MAX_TIME)).expect("the time is in range");
+    let at = OffsetDateTime::from_unix_timestamp(seconds.clamp(0, MAX_TIME))
+        .expect("the time is in range");
     let date = at.date();
     let time = at.time();
     format!(
@@ -156,7 +160,8 @@ pub(crate) struct Catalog {
 
 impl Catalog {
     pub(crate) fn of(entries: impl IntoIterator<Item = ArchiveFile>) -> Self {
-        let (mut fulls, mut changes): (Vec<_>, Vec<_>) = entries.into_iter().partition(|it| it.is_full());
+        let (mut fulls, mut changes): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|it| it.is_full());
         fulls.sort();
         changes.sort();
         Self { fulls, changes }
@@ -208,8 +213,9 @@ impl Catalog {
         self.fulls.last().copied()
     }
 
-    /// If the newest full backup and the changes after it do not lead to `written`, the last revision that
-    /// they reach; zero without a full backup. No changes after `written` could then be restored.
+    /// If the newest full backup and the changes after it do not lead to `written`, the last
+    /// revision that they reach; zero without a full backup. No changes after `written` could then
+    /// be restored.
     pub(crate) fn broken_after(&self, written: Position) -> Option<Revision> {
         let end = |full: ArchiveFile| self.run(full).last().unwrap_or(&full).to;
         let reached = self.newest_full().map(end).unwrap_or_default();
@@ -230,8 +236,8 @@ impl Catalog {
         run
     }
 
-    /// The last revision that can be restored from `full`, and the last whole second, in milliseconds since
-    /// 1970.
+    /// The last revision that can be restored from `full`, and the last whole second, in
+    /// milliseconds since 1970.
     pub(crate) fn reach(&self, full: ArchiveFile) -> (Revision, i64) {
         let end = self.run(full).last().copied().unwrap_or(full);
         (end.to.revision, end.made.max(full.made).saturating_mul(1000))
@@ -253,14 +259,15 @@ impl Catalog {
         gaps
     }
 
-    /// Checks that the newest full backup and the changes after it reach the last file, and the end that
-    /// the archiver has `recorded`. Otherwise returns what is missing.
+    /// Checks that the newest full backup and the changes after it reach the last file, and the end
+    /// that the archiver has `recorded`. Otherwise returns what is missing.
     pub(crate) fn check_end(&self, recorded: Position) -> Result<(), String> {
         self.newest_full().and_then(|full| self.missing_after(full, recorded)).map_or(Ok(()), Err)
     }
 
-    /// The file that is missing where the changes after `full` end, if a later file or the `recorded` end shows
-    /// that there was one. After a gap, the archive continues with a full backup instead.
+    /// The file that is missing where the changes after `full` end, if a later file or the
+    /// `recorded` end shows that there was one. After a gap, the archive continues with a full
+    /// backup instead.
     pub(crate) fn missing_after(&self, full: ArchiveFile, recorded: Position) -> Option<String> {
         let reached = self.run(full).last().unwrap_or(&full).to;
         let starts = self.changes.iter().map(|changes| changes.since).chain([recorded]);
@@ -307,15 +314,17 @@ impl Catalog {
             }
             (RestoreTo::Revision(to), Some(next)) if to > end.to.revision => {
                 return refused(format!(
-                    "it has a gap after revision {} and continues with revision {}, because the changes were \
-                     compacted before they were archived, or files were removed; choose one of these two",
+                    "it has a gap after revision {} and continues with revision {}, because the \
+                     changes were compacted before they were archived, or files were removed; \
+                     choose one of these two",
                     end.to.revision, next.to.revision
                 ));
             }
             (RestoreTo::Time(to), Some(next)) if to >= from_seconds(end.made.saturating_add(1)) => {
                 return refused(format!(
-                    "it has a gap from {} to {}, because the changes were compacted before they were \
-                     archived, or files were removed; choose one of these two times, or a revision up to {}",
+                    "it has a gap from {} to {}, because the changes were compacted before they \
+                     were archived, or files were removed; choose one of these two times, or a \
+                     revision up to {}",
                     time_text(end.made * 1000),
                     time_text(next.made * 1000),
                     end.to.revision
@@ -323,20 +332,22 @@ impl Catalog {
             }
             _ => {}
         }
-        // An archiver that was paused gives late times to old revisions. So the last file that is early enough
-        // counts, and not the first one that is too late.
+        // An archiver that was paused gives late times to old revisions. So the last file that is
+        // early enough counts, and not the first one that is too late.
         let last_made_by = |millis: i64| {
             let is_early = |file: &&ArchiveFile| file.made.saturating_mul(1000) <= millis;
             run.iter().rfind(is_early).map_or(full.to, |file| file.to)
         };
         let (count, certain) = match to {
             RestoreTo::End => (run.len(), full.to),
-            RestoreTo::Revision(to) => {
-                (run.iter().rposition(|file| file.since.revision <= to).map_or(0, |at| at + 1), full.to)
-            }
+            RestoreTo::Revision(to) => (
+                run.iter().rposition(|file| file.since.revision <= to).map_or(0, |at| at + 1),
+                full.to,
+            ),
             RestoreTo::Time(to) => {
                 let reached = last_made_by(to_millis(to));
-                let count = run.iter().rposition(|file| file.since <= reached).map_or(0, |at| at + 1);
+                let count =
+                    run.iter().rposition(|file| file.since <= reached).map_or(0, |at| at + 1);
                 // The names of files have times in whole seconds, rounded down.
                 (count, last_made_by(to_millis(to).saturating_sub(999)))
             }

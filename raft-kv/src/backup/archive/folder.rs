@@ -3,9 +3,9 @@
 //! A file gets its final name only after it is complete and durable. Files are removed only after
 //! the file that replaces them was read and verified.
 //!
-//! A folder is locked. Object storage has no lock that would stop a paused archiver from writing later.
-//! There, archivers can't harm each other instead: each backup has a unique name, and all of them agree on
-//! which files are obsolete.
+//! A folder is locked. Object storage has no lock that would stop a paused archiver from writing
+//! later. There, archivers can't harm each other instead: each backup has a unique name, and all of
+//! them agree on which files are obsolete.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -60,8 +60,8 @@ pub(crate) struct WrittenFull {
 pub(crate) struct ArchiveFolder {
     pub(crate) folder: Location,
     pub(crate) catalog: Catalog,
-    /// The time up to which it has all changes, in milliseconds since 1970. No later change gets an earlier
-    /// time, even if clocks go back.
+    /// The time up to which it has all changes, in milliseconds since 1970. No later change gets an
+    /// earlier time, even if clocks go back.
     pub(crate) dated: i64,
     /// The last time that a member has confirmed, in the same unit, and when.
     clock_start: i64,
@@ -72,8 +72,8 @@ pub(crate) struct ArchiveFolder {
     damaged: Option<ArchiveFile>,
     /// No files are removed before this time.
     prune_after: Instant,
-    /// For a folder, the locked file, which is taken when this value is dropped. A thread that changes the
-    /// folder holds the mutex.
+    /// For a folder, the locked file, which is taken when this value is dropped. A thread that
+    /// changes the folder holds the mutex.
     lock: Option<Arc<Mutex<Option<File>>>>,
 }
 
@@ -106,7 +106,9 @@ fn lock_folder(folder: &Path) -> Result<File, StartError> {
     match lock.try_lock() {
         Ok(()) => Ok(lock),
         Err(TryLockError::WouldBlock) => Err(refused(folder, "another archiver is using it")),
-        Err(TryLockError::Error(error)) => Err(refused(folder, format!("it can't be locked: {error}"))),
+        Err(TryLockError::Error(error)) => {
+            Err(refused(folder, format!("it can't be locked: {error}")))
+        }
     }
 }
 
@@ -164,13 +166,14 @@ impl ArchiveFolder {
             self.dated = 0;
         }
         self.catalog = listed;
-        let last = self.catalog.changes.iter().map(|changes| changes.made.saturating_mul(1000)).max();
+        let last =
+            self.catalog.changes.iter().map(|changes| changes.made.saturating_mul(1000)).max();
         self.dated = self.dated.max(last.unwrap_or_default());
         Ok(())
     }
 
-    /// Fails if a file is gone that a restore of `written` would read. Listing a bucket takes long, so the
-    /// archiver can continue in the meantime.
+    /// Fails if a file is gone that a restore of `written` would read. Listing a bucket takes long,
+    /// so the archiver can continue in the meantime.
     pub(crate) fn check_files(
         &self,
         written: Position,
@@ -181,11 +184,15 @@ impl ArchiveFolder {
             let listed = Catalog::read(&folder)?;
             let why = match listed.broken_after(written) {
                 _ if listed.newest_full() < full => "its newest full backup was removed".into(),
-                Some(after) => format!("files with the changes after revision {after} were removed"),
+                Some(after) => {
+                    format!("files with the changes after revision {after} were removed")
+                }
                 None => return Ok(()),
             };
             let next =
-                "find out what removes them; the archiver writes them again, or makes a full backup".into();
+                "find out what removes them; the archiver writes them again, or makes a full \
+                 backup"
+                    .into();
             Err(report!(StorageFailure { file: folder.to_string(), why, next }).into())
         })
     }
@@ -200,7 +207,8 @@ impl ArchiveFolder {
     /// # Errors
     /// The archive has later times.
     pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), StartError> {
-        let next = "correct the clocks; if they were wrong when those were written, start a new archive";
+        let next =
+            "correct the clocks; if they were wrong when those were written, start a new archive";
         // After an error, only the times of the files with changes remain.
         check_past(self.dated, now, next).inspect_err(|_| self.dated = 0)?;
         self.clock_start = now;
@@ -209,14 +217,19 @@ impl ArchiveFolder {
     }
 
     /// Why the archive has lost its end, if it has.
-    pub(crate) async fn lost_end(&self, key: Option<&BackupKey>) -> Result<Option<String>, StartError> {
+    pub(crate) async fn lost_end(
+        &self,
+        key: Option<&BackupKey>,
+    ) -> Result<Option<String>, StartError> {
         let folder = self.folder.clone();
         let key = key.cloned();
-        let Listing { catalog, end, .. } = blocking(move || Listing::read(&folder, key.as_ref())).await?;
+        let Listing { catalog, end, .. } =
+            blocking(move || Listing::read(&folder, key.as_ref())).await?;
         Ok(end.err().filter(|_| !catalog.is_empty()))
     }
 
-    /// Records that the archive ends where `last` ends, and that nothing else had changed at its time.
+    /// Records that the archive ends where `last` ends, and that nothing else had changed at its
+    /// time.
     pub(crate) async fn record_alive(
         &mut self,
         last: BackupInfo,
@@ -224,8 +237,10 @@ impl ArchiveFolder {
     ) -> Result<(), StartError> {
         self.dated = self.dated.max(to_millis(last.made));
         let key = key.cloned();
-        self.change(move |folder| alive::write(create_partial_file(folder, ALIVE)?, last, None, key.as_ref()))
-            .await
+        self.change(move |folder| {
+            alive::write(create_partial_file(folder, ALIVE)?, last, None, key.as_ref())
+        })
+        .await
     }
 
     /// Records why the archive ends. That lasts until an archiver has archived what came after.
@@ -284,16 +299,23 @@ impl ArchiveFolder {
             self.change(move |folder| write_changes(folder, info, owned.as_ref(), blocks)).await?;
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
-        self.record_alive(report!(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }), key)
-            .await?;
+        self.record_alive(
+            report!(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }),
+            key,
+        )
+        .await?;
         on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.folder, entry), backup });
         Ok(())
     }
 
-    /// Removes files that are older than the plan keeps, but only if the full backup that the archive then
-    /// starts with is intact. That is verified in the background, so this must be called regularly. A failure
-    /// is only reported, because it must not stop the archiving.
-    pub(crate) async fn prune(&mut self, plan: &ArchivePlan, on_event: &mut impl FnMut(&ArchiveEvent)) {
+    /// Removes files that are older than the plan keeps, but only if the full backup that the
+    /// archive then starts with is intact. That is verified in the background, so this must be
+    /// called regularly. A failure is only reported, because it must not stop the archiving.
+    pub(crate) async fn prune(
+        &mut self,
+        plan: &ArchivePlan,
+        on_event: &mut impl FnMut(&ArchiveEvent),
+    ) {
         if self.prune_after <= Instant::now()
             && let Err(error) = self.try_prune(plan, on_event).await
         {
@@ -313,7 +335,9 @@ impl ArchiveFolder {
         let Some((kept, check)) = self.check.take_if(|(_, check)| check.is_finished()) else {
             let since = self.now() / 1000 - i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
             let kept = self.catalog.obsolete(since).map(|(kept, _)| kept);
-            if let Some(kept) = kept.filter(|kept| self.check.is_none() && self.damaged != Some(*kept)) {
+            if let Some(kept) =
+                kept.filter(|kept| self.check.is_none() && self.damaged != Some(*kept))
+            {
                 self.check = Some((kept, tokio::spawn(self.verify(kept, plan.key.as_ref()))));
             }
             return Ok(());
@@ -327,7 +351,8 @@ impl ArchiveFolder {
         let found = self.catalog.obsolete(kept.made).filter(|(first, _)| *first == kept);
         let Some((_, obsolete)) = found else { return Ok(()) };
         // The full backups go first, so that none is left without the changes after it.
-        let (fulls, changes): (Vec<_>, Vec<_>) = obsolete.iter().copied().partition(|entry| entry.is_full());
+        let (fulls, changes): (Vec<_>, Vec<_>) =
+            obsolete.iter().copied().partition(|entry| entry.is_full());
         self.remove(fulls).await?;
         self.remove(changes).await?;
         on_event(&ArchiveEvent::Removed { files: obsolete.len(), from: kept.to.revision });
@@ -355,17 +380,21 @@ impl ArchiveFolder {
             ..backup.info.clone()
         });
         if reason == FullReason::First {
-            // No crash may leave backups without this file, because that means that files were removed.
-            self.record_alive(report!(BackupInfo { revision: 1, index: 0, ..last.clone() }), key).await?;
+            // No crash may leave backups without this file, because that means that files were
+            // removed.
+            self.record_alive(report!(BackupInfo { revision: 1, index: 0, ..last.clone() }), key)
+                .await?;
         }
         self.change(|_| part.finish()).await?;
         raft_kv_types::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
         if reason == FullReason::First {
-            // An archiver of another cluster, or with another key, may have found the prefix empty too.
+            // An archiver of another cluster, or with another key, may have found the prefix empty
+            // too.
             self.reload().await?;
             if let Some(other) = self.catalog.fulls.iter().copied().find(|other| *other != entry)
-                && let Err(error @ StartError::Rejected(_)) = self.tail(other, key, backup.info.cluster).await
+                && let Err(error @ StartError::Rejected(_)) =
+                    self.tail(other, key, backup.info.cluster).await
             {
                 self.remove(vec![entry]).await?;
                 return Err(error);
@@ -402,12 +431,17 @@ impl ArchiveFolder {
 
 /// Creates a file under a temporary name. Errors are reported as storage errors, so that they are
 /// retried.
-pub(crate) fn create_partial_file(folder: &Location, name: &str) -> Result<PartialFile, StartError> {
+pub(crate) fn create_partial_file(
+    folder: &Location,
+    name: &str,
+) -> Result<PartialFile, StartError> {
     PartialFile::create(folder.join(name), true).map_err(|error| match error {
         StartError::Rejected(rejection) => {
             let next =
-                "free some disk space, or check the directory; the archiver retries automatically".into();
-            report!(StorageFailure { file: folder.to_string(), why: rejection.to_string(), next }).into()
+                "free some disk space, or check the directory; the archiver retries automatically"
+                    .into();
+            report!(StorageFailure { file: folder.to_string(), why: rejection.to_string(), next })
+                .into()
         }
         other => other,
     })
@@ -445,8 +479,9 @@ mod tests {
             assert!(number == 0, "the write is interrupted here");
             Bytes::from(vec![0; 1 << 20])
         });
-        let ended =
-            catch_unwind(AssertUnwindSafe(|| write_changes(&folder.path().into(), info, None, blocks)));
+        let ended = catch_unwind(AssertUnwindSafe(|| {
+            write_changes(&folder.path().into(), info, None, blocks)
+        }));
         assert!(ended.is_err());
         assert!(Catalog::read(&folder.path().into()).unwrap().is_empty());
     }
@@ -455,7 +490,8 @@ mod tests {
     #[test]
     fn a_dropped_archiver_writes_no_file() {
         let folder = tempfile::tempdir().unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         runtime.block_on(async {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
@@ -463,7 +499,8 @@ mod tests {
             let entry = ArchiveFile::of(&report!(BackupInfo { revision: 1 }), None);
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
             let mut on_event = |_: &ArchiveEvent| ();
-            let changes = (report!(BackupInfo { since: 1, revision: 2 }), vec![Bytes::from("change")]);
+            let changes =
+                (report!(BackupInfo { since: 1, revision: 2 }), vec![Bytes::from("change")]);
             tokio::select! {
                 biased;
                 _ = archive.close(&mut tail, changes, None, &mut on_event) => unreachable!(),
@@ -486,7 +523,11 @@ mod object_tests {
     fn bucket(runtime: &tokio::runtime::Runtime) -> Location {
         let _entered = runtime.enter();
         let store = Arc::new(object_store::memory::InMemory::new());
-        Location::Object(crate::backups::ObjectLocation::new(store, "archive".into(), "memory:///archive"))
+        Location::Object(crate::backups::ObjectLocation::new(
+            store,
+            "archive".into(),
+            "memory:///archive",
+        ))
     }
 
     /// Whether two archivers keep their files if they write the same revisions in the same second.

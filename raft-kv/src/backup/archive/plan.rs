@@ -14,11 +14,12 @@ use crate::backup::summary::BackupSummary;
 pub struct ArchivePlan {
     /// The encryption key, if the files are to be encrypted.
     pub key: Option<BackupKey>,
-    /// Whether it is accepted that files without a key can't restore secret objects and passwords. Otherwise the
-    /// archiver does not start if there are any. If they appear later, it goes on, and reports failures.
+    /// Whether it is accepted that files without a key can't restore secret objects and passwords.
+    /// Otherwise the archiver does not start if there are any. If they appear later, it goes on,
+    /// and reports failures.
     pub allow_loss: bool,
-    /// Maximum time until a change is written to a file. Also the interval at which the archiver records
-    /// that it is alive, and of [`ArchiveEvent::Status`].
+    /// Maximum time until a change is written to a file. Also the interval at which the archiver
+    /// records that it is alive, and of [`ArchiveEvent::Status`].
     pub every: Duration,
     /// Maximum size of a file in bytes before compression. It limits the memory use, and the loss
     /// if the cluster is destroyed.
@@ -71,8 +72,8 @@ pub struct ArchiveStatus {
     pub archived: Revision,
     /// The cluster's current revision.
     pub revision: Revision,
-    /// The time since the files last had all changes of the cluster. It also grows while the cluster can't be
-    /// reached.
+    /// The time since the files last had all changes of the cluster. It also grows while the
+    /// cluster can't be reached.
     pub lag: Duration,
 }
 

@@ -87,13 +87,17 @@ fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartErro
 }
 
 /// The failure for an archive whose files end too early, at `revision` and `time`.
-pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revision, i64)) -> StartError {
+pub(crate) fn shortened(
+    folder: &Location,
+    why: &str,
+    (revision, time): (Revision, i64),
+) -> StartError {
     report!(StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
         next: format!(
-            "get the files from another copy, or restart the archiver; to restore what is left, use at most \
-             --to {revision} or --to {}, or a point from a later full backup on",
+            "get the files from another copy, or restart the archiver; to restore what is left, \
+             use at most --to {revision} or --to {}, or a point from a later full backup on",
             time_text(time)
         ),
     })
@@ -104,16 +108,23 @@ fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -
     report!(StorageFailure {
         file: Catalog::file(folder, entry).to_string(),
         why: format!("the archive is damaged: {why}"),
-        next: "revisions before this file and after the next full backup can still be restored; if this is \
-               the last file, restart the archiver to make a full backup"
-            .into(),
+        next:
+            "revisions before this file and after the next full backup can still be restored; if \
+               this is the last file, restart the archiver to make a full backup"
+                .into(),
     })
     .into()
 }
 
-/// The failure for an archive whose end can be restored, but whose files before `last` do not all continue each
-/// other. It lasts as long as the archive has a full backup that promises these changes.
-fn interrupted(folder: &Location, catalog: &Catalog, breaks: &[String], last: Position) -> StartError {
+/// The failure for an archive whose end can be restored, but whose files before `last` do not all
+/// continue each other. It lasts as long as the archive has a full backup that promises these
+/// changes.
+fn interrupted(
+    folder: &Location,
+    catalog: &Catalog,
+    breaks: &[String],
+    last: Position,
+) -> StartError {
     let mut why = format!("the archive was shortened: {}", breaks.join("; "));
     for (after, before) in catalog.gaps() {
         why += &format!(
@@ -128,21 +139,20 @@ fn interrupted(folder: &Location, catalog: &Catalog, breaks: &[String], last: Po
     let full = catalog.fulls.iter().find(|full| full.to >= last);
     let full = full.map_or("the next one".into(), |full| full.name());
     let next = format!(
-        "get the files from another copy; or, when you no longer need to restore earlier times, remove the \
-         full backups before {full}"
+        "get the files from another copy; or, when you no longer need to restore earlier times, \
+         remove the full backups before {full}"
     );
     report!(StorageFailure { file: folder.to_string(), why, next }).into()
 }
 
 /// Reads and verifies every file of the archive in `folder`, and checks that none is missing
-/// between them or at the end. Changes nothing. The archiver may run and remove files at the same time. It
-/// blocks, so async code must call it with `spawn_blocking`.
+/// between them or at the end. Changes nothing. The archiver may run and remove files at the same
+/// time. It blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
 /// [`StartError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
-/// [`StartError::Storage`] for the first file that is damaged, or else for the files that are missing or
-/// replaced.
-/// [`StartError::Cluster`] if the object storage fails.
+/// [`StartError::Storage`] for the first file that is damaged, or else for the files that are
+/// missing or replaced. [`StartError::Cluster`] if the object storage fails.
 pub fn verify_archive(
     folder: impl Into<Location>,
     key: Option<&BackupKey>,
@@ -181,7 +191,11 @@ fn verified(
             return Err(damaged(folder, entry, "its header does not match its name"));
         }
         if *cluster.get_or_insert(info.cluster) != info.cluster {
-            return Err(damaged(folder, entry, format!("it belongs to another cluster, {}", info.cluster)));
+            return Err(damaged(
+                folder,
+                entry,
+                format!("it belongs to another cluster, {}", info.cluster),
+            ));
         }
         file_bytes += found.file_bytes;
         if entry.to >= newest_content.0 {
@@ -218,7 +232,14 @@ fn verified(
     if let Some(last) = last_break {
         return Err(interrupted(folder, catalog, &breaks, last));
     }
-    let last = catalog.changes.last().into_iter().chain(catalog.fulls.last()).max().copied().unwrap_or(first);
+    let last = catalog
+        .changes
+        .last()
+        .into_iter()
+        .chain(catalog.fulls.last())
+        .max()
+        .copied()
+        .unwrap_or(first);
     let gap = |(after, before): (ArchiveFile, ArchiveFile)| ArchiveGap {
         after: after.to.revision,
         after_made: from_seconds(after.made),
@@ -233,7 +254,8 @@ fn verified(
         from: first.to.revision,
         to: last.to.revision,
         begins: from_seconds(first.made),
-        // The time of a full backup is rounded up, so changes right after it can have an earlier one.
+        // The time of a full backup is rounded up, so changes right after it can have an earlier
+        // one.
         ends: from_seconds(last.made.max(first.made)).max(alive.made),
         gaps: catalog.gaps().into_iter().map(gap).collect(),
         encrypted: key.is_some(),
@@ -248,8 +270,8 @@ pub(crate) struct SelectedFiles {
     pub(crate) named: Location,
     pub(crate) full: Location,
     pub(crate) changes: Vec<Location>,
-    /// Whether each incremental backup continues the one before it. This is not so if several archivers
-    /// may have written them.
+    /// Whether each incremental backup continues the one before it. This is not so if several
+    /// archivers may have written them.
     pub(crate) is_chain: bool,
     /// See [`RestoreFiles::certain`].
     pub(crate) certain: Position,
@@ -264,8 +286,8 @@ pub(crate) struct SelectedFiles {
     pub(crate) ended: Option<ArchiveEnd>,
 }
 
-/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are `file`
-/// and `changes`.
+/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are
+/// `file` and `changes`.
 ///
 /// # Errors
 /// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
@@ -295,23 +317,30 @@ pub(crate) async fn select_files(
     let key = key.cloned();
     let Listing { catalog, end, ended } = blocking(move || read(&folder, key.as_ref())).await?;
     if !changes.is_empty() {
-        return Err(refused(&file, "an archive includes its incremental backups; do not give others"));
+        return Err(refused(
+            &file,
+            "an archive includes its incremental backups; do not give others",
+        ));
     }
     let missing = catalog.full_for(to).and_then(|full| match Some(full) == catalog.newest_full() {
         true => end.as_ref().err().cloned(),
         false => catalog.missing_after(full, Position::default()),
     });
-    let selected =
-        catalog.files_for(to).map_err(|rejection| match missing.as_ref().zip(catalog.full_for(to)) {
+    let selected = catalog.files_for(to).map_err(|rejection| {
+        match missing.as_ref().zip(catalog.full_for(to)) {
             Some((why, full)) => shortened(&file, why, catalog.reach(full)),
             None => rejection.into(),
-        })?;
+        }
+    })?;
     let newest = catalog.files_for(RestoreTo::End)?;
     if let (false, Err(why)) = (stops_early, &end) {
         return Err(shortened(&file, why, catalog.reach(newest.full)));
     }
     let locate = |RestoreFiles { full, changes, .. }: &RestoreFiles| {
-        (Catalog::file(&file, *full), changes.iter().map(|entry| Catalog::file(&file, *entry)).collect())
+        (
+            Catalog::file(&file, *full),
+            changes.iter().map(|entry| Catalog::file(&file, *entry)).collect(),
+        )
     };
     let (full, changes) = locate(&selected);
     Ok(SelectedFiles {

@@ -55,7 +55,10 @@ impl SignerTest {
 
     async fn refused(&self, script: &str, part: &str) {
         let rejection = self.ask(script, Duration::from_secs(20)).await.unwrap_err().to_string();
-        assert!(rejection.contains(part) && rejection.contains("external signer"), "{script}: {rejection}");
+        assert!(
+            rejection.contains(part) && rejection.contains("external signer"),
+            "{script}: {rejection}"
+        );
     }
 }
 
@@ -67,7 +70,10 @@ async fn only_matching_certificates_are_accepted() {
     let good = bench.answer(&bench.subject, &bench.key.public());
     bench.ask(&good, Duration::from_secs(20)).await.unwrap();
     // The command may read or ignore its input, and write anything to standard error.
-    bench.ask(&format!("cat >/dev/null; echo hello >&2; {good}"), Duration::from_secs(20)).await.unwrap();
+    bench
+        .ask(&format!("cat >/dev/null; echo hello >&2; {good}"), Duration::from_secs(20))
+        .await
+        .unwrap();
     bench.refused(&format!("{good}; {good}"), "several").await;
     bench.refused(&format!("{good}; exit 3"), "failed").await;
     bench.refused("kill -9 $$", "failed").await;
@@ -87,7 +93,9 @@ async fn only_matching_certificates_are_accepted() {
     bench.refused(&bench.answer(&other, &bench.key.public()), "subject").await;
     let client = Subject { role: Role::Worker, ..bench.subject.clone() };
     bench.refused(&bench.answer(&client, &bench.key.public()), "subject").await;
-    bench.refused(&bench.answer(&bench.subject, &NodeKey::generate().public()), "key differs").await;
+    bench
+        .refused(&bench.answer(&bench.subject, &NodeKey::generate().public()), "key differs")
+        .await;
 }
 
 #[tokio::test]
@@ -119,8 +127,10 @@ async fn until(what: &str, mut look: impl FnMut() -> bool) {
 async fn hanging_commands_are_killed_with_their_children() {
     let bench = SignerTest::new();
     let pids = bench.folder.path().join("pids");
-    let script =
-        format!("sleep 600 & echo $! >{0}.new; echo $$ >>{0}.new; mv {0}.new {0}; wait", pids.display());
+    let script = format!(
+        "sleep 600 & echo $! >{0}.new; echo $$ >>{0}.new; mv {0}.new {0}; wait",
+        pids.display()
+    );
     let rejection = bench.ask(&script, Duration::from_secs(2)).await.unwrap_err().to_string();
     assert!(rejection.contains("did not finish within 2 s"), "{rejection}");
     let started = std::fs::read_to_string(&pids).unwrap();

@@ -29,7 +29,8 @@ pub(crate) const RESTORING_FILE: &str = "restoring";
 const CREATING_FILE: &str = "creating";
 /// The content of [`CREATING_FILE`] from then on.
 const HAS_DATA: &[u8] = b"the files of a new member, which is incomplete\n";
-/// etcd needs a folder with this name. Without the file, it would start here and serve an empty store.
+/// etcd needs a folder with this name. Without the file, it would start here and serve an empty
+/// store.
 pub(crate) const ETCD_GUARD_FILE: &str = "member";
 pub(crate) const ETCD_GUARD: &[u8] =
     b"This directory belongs to raft-kv. This file keeps etcd from starting on it.\n";
@@ -45,12 +46,13 @@ pub(crate) const RECOVERED_FOLDER: &str = "recovered";
 pub(crate) const FIRST_MINUTE_FILE: &str = "first-minute";
 /// Says why that member has stopped: another cluster expects it.
 pub(crate) const SECOND_CLUSTER_FILE: &str = "second-cluster";
-/// The addresses of all members of a converted etcd, one in each line. It exists until the member has started with them.
+/// The addresses of all members of a converted etcd, one in each line. It exists until the member
+/// has started with them.
 pub(crate) const MEMBERS_FILE: &str = "etcd-members";
 /// The recovery's report. It exists until everything was moved.
 pub(crate) const RECOVERY_REPORT: &str = "report";
-/// What a member writes. The files that identify it are first, and the copy of the file `node` before the
-/// file itself, which it would restore.
+/// What a member writes. The files that identify it are first, and the copy of the file `node`
+/// before the file itself, which it would restore.
 const MEMBER_FILES: [&str; 14] = [
     COPIES_FILE,
     NODE_FILE,
@@ -77,10 +79,12 @@ pub(crate) fn is_unfinished(dir: &Path) -> bool {
 /// Whether a data directory holds a member. [`Node::open`](crate::Node::open) starts it. Otherwise,
 /// [`Node::start`](crate::Node::start) creates one.
 ///
-/// Also returns `true` for the rest of an interrupted restore or recovery, which has to be completed
-/// first; `Node::open` returns an error that says how.
+/// Also returns `true` for the rest of an interrupted restore or recovery, which has to be
+/// completed first; `Node::open` returns an error that says how.
 pub fn holds_member(data_dir: &Path) -> bool {
-    DataDir::holds_member(data_dir) || is_unfinished(data_dir) || data_dir.join(RESTORING_FILE).exists()
+    DataDir::holds_member(data_dir)
+        || is_unfinished(data_dir)
+        || data_dir.join(RESTORING_FILE).exists()
 }
 
 /// A data directory that no other process uses.
@@ -129,12 +133,15 @@ impl DataDir {
         if make {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
             made.map_err(|error| {
-                wrong(format!("it can't be created: {error}; choose a directory that this user can write to"))
+                wrong(format!(
+                    "it can't be created: {error}; choose a directory that this user can write to"
+                ))
             })?;
         } else if !here && fs::metadata(path).is_ok_and(|meta| meta.is_dir()) {
             // Report an unreadable directory as such, not as an empty one.
-            fs::read_dir(path)
-                .map_err(|error| wrong(format!("it can't be read: {error}; {PERMISSION_ADVICE}")))?;
+            fs::read_dir(path).map_err(|error| {
+                wrong(format!("it can't be read: {error}; {PERMISSION_ADVICE}"))
+            })?;
             if path.join(RESTORING_FILE).exists() {
                 return Err(wrong(
                     "a restore into it was interrupted; run `raft-kv backup restore` again".into(),
@@ -144,10 +151,15 @@ impl DataDir {
         } else if !path.exists() {
             return Err(wrong("it does not exist; create a member with `raft-kv start`".into()));
         }
-        let file =
-            File::options().create(true).truncate(false).write(true).mode(0o600).open(path.join(LOCK_FILE));
-        let file =
-            file.map_err(|error| wrong(format!("its lock can't be opened: {error}; {PERMISSION_ADVICE}")))?;
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .mode(0o600)
+            .open(path.join(LOCK_FILE));
+        let file = file.map_err(|error| {
+            wrong(format!("its lock can't be opened: {error}; {PERMISSION_ADVICE}"))
+        })?;
         lock(&file).map_err(wrong)?;
         Ok(Self { path: path.to_path_buf(), lock: Some(Arc::new(file)) })
     }
@@ -171,7 +183,8 @@ impl DataDir {
     /// Whether `path` holds a member.
     pub(crate) fn holds_member(path: &Path) -> bool {
         let copied = || {
-            metadata_copies::read(path).is_some_and(|copies| copies.iter().any(|(name, _)| name == NODE_FILE))
+            metadata_copies::read(path)
+                .is_some_and(|copies| copies.iter().any(|(name, _)| name == NODE_FILE))
         };
         path.join(NODE_FILE).exists() || copied()
     }
@@ -194,15 +207,15 @@ impl DataDir {
         StartError::data_dir(&self.path, why)
     }
 
-    /// Rejects a directory that holds a member, or other files with the names of a member's. Removes what
-    /// an interrupted start left behind, and nothing else.
+    /// Rejects a directory that holds a member, or other files with the names of a member's.
+    /// Removes what an interrupted start left behind, and nothing else.
     pub(crate) fn ensure_vacant(&self) -> Result<(), StartError> {
         if Self::holds_member(&self.path) {
             metadata_copies::restore_damaged(&self.path);
             let node = self.read_config()?;
             let why = format!(
-                "it holds member {} ({}) of cluster {}; start that member with `raft-kv start`, or choose an \
-                 empty directory",
+                "it holds member {} ({}) of cluster {}; start that member with `raft-kv start`, or \
+                 choose an empty directory",
                 node.node, node.name, node.cluster
             );
             return Err(self.wrong(why));
@@ -211,32 +224,34 @@ impl DataDir {
         if mark == HAS_DATA || self.join(RESTORING_FILE).exists() {
             self.clear()?;
         } else if !mark.is_empty() {
-            return Err(
-                self.wrong(format!("it contains a file `{CREATING_FILE}`; choose an empty directory"))
-            );
+            return Err(self.wrong(format!(
+                "it contains a file `{CREATING_FILE}`; choose an empty directory"
+            )));
         }
         let mut names = MEMBER_FILES.into_iter().chain([DAMAGED_FOLDER]);
         if let Some(name) = names.find(|name| self.join(name).exists()) {
             return Err(self.wrong(format!(
-                "it contains `{name}`, but its files `node` and `spare` are missing or damaged; if it held a \
-                 member, restore one of them from a copy; otherwise, choose an empty directory"
+                "it contains `{name}`, but its files `node` and `spare` are missing or damaged; if \
+                 it held a member, restore one of them from a copy; otherwise, choose an empty \
+                 directory"
             )));
         }
         self.make_private()?;
         Ok(write_private(&self.join(CREATING_FILE), b"")?)
     }
 
-    /// Must be called before the first file of a new member is written. If its start is interrupted, the
-    /// next one removes the files.
+    /// Must be called before the first file of a new member is written. If its start is
+    /// interrupted, the next one removes the files.
     pub(crate) fn begin_data(&self) -> Result<(), StartError> {
         Ok(write_private(&self.join(CREATING_FILE), HAS_DATA)?)
     }
 
-    /// Removes the permissions of other users from the directory of a new member. Rejects it if they may
-    /// need it for its other files.
+    /// Removes the permissions of other users from the directory of a new member. Rejects it if
+    /// they may need it for its other files.
     fn make_private(&self) -> Result<(), StartError> {
-        let failed =
-            |error| self.wrong(format!("its mode can't be set to 0700: {error}; {PERMISSION_ADVICE}"));
+        let failed = |error| {
+            self.wrong(format!("its mode can't be set to 0700: {error}; {PERMISSION_ADVICE}"))
+        };
         let mode = fs::metadata(&self.path).map_err(failed)?.permissions().mode();
         if mode & 0o077 == 0 {
             return Ok(());
@@ -298,8 +313,8 @@ impl DataDir {
     }
 
     fn entries(&self, folder: &Path) -> Result<Vec<PathBuf>, StartError> {
-        let listed =
-            fs::read_dir(folder).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let listed = fs::read_dir(folder)
+            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
         listed.map_err(|error| {
             self.wrong(format!("{} can't be read: {error}; {PERMISSION_ADVICE}", folder.display()))
         })
@@ -329,8 +344,9 @@ impl DataDir {
     fn remove(&self, name: &str) -> Result<(), StartError> {
         let path = self.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        unless_missing(removed)
-            .map_err(|error| self.wrong(format!("`{name}` can't be removed: {error}; {PERMISSION_ADVICE}")))
+        unless_missing(removed).map_err(|error| {
+            self.wrong(format!("`{name}` can't be removed: {error}; {PERMISSION_ADVICE}"))
+        })
     }
 
     /// Reads the file `node`.
@@ -373,7 +389,8 @@ pub(crate) fn read_config_from(dir: &Path) -> Result<NodeConfig, String> {
     parse(&text.map_err(|error| {
         match error.kind() {
         std::io::ErrorKind::NotFound if dir.join(CREATING_FILE).exists() => {
-            "its member has no data yet: it waits for other members, or was interrupted; its log says more"
+            "its member has no data yet: it waits for other members, or was interrupted; its log \
+             says more"
                 .to_owned()
         }
         std::io::ErrorKind::NotFound => "it holds no member".to_owned(),
@@ -429,7 +446,9 @@ mod tests {
             // A directory with `node` holds a member, even if the file is damaged.
             if name != NODE_FILE {
                 fs::create_dir(path.join(name)).unwrap();
-                reject(&format!("it contains `{name}`, but its files `node` and `spare` are missing"));
+                reject(&format!(
+                    "it contains `{name}`, but its files `node` and `spare` are missing"
+                ));
                 fs::remove_dir(path.join(name)).unwrap();
             }
         }

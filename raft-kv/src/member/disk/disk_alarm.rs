@@ -20,8 +20,8 @@ use crate::member::context::MemberContext;
 use crate::member::health::background_tasks::{NextRound, RoundResult};
 use crate::member::health::task_health::TaskError;
 
-/// The background task that monitors this member's disk and, on the leader, the alarms of members that are
-/// down.
+/// The background task that monitors this member's disk and, on the leader, the alarms of members
+/// that are down.
 pub(crate) struct DiskAlarm {
     member: Arc<MemberContext>,
     last_active: LastActive,
@@ -35,11 +35,13 @@ impl DiskAlarm {
     pub(crate) async fn round(&mut self) -> RoundResult {
         let disk = self.member.disk.clone();
         // A file system that hangs must not block other tasks.
-        let status =
-            tokio::task::spawn_blocking(move || disk.measure()).await.expect("the check does not panic");
+        let status = tokio::task::spawn_blocking(move || disk.measure())
+            .await
+            .expect("the check does not panic");
         let cleared = self.member.clear_alarms_of_inactive(&mut self.last_active).await;
-        let status = status
-            .map_err(|error| TaskError::Other(format!("the free disk space can't be read: {error}")))?;
+        let status = status.map_err(|error| {
+            TaskError::Other(format!("the free disk space can't be read: {error}"))
+        })?;
         self.member.update_alarm(status).await?;
         cleared?;
         Ok(NextRound::after(status.pause()))
@@ -108,7 +110,8 @@ impl MemberContext {
         let active = status.progress.iter().filter(|(_, progress)| progress.recent_active);
         let active: Vec<NodeId> = active.map(|(id, _)| *id).chain([self.me]).collect();
         for id in last_active.inactive(Instant::now(), &raised, &active) {
-            tracing::warn!(member = %id, "cleared the alarm for low disk space of a member that is down");
+            tracing::warn!(member = %id, "cleared the alarm for low disk space of a member that is \
+                                          down");
             self.change_disk_alarm(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)).await?;
         }
         Ok(())
@@ -120,9 +123,14 @@ impl MemberContext {
 pub(crate) struct LastActive(BTreeMap<NodeId, Instant>);
 
 impl LastActive {
-    /// Those of `members` that have not been `active` for [`DISK_ALARM_TIMEOUT`]. A new one counts as
-    /// active now.
-    pub(crate) fn inactive(&mut self, now: Instant, members: &[NodeId], active: &[NodeId]) -> Vec<NodeId> {
+    /// Those of `members` that have not been `active` for [`DISK_ALARM_TIMEOUT`]. A new one counts
+    /// as active now.
+    pub(crate) fn inactive(
+        &mut self,
+        now: Instant,
+        members: &[NodeId],
+        active: &[NodeId],
+    ) -> Vec<NodeId> {
         self.0.retain(|id, _| members.contains(id));
         let mut inactive = Vec::new();
         for id in members {

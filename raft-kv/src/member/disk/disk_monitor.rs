@@ -9,7 +9,9 @@ use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 
-use crate::limits::{DISK_CHECK_INTERVAL, DISK_SHARES, LOW_DISK_CHECK_INTERVAL, MIN_KEPT_LOG_BYTES};
+use crate::limits::{
+    DISK_CHECK_INTERVAL, DISK_SHARES, LOW_DISK_CHECK_INTERVAL, MIN_KEPT_LOG_BYTES,
+};
 use crate::member::config::{FreeSpace, Tuning};
 
 /// The disk of a data directory.
@@ -39,11 +41,13 @@ impl DiskStatus {
     pub(crate) fn is_low(self, raised: bool) -> bool {
         // Clearing needs a quarter more than the reserve, so that the next writes do not raise the
         // alarm again.
-        let enough = if raised { self.reserve.saturating_add(self.reserve / 4) } else { self.reserve };
+        let enough =
+            if raised { self.reserve.saturating_add(self.reserve / 4) } else { self.reserve };
         self.free < enough
     }
 
-    /// Whether what is only kept for convenience should be given up, so that the alarm is not raised.
+    /// Whether what is only kept for convenience should be given up, so that the alarm is not
+    /// raised.
     pub(crate) fn is_short(self) -> bool {
         self.free < self.reserve.saturating_mul(2)
     }
@@ -62,7 +66,11 @@ impl DiskStatus {
 
     /// The pause before the next check.
     pub(crate) fn pause(self) -> Duration {
-        if self.free < self.reserve.saturating_mul(4) { LOW_DISK_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }
+        if self.free < self.reserve.saturating_mul(4) {
+            LOW_DISK_CHECK_INTERVAL
+        } else {
+            DISK_CHECK_INTERVAL
+        }
     }
 }
 
@@ -99,7 +107,10 @@ impl DiskMonitor {
             FreeSpace::Custom(free) => (free(), u64::MAX),
             FreeSpace::FileSystem => {
                 let found = rustix::fs::statvfs(&self.folder)?;
-                (found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize))
+                (
+                    found.f_bavail.saturating_mul(found.f_frsize),
+                    found.f_blocks.saturating_mul(found.f_frsize),
+                )
             }
         };
         // Files come and go while they are listed.
@@ -132,7 +143,8 @@ mod tests {
 
     #[test]
     fn reserve_depends_on_the_disk_size() {
-        let check = |wanted, total, least, expect| assert_eq!(reserve(wanted, total, least), expect);
+        let check =
+            |wanted, total, least, expect| assert_eq!(reserve(wanted, total, least), expect);
         check(256, 10_000, 32, 256);
         check(256, 1_000, 32, 100);
         check(256, 100, 32, 32);
@@ -141,7 +153,8 @@ mod tests {
 
     #[test]
     fn alarm_has_two_thresholds() {
-        let check = |free, raised, expect| assert_eq!(status(free).is_low(raised), expect, "{free}");
+        let check =
+            |free, raised, expect| assert_eq!(status(free).is_low(raised), expect, "{free}");
         check(100, false, false);
         check(99, false, true);
         check(124, true, true);

@@ -18,7 +18,11 @@ pub(crate) fn unless_missing(done: io::Result<()>) -> io::Result<()> {
 
 /// Creates a folder with mode 0700 if it does not exist.
 pub(crate) fn make_folder(path: &Path) -> Result<(), StorageFailure> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path, "making the folder"))
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(failed(path, "making the folder"))
 }
 
 /// Removes a folder if it exists.

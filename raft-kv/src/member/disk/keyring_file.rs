@@ -32,7 +32,8 @@ wire_struct!(KeyringFile { format, version, member_key, content });
 
 /// Whether these are the undamaged bytes of a keyring file.
 pub(crate) fn is_keyring_intact(bytes: &[u8]) -> bool {
-    without_checksum(bytes).is_some_and(|body| KeyringFile::from_bytes(Bytes::copy_from_slice(body)).is_ok())
+    without_checksum(bytes)
+        .is_some_and(|body| KeyringFile::from_bytes(Bytes::copy_from_slice(body)).is_ok())
 }
 
 /// Appends a checksum to `body`.

@@ -21,7 +21,9 @@ use raft_kv_types::{DataKey, DataKeyId, SealingKeys, wire_struct};
 use zeroize::Zeroizing;
 
 use super::files::{failed, unless_missing};
-use super::keyring_file::{KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum};
+use super::keyring_file::{
+    KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum,
+};
 use super::metadata_copies;
 use crate::member::start_error::StartError;
 
@@ -75,7 +77,9 @@ impl OpenKeyring {
         self.member_key = DataKey::generate(0);
         self.version = version;
         self.held = match unlock {
-            Some(unlock) => StoredMemberKey::Wrapped { version, key: unlock.wrap(&self.member_key) },
+            Some(unlock) => {
+                StoredMemberKey::Wrapped { version, key: unlock.wrap(&self.member_key) }
+            }
             None => StoredMemberKey::Clear(self.member_key.clone()),
         };
     }
@@ -92,7 +96,8 @@ fn read(dir: &Path) -> Result<KeyringFile, StartError> {
     })?;
     let body = without_checksum(&bytes).map(Bytes::copy_from_slice);
     let file = body.and_then(|body| KeyringFile::from_bytes(body).ok());
-    let file = file.ok_or_else(|| wrong(format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}")))?;
+    let file =
+        file.ok_or_else(|| wrong(format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}")))?;
     if file.format != FORMAT {
         return Err(wrong(format!(
             "its file `{KEYRING_FILE}` has format {} of a newer version",
@@ -102,7 +107,8 @@ fn read(dir: &Path) -> Result<KeyringFile, StartError> {
     Ok(file)
 }
 
-const DAMAGED: &str = "remove this member from the cluster, empty the directory and let it join again";
+const DAMAGED: &str =
+    "remove this member from the cluster, empty the directory and let it join again";
 
 fn key_text(key: &[u8]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
@@ -111,16 +117,25 @@ fn key_text(key: &[u8]) -> String {
 
 impl Keystore {
     /// Creates the file of a new member.
-    pub(crate) fn create(dir: &Path, keys: SealingKeys, node_key: &[u8]) -> Result<Self, StartError> {
+    pub(crate) fn create(
+        dir: &Path,
+        keys: SealingKeys,
+        node_key: &[u8],
+    ) -> Result<Self, StartError> {
         let keyring = Keyring::from_keys(keys.keys.clone(), keys.active)?;
         let (version, unlock) = match &keys.unlock {
             Some((version, key)) => (*version, UnlockKey::from_bytes(key.key.as_ref())),
             None => (0, None),
         };
         let member_key = DataKey::generate(0);
-        let content = KeyringContent { keys: SealingKeys { unlock: None, ..keys }, node_keys: Vec::new() };
-        let mut open =
-            OpenKeyring { version, held: StoredMemberKey::Clear(member_key.clone()), member_key, content };
+        let content =
+            KeyringContent { keys: SealingKeys { unlock: None, ..keys }, node_keys: Vec::new() };
+        let mut open = OpenKeyring {
+            version,
+            held: StoredMemberKey::Clear(member_key.clone()),
+            member_key,
+            content,
+        };
         if unlock.is_some() {
             open.content.node_keys = vec![Bytes::copy_from_slice(node_key)];
             open.rekey(version, unlock.as_ref());
@@ -149,13 +164,15 @@ impl Keystore {
             }
         };
         let plain = member_key.open(CONTENT, &file.content);
-        let content = plain.and_then(|plain| KeyringContent::from_bytes(Bytes::copy_from_slice(&plain)).ok());
+        let content =
+            plain.and_then(|plain| KeyringContent::from_bytes(Bytes::copy_from_slice(&plain)).ok());
         let Some(content) = content else {
             let why = format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}");
             return Err(StartError::data_dir(dir, why));
         };
         let keyring = Keyring::from_keys(content.keys.keys.clone(), content.keys.active)?;
-        let open = OpenKeyring { version: file.version, held: file.member_key, member_key, content };
+        let open =
+            OpenKeyring { version: file.version, held: file.member_key, member_key, content };
         Ok(Self { dir: dir.into(), keyring, open: Mutex::new(open) })
     }
 
@@ -236,7 +253,8 @@ impl Keystore {
     /// answered, or a new one. It is on disk when this returns. `current` is the key of the current
     /// certificate.
     pub(crate) fn next_key(&self, current: &[u8]) -> Result<NodeKey, StorageFailure> {
-        let newest = self.open.lock().content.node_keys.first().filter(|key| **key != current).cloned();
+        let newest =
+            self.open.lock().content.node_keys.first().filter(|key| **key != current).cloned();
         if let Some(key) = newest.and_then(|key| NodeKey::from_der(&key).ok()) {
             return Ok(key);
         }
@@ -292,11 +310,16 @@ impl Keystore {
 
     /// Restores the file with the certificate's private key if it is missing or different. Does
     /// nothing while locked.
-    pub(crate) fn restore_private_key(&self, credentials: &Credentials) -> Result<(), StorageFailure> {
+    pub(crate) fn restore_private_key(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<(), StorageFailure> {
         let pem = self.dir.join("cert").join("key.pem");
         let there = fs::read(&pem).unwrap_or_default();
         let right = credentials.to_pem().key;
-        if matches!(self.open.lock().held, StoredMemberKey::Wrapped { .. }) || there == right.as_bytes() {
+        if matches!(self.open.lock().held, StoredMemberKey::Wrapped { .. })
+            || there == right.as_bytes()
+        {
             return Ok(());
         }
         tracing::warn!(file = %pem.display(), "restored a missing, damaged or outdated private key");
@@ -328,7 +351,11 @@ impl Keystore {
         let cert = text("cert.pem")?;
         for key in &open.content.node_keys {
             let key = key_text(key);
-            match Credentials::from_pem(&PemFiles { cacert: cacert.clone(), cert: cert.clone(), key }) {
+            match Credentials::from_pem(&PemFiles {
+                cacert: cacert.clone(),
+                cert: cert.clone(),
+                key,
+            }) {
                 Ok(credentials) => return Ok(credentials),
                 Err(rejection) => last = rejection,
             }
@@ -349,7 +376,8 @@ mod tests {
     fn credentials() -> Credentials {
         let (cluster, node) = (ClusterId(1), NodeId(2));
         let now = SystemTime::now();
-        let subject = Subject { cluster, node, role: Role::Manager, name: String::new(), hosts: vec![] };
+        let subject =
+            Subject { cluster, node, role: Role::Manager, name: String::new(), hosts: vec![] };
         RootKey::generate(cluster, now).issue_credentials(&subject, now, LEAF_VALIDITY).unwrap()
     }
 
@@ -402,7 +430,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("cert")).unwrap();
         let (old, new, key) = (credentials(), credentials(), UnlockKey::generate());
-        let keystore = Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+        let keystore =
+            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.relock(1, Some(&key), &old).unwrap();
         keystore.save(&new).unwrap();
@@ -419,7 +448,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("cert")).unwrap();
         let (old, new, key) = (credentials(), credentials(), UnlockKey::generate());
-        let keystore = Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+        let keystore =
+            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.save(&new).unwrap();
         keystore.relock(1, Some(&key), &old).unwrap();
@@ -432,7 +462,8 @@ mod tests {
         let cert = dir.path().join("cert");
         fs::create_dir(&cert).unwrap();
         let (old, new) = (credentials(), credentials());
-        let keystore = Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
+        let keystore =
+            Keystore::create(dir.path(), Keyring::generate().handed(), &old.key).unwrap();
         keystore.save(&old).unwrap();
         keystore.save(&new).unwrap();
         let (before, after) = (old.to_pem(), new.to_pem());

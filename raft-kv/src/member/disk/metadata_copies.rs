@@ -60,7 +60,8 @@ pub(crate) fn refresh(dir: &Path) -> Result<(), StorageFailure> {
 /// The copies by name; `None` if the file is missing or damaged.
 pub(crate) fn read(dir: &Path) -> Option<Vec<(String, Bytes)>> {
     let bytes = read_original(dir, COPIES_FILE)?;
-    let spare = MetadataCopies::from_bytes(Bytes::copy_from_slice(without_checksum(&bytes)?)).ok()?;
+    let spare =
+        MetadataCopies::from_bytes(Bytes::copy_from_slice(without_checksum(&bytes)?)).ok()?;
     (spare.format == FORMAT).then_some(spare.files)
 }
 
@@ -80,7 +81,9 @@ pub(crate) fn restore_damaged(dir: &Path) {
         match write_private(&dir.join(name), copy) {
             Ok(()) => tracing::error!(file, "restored a missing or damaged file from its copy"),
             // The code that needs the file reports the problem.
-            Err(error) => tracing::error!(file, %error, "failed to restore a missing or damaged file"),
+            Err(error) => {
+                tracing::error!(file, %error, "failed to restore a missing or damaged file")
+            }
         }
     }
 }
@@ -88,7 +91,8 @@ pub(crate) fn restore_damaged(dir: &Path) {
 /// The files that are damaged or missing while their copy is intact.
 pub(crate) fn damaged_files(dir: &Path, copies: &[(String, Bytes)]) -> Vec<&'static str> {
     let mut damaged_files = Vec::new();
-    let copy = |name: &str| copies.iter().find(|(of, _)| of == name).map(|(_, bytes)| bytes.clone());
+    let copy =
+        |name: &str| copies.iter().find(|(of, _)| of == name).map(|(_, bytes)| bytes.clone());
     for (name, whole) in
         [(NODE_FILE, is_node_file_intact as fn(&[u8]) -> bool), (KEYRING_FILE, is_keyring_intact)]
     {

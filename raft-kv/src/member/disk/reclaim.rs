@@ -1,4 +1,5 @@
-//! Releases the space of removed records while the disk is short of it. Once writes are rejected, nothing else would.
+//! Releases the space of removed records while the disk is short of it. Once writes are rejected,
+//! nothing else would.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,12 +31,21 @@ pub(crate) struct ReclaimTask {
 
 impl ReclaimTask {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, steps: VecDeque::new(), last_needed: 0, last_files: 0, last_pins: Vec::new() }
+        Self {
+            member,
+            steps: VecDeque::new(),
+            last_needed: 0,
+            last_files: 0,
+            last_pins: Vec::new(),
+        }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
-        let disk =
-            self.member.disk.last().filter(|disk| disk.is_short() && self.member.check_has_keys().is_ok());
+        let disk = self
+            .member
+            .disk
+            .last()
+            .filter(|disk| disk.is_short() && self.member.check_has_keys().is_ok());
         let Some(disk) = disk else {
             *self = Self::new(self.member.clone());
             return Ok(NextRound::after(CHECK_INTERVAL));
@@ -79,6 +89,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&StateDb) -> Result<T, StorageFailure> + Send + 'static,
 ) -> Result<T, Error> {
     let state = state.clone();
-    let done = tokio::task::spawn_blocking(move || work(&state)).await.expect("RocksDB does not panic");
+    let done =
+        tokio::task::spawn_blocking(move || work(&state)).await.expect("RocksDB does not panic");
     done.map_err(|failed| Error::Stopped(failed.to_string()))
 }

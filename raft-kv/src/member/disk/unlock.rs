@@ -1,6 +1,7 @@
 //! Unlocks a locked member. At its start the member waits, without serving anything, for the
 //! cluster's unlock key on a Unix socket in its data directory. Only users with access to the
-//! directory can connect. A running member tells them the key, in case it was lost or a thief has replaced it.
+//! directory can connect. A running member tells them the key, in case it was lost or a thief has
+//! replaced it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -31,7 +32,10 @@ fn failed(dir: &Path, error: &std::io::Error) -> StartError {
 }
 
 /// Opens the keyring in `dir`, as `unlocking` says. The directory must be locked by this process.
-pub(crate) async fn open_keystore(dir: &Path, unlocking: &UnlockMode) -> Result<Keystore, StartError> {
+pub(crate) async fn open_keystore(
+    dir: &Path,
+    unlocking: &UnlockMode,
+) -> Result<Keystore, StartError> {
     match unlocking {
         UnlockMode::Fail => Keystore::open(dir, None),
         UnlockMode::Key(key) => Keystore::open(dir, Some(key)),
@@ -47,7 +51,8 @@ pub(crate) async fn open_keystore(dir: &Path, unlocking: &UnlockMode) -> Result<
 async fn wait(dir: &Path) -> Result<Keystore, StartError> {
     let listener = local_socket::listen(dir, SOCKET).map_err(|error| failed(dir, &error))?;
     tracing::warn!(
-        "this member is locked and waits for the unlock key; run `raft-kv autolock unlock --data-dir {}`",
+        "this member is locked and waits for the unlock key; run `raft-kv autolock unlock \
+         --data-dir {}`",
         dir.display()
     );
     loop {
@@ -87,7 +92,9 @@ pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), StartError> 
         Ok(answer) if answer == OPENED => Ok(()),
         Ok(answer) if answer.is_empty() => wrong("the member does not respond"),
         Ok(answer) if answer != RUNNING => Err(Rejection::invalid("unlock key", answer).into()),
-        _ => wrong("no member is waiting to be unlocked; it may be running already, or not started"),
+        _ => {
+            wrong("no member is waiting to be unlocked; it may be running already, or not started")
+        }
     }
 }
 
@@ -105,7 +112,10 @@ async fn ask(data_dir: &Path, request: &str) -> std::io::Result<String> {
 }
 
 /// Responds on the socket of a running member. `current` returns the unlock key, if there is one.
-pub(crate) async fn serve_key(dir: &Path, current: impl Fn() -> Option<UnlockKey>) -> std::io::Result<()> {
+pub(crate) async fn serve_key(
+    dir: &Path,
+    current: impl Fn() -> Option<UnlockKey>,
+) -> std::io::Result<()> {
     let listener = local_socket::listen(dir, SOCKET)?;
     loop {
         let (mut stream, _) = listener.accept().await?;
@@ -123,8 +133,9 @@ pub(crate) async fn serve_key(dir: &Path, current: impl Fn() -> Option<UnlockKey
     }
 }
 
-/// Asks the running member in `data_dir` for the cluster's unlock key. It needs no quorum and no certificate, only
-/// access to the directory. Returns `None` if no member runs there, or if autolock is off.
+/// Asks the running member in `data_dir` for the cluster's unlock key. It needs no quorum and no
+/// certificate, only access to the directory. Returns `None` if no member runs there, or if
+/// autolock is off.
 pub async fn running_unlock_key(data_dir: &Path) -> Option<UnlockKey> {
     ask(data_dir, SHOW).await.ok()?.parse().ok()
 }

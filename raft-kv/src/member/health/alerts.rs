@@ -23,8 +23,8 @@ pub(crate) fn task_alert(id: NodeId, name: &str, failure: &BackgroundFailure) ->
 }
 
 impl MemberContext {
-    /// The alerts that are not stored. The task that raises alerts can't be relied on to report its own
-    /// failure, so that one is added here.
+    /// The alerts that are not stored. The task that raises alerts can't be relied on to report its
+    /// own failure, so that one is added here.
     pub(crate) fn alerts_in_memory(&self) -> Vec<Alert> {
         let mut alerts = self.unstored_alerts.lock().clone();
         let own = self.tasks.health().remove(ALERTS_TASK).flatten();
@@ -32,16 +32,16 @@ impl MemberContext {
         alerts
     }
 
-    /// The alerts in the memory of the leader. A member that no longer leads asks the leader of a later term, so
-    /// the request can't go in a circle.
+    /// The alerts in the memory of the leader. A member that no longer leads asks the leader of a
+    /// later term, so the request can't go in a circle.
     pub(crate) async fn alerts_of_leader(&self) -> Result<Vec<Alert>, Error> {
         match self.runtime.current_leadership().leader {
             None => Err(Error::NotDone(NotDone::NoLeader)),
             Some(leader) if leader == self.me => Ok(self.alerts_in_memory()),
             Some(leader) => self.ask_member(leader, call::UnstoredAlerts, TIMEOUT).await.map_err(|error| {
                 Error::NotDone(NotDone::Unreachable(format!(
-                    "some alerts are only in the memory of the leader, and this member can't get them ({error}); \
-                     try again, or connect to the leader"
+                    "some alerts are only in the memory of the leader, and this member can't get \
+                     them ({error}); try again, or connect to the leader"
                 )))
             }),
         }

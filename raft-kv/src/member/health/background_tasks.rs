@@ -1,8 +1,9 @@
-//! Runs the background tasks of a member. Each has a name and a health state, which the log, `info`, the
-//! alerts and the metrics show.
+//! Runs the background tasks of a member. Each has a name and a health state, which the log,
+//! `info`, the alerts and the metrics show.
 //!
-//! A task must not handle errors that it can't solve: it returns them, and is run again. A task that panics
-//! stops the member, because a member with a bug must not continue with a part of its tasks.
+//! A task must not handle errors that it can't solve: it returns them, and is run again. A task
+//! that panics stops the member, because a member with a bug must not continue with a part of its
+//! tasks.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -51,7 +52,10 @@ impl NextRound {
     }
 
     /// When `changes` has a value that it has not seen, and after `pause` at the latest.
-    pub fn on_change<T: Send + Sync + 'static>(mut changes: watch::Receiver<T>, pause: Duration) -> Self {
+    pub fn on_change<T: Send + Sync + 'static>(
+        mut changes: watch::Receiver<T>,
+        pause: Duration,
+    ) -> Self {
         Self::when(async move {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
@@ -113,15 +117,16 @@ impl TaskRegistry {
         health
     }
 
-    /// Whether the member is behind the cluster, and on its way: it waits for its first state, receives a
-    /// snapshot, or applies entries.
+    /// Whether the member is behind the cluster, and on its way: it waits for its first state,
+    /// receives a snapshot, or applies entries.
     pub(crate) async fn is_catching_up(&self) -> bool {
         let Some(runtime) = self.runtime.upgrade() else { return false };
         let needs_snapshot = || runtime.is_witness().is_none() || runtime.incoming().is_busy();
         let applied = || runtime.read(raft_kv_store::read::applied).ok().map(|entry| entry.index);
         let before = applied();
         needs_snapshot()
-            || runtime.barrier(PROGRESS_TIMEOUT).await.is_err() && (needs_snapshot() || applied() != before)
+            || runtime.barrier(PROGRESS_TIMEOUT).await.is_err()
+                && (needs_snapshot() || applied() != before)
     }
 
     async fn member_ended(&self) {
@@ -131,7 +136,8 @@ impl TaskRegistry {
 }
 
 /// Some background tasks of a member, from
-/// [`LocalMember::background_tasks`](crate::LocalMember::background_tasks). They are aborted on drop.
+/// [`LocalMember::background_tasks`](crate::LocalMember::background_tasks). They are aborted on
+/// drop.
 ///
 /// Names appear in metrics, so they consist of lowercase letters and `-`.
 #[must_use = "the tasks are aborted on drop"]
@@ -145,12 +151,12 @@ impl BackgroundTasks {
         Self { registry, running: JoinSet::new() }
     }
 
-    /// Calls `round` with `state` again and again until the member ends, the first time at once. After an
-    /// error, the next round begins within a second.
+    /// Calls `round` with `state` again and again until the member ends, the first time at once.
+    /// After an error, the next round begins within a second.
     ///
-    /// The task is failing if its rounds have failed for [`TASK_FAILURE_TIMEOUT`], or if one takes longer than
-    /// [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no leader, or that the
-    /// member is catching up.
+    /// The task is failing if its rounds have failed for [`TASK_FAILURE_TIMEOUT`], or if one takes
+    /// longer than [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no
+    /// leader, or that the member is catching up.
     pub fn repeat<S: Send + 'static>(
         &mut self,
         name: &'static str,
@@ -191,7 +197,8 @@ impl BackgroundTasks {
                     };
                     let mut leadership = registry.leadership.clone();
                     let has_leader = leadership.borrow_and_update().leader.is_some();
-                    let is_ready = has_leader && !(error.is_timeout() && registry.is_catching_up().await);
+                    let is_ready =
+                        has_leader && !(error.is_timeout() && registry.is_catching_up().await);
                     health.lock().record_error(&error, is_ready, Instant::now());
                     tokio::select! {
                         Ok(()) = leadership.changed() => {}
@@ -208,14 +215,18 @@ impl BackgroundTasks {
         });
     }
 
-    /// Runs a task that only reacts to events and has no errors of its own, such as a listener. It is failing if
-    /// it ends while the member continues.
+    /// Runs a task that only reacts to events and has no errors of its own, such as a listener. It
+    /// is failing if it ends while the member continues.
     pub fn serve(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.serve_on(&Handle::current(), name, task);
     }
 
     /// Runs a task that has no errors of its own, and ends when its work is done.
-    pub(crate) fn once(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn once(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let health = self.registry.add(name);
         self.start(&Handle::current(), name, task.map(move |()| drop(health)));
     }
@@ -250,10 +261,13 @@ impl BackgroundTasks {
             if AssertUnwindSafe(task).catch_unwind().await.is_err()
                 && let Some(member) = member.upgrade()
             {
-                tracing::error!(task = name, "a background task has panicked; stopping this member");
+                tracing::error!(
+                    task = name,
+                    "a background task has panicked; stopping this member"
+                );
                 member.fail(Error::Stopped(format!(
-                    "internal error in the background task {name}; start the member again, and report the \
-                     panic in its log"
+                    "internal error in the background task {name}; start the member again, and \
+                     report the panic in its log"
                 )));
             }
         };
@@ -279,12 +293,14 @@ impl BackgroundTasks {
 
 impl std::fmt::Debug for BackgroundTasks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BackgroundTasks").field("running", &self.running.len()).finish_non_exhaustive()
+        f.debug_struct("BackgroundTasks")
+            .field("running", &self.running.len())
+            .finish_non_exhaustive()
     }
 }
 
-/// Waits for the round after a successful one, and calls `works` when that success counts. After a wait has
-/// failed, a round proves nothing: it may only open a watch that fails again.
+/// Waits for the round after a successful one, and calls `works` when that success counts. After a
+/// wait has failed, a round proves nothing: it may only open a watch that fails again.
 async fn wait_for_round(
     mut next: BoxFuture<'static, Result<(), Error>>,
     has_wait_failed: bool,
@@ -297,8 +313,8 @@ async fn wait_for_round(
     next.await
 }
 
-/// Completes a round, and marks its task as failing if that takes longer than `limit`. The round is not
-/// cancelled: a second one would most likely wait for the same disk or thread.
+/// Completes a round, and marks its task as failing if that takes longer than `limit`. The round is
+/// not cancelled: a second one would most likely wait for the same disk or thread.
 async fn report_delay(
     mut round: BoxFuture<'_, RoundResult>,
     limit: Duration,

@@ -1,9 +1,9 @@
 //! How far this member's state may be behind. Streams leave a member that lags, and with
 //! [`Tuning::max_lag`](crate::member::config::Tuning::max_lag), it rejects serializable reads.
 //!
-//! The member does not compare log positions, because it can't tell whether it knows the newest one. It
-//! regularly waits like a linearizable read. Its state then has every write that was acknowledged before it
-//! began to wait.
+//! The member does not compare log positions, because it can't tell whether it knows the newest
+//! one. It regularly waits like a linearizable read. Its state then has every write that was
+//! acknowledged before it began to wait.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -17,7 +17,8 @@ use super::background_tasks::{NextRound, RoundResult};
 use crate::limits::{MAX_STREAM_LAG, MIN_STREAM_DURATION};
 use crate::runtime::NodeRuntime;
 
-/// The number of checks within the allowed lag. A check can take most of that time before a read is rejected.
+/// The number of checks within the allowed lag. A check can take most of that time before a read is
+/// rejected.
 const CHECKS_PER_LAG: u32 = 5;
 
 /// The allowed lag, and the last time for which the state is known to have all writes.
@@ -53,8 +54,8 @@ impl Freshness {
         if is_fresh { Ok(()) } else { Err(Error::NotDone(NotDone::Lagging { max_lag })) }
     }
 
-    /// Completes with the error that sends a stream to another member, when this one lags. That takes at least
-    /// [`MIN_STREAM_DURATION`], so that clients do not spin while all members lag.
+    /// Completes with the error that sends a stream to another member, when this one lags. That
+    /// takes at least [`MIN_STREAM_DURATION`], so that clients do not spin while all members lag.
     pub(crate) async fn lagging(&self) -> Error {
         sleep(MIN_STREAM_DURATION).await;
         let mut is_lagging = self.is_lagging.subscribe();
@@ -102,7 +103,8 @@ mod tests {
     fn stream_duration(lags: bool) -> Option<u64> {
         block_on(async {
             tokio::time::pause();
-            let (freshness, began) = (Freshness::new(None, crate::limits::ELECTION_TIMEOUT), Instant::now());
+            let (freshness, began) =
+                (Freshness::new(None, crate::limits::ELECTION_TIMEOUT), Instant::now());
             freshness.set_lagging(lags);
             tokio::time::timeout(Duration::from_secs(3600), freshness.lagging()).await.ok()?;
             Some(began.elapsed().as_secs())

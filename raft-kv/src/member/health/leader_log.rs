@@ -17,8 +17,8 @@ use crate::member::context::MemberContext;
 use crate::member::disk::disk_alarm::LastActive;
 use crate::member::network::membership::LEADERLESS_TIMEOUT;
 
-/// How often the members are checked even if the leader has not changed. Raft resets every second which of
-/// them respond, so a whole second could always hit the moment after that.
+/// How often the members are checked even if the leader has not changed. Raft resets every second
+/// which of them respond, so a whole second could always hit the moment after that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The background task that writes these lines.
@@ -43,7 +43,8 @@ impl LeaderLogger {
         // Only the leader knows the progress of others.
         let (RaftStatus { progress, .. }, _) = member.runtime.status().await?;
         let others: Vec<NodeId> = progress.keys().copied().collect();
-        let active = others.iter().copied().filter(|id| progress[id].recent_active).collect::<Vec<_>>();
+        let active =
+            others.iter().copied().filter(|id| progress[id].recent_active).collect::<Vec<_>>();
         for (id, responds) in responses.next_lines(Instant::now(), &others, &active) {
             let name = name_of(member, id);
             if responds {
@@ -76,13 +77,13 @@ fn write(member: &MemberContext, line: LeaderLine) {
         }
         LeaderLine::QuorumLost { term } => tracing::warn!(
             term,
-            "this member no longer leads, because it has lost contact with a quorum; check the other \
-             members and the network"
+            "this member no longer leads, because it has lost contact with a quorum; check the \
+             other members and the network"
         ),
         LeaderLine::NoLeader { term } => tracing::warn!(
             term,
-            "there is no leader, so writes fail; start the missing members, and check the network between \
-             them"
+            "there is no leader, so writes fail; start the missing members, and check the network \
+             between them"
         ),
     }
 }
@@ -117,7 +118,8 @@ impl LeaderLog {
     /// The line to write now, if any.
     fn next_line(&mut self, current: &Leadership, now: Instant) -> Option<LeaderLine> {
         let term = current.term;
-        let led = std::mem::replace(&mut self.led, (current.role == RaftRole::Leader).then_some(term));
+        let led =
+            std::mem::replace(&mut self.led, (current.role == RaftRole::Leader).then_some(term));
         let line = match current.leader {
             Some(id) => {
                 self.leaderless = None;
@@ -160,9 +162,14 @@ impl ResponseLog {
         Self { last_active: LastActive::default(), silent: BTreeSet::new(), limit: LogLimit::new() }
     }
 
-    /// The members to write a line about now, and whether they respond. `others` is empty unless this member
-    /// leads.
-    fn next_lines(&mut self, now: Instant, others: &[NodeId], active: &[NodeId]) -> Vec<(NodeId, bool)> {
+    /// The members to write a line about now, and whether they respond. `others` is empty unless
+    /// this member leads.
+    fn next_lines(
+        &mut self,
+        now: Instant,
+        others: &[NodeId],
+        active: &[NodeId],
+    ) -> Vec<(NodeId, bool)> {
         self.silent.retain(|id| others.contains(id));
         let inactive = self.last_active.inactive(now, others, active);
         let mut lines = Vec::new();

@@ -50,11 +50,14 @@ impl MemberContext {
         let (_, proposals) = self.runtime.status().await?;
         let damaged = self.disk.folder.join(DAMAGED_FOLDER);
         let damaged_data = spawn_blocking(move || damaged.exists()).await.unwrap_or_default();
-        let (ca_expires, points) = match self.read(|view| Ok((read::trusted(view)?, read::points(view)?))) {
-            Ok((trusted, points)) => (Some(pki::latest_leaf_expiry(trusted.active_root())?), points),
-            // A member that has just joined has no state yet.
-            Err(_) => (None, Vec::new()),
-        };
+        let (ca_expires, points) =
+            match self.read(|view| Ok((read::trusted(view)?, read::points(view)?))) {
+                Ok((trusted, points)) => {
+                    (Some(pki::latest_leaf_expiry(trusted.active_root())?), points)
+                }
+                // A member that has just joined has no state yet.
+                Err(_) => (None, Vec::new()),
+            };
         Ok(MemberMetrics {
             proposals,
             counts: self.runtime.counts.clone(),
@@ -65,7 +68,12 @@ impl MemberContext {
             points: points.into_iter().map(|point| point.created).collect(),
             damaged_data,
             controllers: self.controller_statuses(),
-            background_tasks: self.tasks.health().iter().map(|(name, it)| (*name, it.is_some())).collect(),
+            background_tasks: self
+                .tasks
+                .health()
+                .iter()
+                .map(|(name, it)| (*name, it.is_some()))
+                .collect(),
         })
     }
 }

@@ -27,10 +27,14 @@ pub enum TaskError {
 
 impl TaskError {
     pub(crate) fn is_timeout(&self) -> bool {
-        matches!(self, Self::Request(Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline)))
+        matches!(
+            self,
+            Self::Request(Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline))
+        )
     }
 
-    /// Whether the task only has to wait. A member is ready if it has a leader and is not catching up.
+    /// Whether the task only has to wait. A member is ready if it has a leader and is not catching
+    /// up.
     fn is_expected(&self, is_ready: bool) -> bool {
         use NotDone::{NoLeader, NoState, NotLeader, ShuttingDown, Witness};
         match self {
@@ -77,7 +81,12 @@ impl TaskHealth {
         if why != previous
             && let Some(omitted) = self.log_limit.admit_at(now)
         {
-            tracing::warn!(task = self.name, why, omitted, "a background task had an error; retrying");
+            tracing::warn!(
+                task = self.name,
+                why,
+                omitted,
+                "a background task had an error; retrying"
+            );
         }
         if now - first >= TASK_FAILURE_TIMEOUT {
             self.fail(&why, now - first);
@@ -93,8 +102,11 @@ impl TaskHealth {
             return;
         }
         tracing::warn!(task = self.name, why, "a background task is failing");
-        self.failure =
-            Some(report!(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age }));
+        self.failure = Some(report!(BackgroundFailure {
+            task: self.name.into(),
+            why,
+            since: SystemTime::now() - age
+        }));
     }
 }
 
@@ -104,8 +116,9 @@ mod tests {
 
     use super::*;
 
-    /// Whether a task is failing after each round: `+` succeeds, `r` is rejected, `t` times out, `q` times out
-    /// without a leader, `n` finds no state. Two rounds take as long as errors are tolerated.
+    /// Whether a task is failing after each round: `+` succeeds, `r` is rejected, `t` times out,
+    /// `q` times out without a leader, `n` finds no state. Two rounds take as long as errors are
+    /// tolerated.
     fn failing_after(rounds: &str) -> String {
         let (mut health, mut now) = (TaskHealth::new("task"), Instant::now());
         let round = |round: char| {

@@ -57,7 +57,9 @@ pub(crate) fn advertised_client(
 pub fn check_advertised(addr: &str) -> Result<String, Rejection> {
     check_addr(addr)?;
     if addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_unspecified()) {
-        let why = format!("other machines can't connect to {addr}; use an address or a name of this machine");
+        let why = format!(
+            "other machines can't connect to {addr}; use an address or a name of this machine"
+        );
         return Err(Rejection::invalid("advertise address", why));
     }
     Ok(addr.to_owned())
@@ -72,7 +74,9 @@ fn machine_addresses(listen: SocketAddr) -> Vec<IpAddr> {
     let outward = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
         // An unspecified IPv6 address may serve both families. Link-local addresses can't be used.
-        IpAddr::V6(ip) => listen.is_ipv6() && !ip.is_loopback() && (ip.segments()[0] & 0xffc0) != 0xfe80,
+        IpAddr::V6(ip) => {
+            listen.is_ipv6() && !ip.is_loopback() && (ip.segments()[0] & 0xffc0) != 0xfe80
+        }
     };
     interfaces.iter().map(if_addrs::Interface::ip).filter(outward).collect()
 }
@@ -82,7 +86,10 @@ fn machine_addresses(listen: SocketAddr) -> Vec<IpAddr> {
 ///
 /// # Errors
 /// That of the last endpoint that can't be resolved, if no other one fits.
-pub(crate) async fn own_endpoint(listen: SocketAddr, endpoints: &[String]) -> Result<Option<String>, Error> {
+pub(crate) async fn own_endpoint(
+    listen: SocketAddr,
+    endpoints: &[String],
+) -> Result<Option<String>, Error> {
     let machine = machine_addresses(listen);
     let mut unresolved = Ok(None);
     for endpoint in endpoints {
@@ -92,7 +99,8 @@ pub(crate) async fn own_endpoint(listen: SocketAddr, endpoints: &[String]) -> Re
             }
             Ok(_) => {}
             Err(Error::NotDone(why)) => {
-                unresolved = Err(Error::NotDone(NotDone::Unreachable(format!("{endpoint}: {why}"))));
+                unresolved =
+                    Err(Error::NotDone(NotDone::Unreachable(format!("{endpoint}: {why}"))));
             }
             Err(error) => return Err(error),
         }
@@ -172,13 +180,17 @@ mod tests {
     async fn the_own_endpoint_is_found_in_a_list() {
         let listen: SocketAddr = "127.0.0.1:5".parse().unwrap();
         let find = async |endpoints: &[&str]| {
-            let endpoints: Vec<String> = endpoints.iter().map(|&endpoint| endpoint.into()).collect();
+            let endpoints: Vec<String> =
+                endpoints.iter().map(|&endpoint| endpoint.into()).collect();
             own_endpoint(listen, &endpoints).await
         };
         assert_eq!(find(&["127.0.0.1:4", "127.0.0.1:5"]).await, Ok(Some("127.0.0.1:5".into())));
         assert_eq!(find(&["127.0.0.1:4"]).await, Ok(None));
         assert_eq!(find(&[]).await, Ok(None));
-        assert_eq!(find(&["no-such-host.invalid:1", "127.0.0.1:5"]).await, Ok(Some("127.0.0.1:5".into())));
+        assert_eq!(
+            find(&["no-such-host.invalid:1", "127.0.0.1:5"]).await,
+            Ok(Some("127.0.0.1:5".into()))
+        );
         assert!(matches!(find(&["no-such-host.invalid:1"]).await, Err(Error::NotDone(_))));
         assert!(matches!(find(&["no port"]).await, Err(Error::Rejected(_))));
     }

@@ -1,5 +1,6 @@
-//! The leader compares the keys of all members at a common revision. Checksums find a damaged disk, but not a member
-//! that has computed or stored something else, because of a bug or of faulty memory.
+//! The leader compares the keys of all members at a common revision. Checksums find a damaged disk,
+//! but not a member that has computed or stored something else, because of a bug or of faulty
+//! memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,8 +37,8 @@ impl CompareTask {
             self.member.differing_members.lock().clear();
         } else if Instant::now() >= self.due {
             let is_complete = self.compare().await?;
-            self.due =
-                Instant::now() + if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
+            self.due = Instant::now()
+                + if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
         }
         Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
     }
@@ -50,7 +51,8 @@ impl CompareTask {
         if members.len() < 2 {
             return Ok(true);
         }
-        let hashes = join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
+        let hashes =
+            join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
         let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (member, hash) in members.iter().zip(hashes) {
             match hash {
@@ -85,7 +87,8 @@ impl CompareTask {
             return self.member.ask_member(id, call::HashKv(revision), HASH_TIMEOUT).await;
         }
         let runtime = self.member.runtime.clone();
-        let own = tokio::task::spawn_blocking(move || runtime.read(|view| read::hash_kv(view, revision)));
+        let own =
+            tokio::task::spawn_blocking(move || runtime.read(|view| read::hash_kv(view, revision)));
         Ok(own.await.expect("reading does not panic")??)
     }
 }
@@ -97,5 +100,8 @@ fn describe(name: &str, revision: Revision, has_majority: bool) -> String {
     } else {
         "No majority agrees, so compare it with a backup. If it is wrong, stop it"
     };
-    format!("member {name} has other keys than other members at revision {revision}. {which}, run {repair}")
+    format!(
+        "member {name} has other keys than other members at revision {revision}. {which}, run \
+         {repair}"
+    )
 }

@@ -1,5 +1,5 @@
-//! Announces and removes members. Keeps this member's addresses and those that it knows up to date, and detects
-//! its own removal.
+//! Announces and removes members. Keeps this member's addresses and those that it knows up to date,
+//! and detects its own removal.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,14 +46,16 @@ pub(crate) async fn detect_removal(
         let led = tokio::time::timeout(LEADERLESS_TIMEOUT, led).await.map(|led| led.map(drop));
         match led {
             Ok(Ok(())) => {
-                let pause = LEADERLESS_TIMEOUT + Duration::from_millis(rand::rng().random_range(0..500));
+                let pause =
+                    LEADERLESS_TIMEOUT + Duration::from_millis(rand::rng().random_range(0..500));
                 tokio::time::sleep(pause).await;
                 continue;
             }
             Ok(Err(_)) => return,
             Err(_) => {}
         }
-        let known = transport.others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
+        let known =
+            transport.others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
         let mut asked = JoinSet::new();
         for (id, addr) in known.chain(endpoints.iter().map(|addr| (None, addr.clone()))) {
             let endpoint = endpoint.clone();
@@ -70,15 +72,16 @@ pub(crate) async fn detect_removal(
     }
 }
 
-/// Whether a verified manager at `addr`, which must have the ID `id` if given, reports that this one was
-/// removed.
+/// Whether a verified manager at `addr`, which must have the ID `id` if given, reports that this
+/// one was removed.
 async fn reports_removal(endpoint: &Endpoint, addr: &str, id: Option<NodeId>) -> bool {
-    let removed = matches!(endpoint.connect_to(addr, id).await, Err(Error::Rejected(Rejection::NodeRemoved)));
+    let removed =
+        matches!(endpoint.connect_to(addr, id).await, Err(Error::Rejected(Rejection::NodeRemoved)));
     if removed && id.is_none() {
         tracing::error!(
             %addr,
-            "a member reports that this one was removed; a recovery may have started a new epoch without \
-             it"
+            "a member reports that this one was removed; a recovery may have started a new epoch \
+             without it"
         );
     }
     removed
@@ -147,7 +150,11 @@ impl MemberContext {
         if record != recorded {
             // This is repeated, and a rejection here adds nothing to the log.
             self.read(|view| raft_kv_store::read::admit_update(view, &record))??;
-            tracing::info!(addr = record.addr, client_url = record.client_url, "announcing new addresses");
+            tracing::info!(
+                addr = record.addr,
+                client_url = record.client_url,
+                "announcing new addresses"
+            );
             self.apply(Command::MemberUpdate(record), self.runtime.request_timeout()).await?;
         }
         self.announced.store(true, Ordering::Release);
@@ -155,9 +162,9 @@ impl MemberContext {
     }
 }
 
-/// The background task that announces this member's new addresses, and then keeps the addresses in the file
-/// `node` up to date. A member with a damaged state finds the others there. Its own address is stored as well,
-/// because `member update` can change it.
+/// The background task that announces this member's new addresses, and then keeps the addresses in
+/// the file `node` up to date. A member with a damaged state finds the others there. Its own
+/// address is stored as well, because `member update` can change it.
 pub(crate) struct AddressUpdater {
     member: Arc<MemberContext>,
     dir: PathBuf,
@@ -192,9 +199,9 @@ impl AddressUpdater {
         }
         self.store().await?;
         match rejected {
-            Some(why) => {
-                Err(TaskError::Other(format!("the cluster rejects this member's new address: {why}")))
-            }
+            Some(why) => Err(TaskError::Other(format!(
+                "the cluster rejects this member's new address: {why}"
+            ))),
             None => Ok(NextRound::on_change(self.members.clone(), Duration::MAX)),
         }
     }
@@ -207,10 +214,12 @@ impl AddressUpdater {
         let dir = self.dir.clone();
         let mut node = self.node.clone();
         node.set_members(members);
-        let write = tokio::task::spawn_blocking(move || write_config_in(&dir, &node).map(|()| node));
+        let write =
+            tokio::task::spawn_blocking(move || write_config_in(&dir, &node).map(|()| node));
         let written = write.await.expect("writing a file does not panic");
-        self.node = written
-            .map_err(|error| TaskError::Other(format!("the members' addresses can't be stored: {error}")))?;
+        self.node = written.map_err(|error| {
+            TaskError::Other(format!("the members' addresses can't be stored: {error}"))
+        })?;
         Ok(())
     }
 }

@@ -27,7 +27,10 @@ const MAX_CONCURRENT_CHECKS: usize = 2;
 
 /// Passes frames of other members to the Raft loop. The reference is weak, because this runs on a
 /// thread that ends only after the member.
-pub(crate) async fn forward_frames(member: Weak<MemberContext>, mut events: mpsc::Receiver<PeerEvent>) {
+pub(crate) async fn forward_frames(
+    member: Weak<MemberContext>,
+    mut events: mpsc::Receiver<PeerEvent>,
+) {
     while let Some(event) = events.recv().await {
         let Some(member) = member.upgrade() else { return };
         match event {
@@ -38,7 +41,8 @@ pub(crate) async fn forward_frames(member: Weak<MemberContext>, mut events: mpsc
                     Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
                         warn_of_invalid_frame(from, "it is a snapshot message without files");
                     }
-                    // The certificate decides, because a new member has no state that names the witness.
+                    // The certificate decides, because a new member has no state that names the
+                    // witness.
                     Ok(frame) if role == Role::Witness && !frame.may_come_from_witness(from) => {
                         warn_of_invalid_frame(from, "a witness may not send it");
                     }
@@ -46,7 +50,9 @@ pub(crate) async fn forward_frames(member: Weak<MemberContext>, mut events: mpsc
                     Err(error) => warn_of_invalid_frame(from, error.what),
                 }
             }
-            PeerEvent::Unreachable(id) | PeerEvent::Disconnected(id) => member.runtime.unreachable(id),
+            PeerEvent::Unreachable(id) | PeerEvent::Disconnected(id) => {
+                member.runtime.unreachable(id)
+            }
             PeerEvent::Connected(id) => tracing::debug!(%id, "connected"),
         }
     }
@@ -65,9 +71,12 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
         return;
     };
     let from = incoming.from;
-    let message = PeerMessage::from_bytes(incoming.header.clone()).ok().filter(PeerMessage::is_snapshot);
+    let message =
+        PeerMessage::from_bytes(incoming.header.clone()).ok().filter(PeerMessage::is_snapshot);
     let Some(message) = message else {
-        return incoming.refuse(Rejection::invalid("header", "it is not a snapshot message").into()).await;
+        return incoming
+            .refuse(Rejection::invalid("header", "it is not a snapshot message").into())
+            .await;
     };
     let Some(folder) = member.runtime.incoming().start() else {
         return incoming.refuse(Error::NotDone(NotDone::Busy)).await;
@@ -76,8 +85,10 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
     if let Err(rejection) = check_disk_space(&member, incoming.bytes, folder.clone()).await {
         tracing::warn!(%from, index, bytes = incoming.bytes, %rejection, "rejected a snapshot");
         // Files of an earlier attempt are kept, so that the next one transfers less.
-        let forget =
-            remove_partial_snapshot_later(member.runtime.incoming(), member.runtime.incoming().broken(true));
+        let forget = remove_partial_snapshot_later(
+            member.runtime.incoming(),
+            member.runtime.incoming().broken(true),
+        );
         incoming.refuse(rejection.into()).await;
         drop(member);
         return forget.await;
@@ -127,7 +138,11 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
 
 /// Whether a snapshot of `bytes` fits on the disk, given the part that an earlier attempt has left
 /// in `folder`.
-async fn check_disk_space(member: &Arc<MemberContext>, bytes: u64, folder: PathBuf) -> Result<(), Rejection> {
+async fn check_disk_space(
+    member: &Arc<MemberContext>,
+    bytes: u64,
+    folder: PathBuf,
+) -> Result<(), Rejection> {
     let disk = member.disk.clone();
     let look = move || {
         let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
@@ -148,7 +163,9 @@ impl SstChecks {
         let file = file.to_owned();
         self.0.spawn(async move {
             let _permit = PERMITS.acquire().await;
-            tokio::task::spawn_blocking(move || damage_in(&file)).await.expect("the check does not panic")
+            tokio::task::spawn_blocking(move || damage_in(&file))
+                .await
+                .expect("the check does not panic")
         });
     }
 
@@ -201,7 +218,8 @@ mod tests {
     async fn damaged_tables_are_detected() {
         let current = ("CURRENT", &b"what is no table is RocksDB's to open"[..]);
         assert_eq!(found(&[current]).await, None);
-        let damage = found(&[("000007.sst", &[7; 4096]), current]).await.expect("it is not a valid table");
+        let damage =
+            found(&[("000007.sst", &[7; 4096]), current]).await.expect("it is not a valid table");
         assert!(damage.file.ends_with("000007.sst"), "{damage}");
     }
 }

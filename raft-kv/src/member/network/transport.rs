@@ -115,7 +115,8 @@ impl PeerTransport for MemberTransport {
     fn send(&self, frames: Vec<(NodeId, PeerFrame)>) {
         let mut by_peer: BTreeMap<NodeId, Vec<(FramePriority, Bytes)>> = BTreeMap::new();
         for (to, frame) in frames {
-            let priority = if frame.urgent() { FramePriority::Urgent } else { FramePriority::Append };
+            let priority =
+                if frame.urgent() { FramePriority::Urgent } else { FramePriority::Append };
             by_peer.entry(to).or_default().push((priority, frame.to_bytes()));
         }
         for (to, frames) in by_peer {
@@ -145,15 +146,23 @@ impl PeerTransport for MemberTransport {
             let sent = async {
                 match addr {
                     Some(addr) => {
-                        let local = member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
+                        let local =
+                            member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
                         // A removed member has no kind any more.
-                        let is_witness = local
-                            .read(|view| Ok(witness::is_witness(view, to)? || read::removed(view, to)?))?;
+                        let is_witness = local.read(|view| {
+                            Ok(witness::is_witness(view, to)? || read::removed(view, to)?)
+                        })?;
                         drop(local);
-                        let reduced =
-                            if is_witness { Some(reduce_for_witness(&folder).await?) } else { None };
-                        let folder = reduced.as_ref().map_or(folder, |reduced| reduced.checkpoint());
-                        endpoint.send_snapshot(to, &addr, message.to_bytes(), &folder, counted).await
+                        let reduced = if is_witness {
+                            Some(reduce_for_witness(&folder).await?)
+                        } else {
+                            None
+                        };
+                        let folder =
+                            reduced.as_ref().map_or(folder, |reduced| reduced.checkpoint());
+                        endpoint
+                            .send_snapshot(to, &addr, message.to_bytes(), &folder, counted)
+                            .await
                     }
                     None => Err(Error::Rejected(Rejection::MemberNotFound { id: to }).into()),
                 }
@@ -164,7 +173,8 @@ impl PeerTransport for MemberTransport {
             };
             let (bytes, reused, took) = transfer.totals();
             drop(transfer);
-            let already_installing = matches!(sent, Err(BulkError::Transfer(Error::NotDone(NotDone::Busy))));
+            let already_installing =
+                matches!(sent, Err(BulkError::Transfer(Error::NotDone(NotDone::Busy))));
             match &sent {
                 // Raft checks the member's progress again later.
                 Err(_) if already_installing => tracing::debug!(
@@ -179,9 +189,12 @@ impl PeerTransport for MemberTransport {
                     );
                     let disk_full = matches!(
                         error,
-                        BulkError::Transfer(Error::Rejected(Rejection::InsufficientDiskSpace { .. }))
+                        BulkError::Transfer(Error::Rejected(
+                            Rejection::InsufficientDiskSpace { .. }
+                        ))
                     );
-                    tokio::time::sleep(if disk_full { DISK_FULL_PAUSE } else { SNAPSHOT_PAUSE }).await;
+                    tokio::time::sleep(if disk_full { DISK_FULL_PAUSE } else { SNAPSHOT_PAUSE })
+                        .await;
                 }
             }
             if let Some(member) = member.upgrade() {
@@ -222,8 +235,9 @@ impl PeerTransport for MemberTransport {
 
 /// The error that a removed member gets.
 pub(crate) fn removed_message() -> String {
-    "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a recovery that started a new \
-     epoch without it; to join again, move or empty its data directory and use a join token or `etcdctl member add`"
+    "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a \
+     recovery that started a new epoch without it; to join again, move or empty its data directory \
+     and use a join token or `etcdctl member add`"
         .into()
 }
 
@@ -253,7 +267,9 @@ impl MemberContext {
         let rejoining = self.rejoining.lock().clone();
         let live = endpoint.live();
         let keep_open = |info: &ConnectionInfo| {
-            let Some(identity) = info.peer.as_ref().map(VerifiedPeer::identity) else { return true };
+            let Some(identity) = info.peer.as_ref().map(VerifiedPeer::identity) else {
+                return true;
+            };
             info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node)
                 || !chains && live.standing(&identity) != NodeStanding::Removed
         };
@@ -277,7 +293,8 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
     let mut last_pass = tokio::time::Instant::now();
     let long_pause = || 20 * endpoint.pause_after_pass();
     loop {
-        let Ok(changed) = tokio::time::timeout(EXPIRY_CHECK_INTERVAL + long_pause(), changes.changed()).await
+        let Ok(changed) =
+            tokio::time::timeout(EXPIRY_CHECK_INTERVAL + long_pause(), changes.changed()).await
         else {
             member.recheck(&endpoint);
             continue;

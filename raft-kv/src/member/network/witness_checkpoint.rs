@@ -8,7 +8,8 @@ use raft_kv_types::error::{Error, NotDone, StorageFailure};
 
 use crate::member::context::random;
 
-/// A directory next to the complete checkpoint. It is removed with this value, or else at the next start.
+/// A directory next to the complete checkpoint. It is removed with this value, or else at the next
+/// start.
 pub(crate) struct ReducedCheckpoint(PathBuf);
 
 impl ReducedCheckpoint {
@@ -28,11 +29,13 @@ pub(crate) async fn reduce_for_witness(folder: &Path) -> Result<ReducedCheckpoin
     let folder = folder.to_owned();
     let reduce = move || -> Result<_, StorageFailure> {
         let records = inspect_checkpoint(&folder, reduce_state)??;
-        let reduced = ReducedCheckpoint(folder.with_file_name(format!("witness-{:016x}", random::<u64>())));
+        let reduced =
+            ReducedCheckpoint(folder.with_file_name(format!("witness-{:016x}", random::<u64>())));
         write_checkpoint(records, &reduced.0.join("state"), &reduced.checkpoint())?;
         Ok(reduced)
     };
-    let reduced =
-        tokio::task::spawn_blocking(reduce).await.map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
+    let reduced = tokio::task::spawn_blocking(reduce)
+        .await
+        .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
     reduced.map_err(|failed| Error::NotDone(NotDone::Unreachable(failed.to_string())))
 }

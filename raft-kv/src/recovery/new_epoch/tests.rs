@@ -39,7 +39,9 @@ async fn serves_everything(dir: &Path, recovery: &Recovery) {
     node.client().put("new", "v").await.unwrap();
     assert_eq!(value(&node.client(), "new").await.as_deref(), Some("v"));
     let (header, members) = node.client().members().await.unwrap();
-    assert!(header.revision > recovery.new_revision && recovery.new_revision > recovery.kept_revision);
+    assert!(
+        header.revision > recovery.new_revision && recovery.new_revision > recovery.kept_revision
+    );
     assert_eq!(members.len(), 1);
     node.shutdown().await.unwrap();
 }
@@ -56,7 +58,9 @@ fn cut(at: usize, steps: &mut usize) -> Result<(), StartError> {
 async fn interrupted_recovery_can_be_completed() {
     let folder = tempfile::tempdir().unwrap();
     let image = survivor(folder.path()).await;
-    let RecoverStatus::Possible(before) = survey_recovery(&image, &options()).unwrap() else { panic!() };
+    let RecoverStatus::Possible(before) = survey_recovery(&image, &options()).unwrap() else {
+        panic!()
+    };
     assert_eq!((before.others.len(), before.epoch, before.role), (1, 1, Some(MemberRole::Voter)));
     let (mut at, mut highest) = (0, 0);
     loop {
@@ -73,13 +77,17 @@ async fn interrupted_recovery_can_be_completed() {
         match survey_recovery(&dir, &options()).unwrap() {
             RecoverStatus::Possible(same) => {
                 assert_eq!(same, before, "nothing was changed");
-                assert_eq!(fs::read(dir.join("node")).unwrap(), fs::read(image.join("node")).unwrap());
+                assert_eq!(
+                    fs::read(dir.join("node")).unwrap(),
+                    fs::read(image.join("node")).unwrap()
+                );
             }
             RecoverStatus::Unfinished(recovery) => {
                 let refused = Node::open(&dir, Overrides::default(), tuning()).await.unwrap_err();
                 assert!(refused.to_string().contains("raft-kv recover"), "{refused}");
-                let refused =
-                    Node::create(Config { data_dir: dir.clone(), ..config(&dir, "x") }).await.unwrap_err();
+                let refused = Node::create(Config { data_dir: dir.clone(), ..config(&dir, "x") })
+                    .await
+                    .unwrap_err();
                 assert!(refused.to_string().contains("raft-kv recover"), "{refused}");
                 assert_ne!(recovery.new_id, before.old_id);
             }
@@ -89,7 +97,10 @@ async fn interrupted_recovery_can_be_completed() {
         }
         match recover_from_quorum_loss(&dir, &options()).await.unwrap() {
             RecoverStatus::Done(recovery) => {
-                assert!(recovery.new_revision > highest, "an earlier recovery of this disk has used it");
+                assert!(
+                    recovery.new_revision > highest,
+                    "an earlier recovery of this disk has used it"
+                );
                 highest = recovery.new_revision;
                 assert!(!dir.join("recovered").exists() && !dir.join("recovering").exists());
                 for part in ["log", "state", "cert", "keyring", "node"] {
@@ -115,7 +126,8 @@ async fn running_and_single_members_are_not_recovered() {
     let busy = recover_from_quorum_loss(&dir, &options()).await.unwrap_err();
     assert!(busy.to_string().contains("another process uses it"), "{busy}");
     node.shutdown().await.unwrap();
-    let RecoverStatus::Alone(alone) = recover_from_quorum_loss(&dir, &options()).await.unwrap() else {
+    let RecoverStatus::Alone(alone) = recover_from_quorum_loss(&dir, &options()).await.unwrap()
+    else {
         panic!()
     };
     assert_eq!((alone.epoch, alone.others.len(), alone.uncertain()), (1, 0, 0));
@@ -130,9 +142,10 @@ async fn damaged_log_is_discarded_only_on_request() {
     let given_up = RecoverOptions { without_log: true, ..options() };
     let whole = recover_from_quorum_loss(&dir, &given_up).await.unwrap_err();
     assert!(whole.to_string().contains("the log is intact"), "{whole}");
-    for damage in
-        [|log: &Path| fs::write(log.join("marker"), [0; 8192]), |log: &Path| fs::remove_dir_all(log)]
-    {
+    for damage in [
+        |log: &Path| fs::write(log.join("marker"), [0; 8192]),
+        |log: &Path| fs::remove_dir_all(log),
+    ] {
         damage(&dir.join("log")).unwrap();
         let damaged = recover_from_quorum_loss(&dir, &options()).await.unwrap_err();
         let StartError::Storage(failed) = damaged else { panic!("{damaged}") };
@@ -140,7 +153,8 @@ async fn damaged_log_is_discarded_only_on_request() {
         assert!(survey_recovery(&dir, &options()).is_err());
     }
     assert!(!dir.join("log").exists(), "a survey creates nothing");
-    let RecoverStatus::Done(recovery) = recover_from_quorum_loss(&dir, &given_up).await.unwrap() else {
+    let RecoverStatus::Done(recovery) = recover_from_quorum_loss(&dir, &given_up).await.unwrap()
+    else {
         panic!()
     };
     assert_eq!(

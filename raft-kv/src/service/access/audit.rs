@@ -1,8 +1,9 @@
 //! The audit log: one line for each administrative request, each failed login, and each node that
 //! gets a certificate. `docs/src/operate/monitoring.md` describes it for operators.
 //!
-//! The policy of a request decides whether it has a line. The member that receives a request writes it,
-//! when the outcome is known. The store's `audit` adds the lines that all members write. A line never contains a password, a token or a key.
+//! The policy of a request decides whether it has a line. The member that receives a request writes
+//! it, when the outcome is known. The store's `audit` adds the lines that all members write. A line
+//! never contains a password, a token or a key.
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use raft_kv_store::audit::auth_action;
 use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
-    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, HistoryBytes, IssuedFor,
-    MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
+    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, HistoryBytes,
+    IssuedFor, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
 };
 use tracing::Level;
 
@@ -88,9 +89,11 @@ impl AuditLine<'_> {
                 return;
             }
             Response::Joined(joined) => Some(joined.node),
-            Response::Certificate { chain, .. } | Response::Trust(CaResponse::Certificate { chain, .. }) => {
-                chain.first().and_then(|leaf| Identity::from_cert(leaf).ok()).map(|identity| identity.node)
-            }
+            Response::Certificate { chain, .. }
+            | Response::Trust(CaResponse::Certificate { chain, .. }) => chain
+                .first()
+                .and_then(|leaf| Identity::from_cert(leaf).ok())
+                .map(|identity| identity.node),
             _ => None,
         };
         let Some(node) = node else { return };
@@ -121,8 +124,8 @@ impl Drop for AuditLine<'_> {
         // As text and not with `%`, because only text is escaped: names can contain line breaks.
         let action = self.action;
         let from = self.from.as_str();
-        let [caller, object, result] =
-            [&self.caller, &self.object, &self.result].map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
+        let [caller, object, result] = [&self.caller, &self.object, &self.result]
+            .map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
         let object = Some(object).filter(|object| !object.is_empty());
         if level == Level::INFO && self.authorized && self.is_change {
             // Without the field `omitted`, the log keeps it when it has to drop others.
@@ -177,7 +180,9 @@ impl AuditLimits {
     /// Forgets all earlier lines.
     #[cfg(test)]
     pub(crate) fn reset(&self) {
-        [&self.logins, &self.tokens, &self.joins, &self.requests].into_iter().for_each(LogLimit::reset);
+        [&self.logins, &self.tokens, &self.joins, &self.requests]
+            .into_iter()
+            .for_each(LogLimit::reset);
     }
 }
 
@@ -203,12 +208,14 @@ impl AuditLog {
         let (action, object) = self.action(request);
         let limit = match request {
             Request::Authenticate { .. } => &self.limits.logins,
-            Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::FindCluster { .. } => {
-                &self.limits.joins
-            }
+            Request::Join(_)
+            | Request::Enroll(_)
+            | Request::Readmit(_)
+            | Request::FindCluster { .. } => &self.limits.joins,
             _ => &self.limits.requests,
         };
-        let is_change = described.effect != Effect::Read && !matches!(request, Request::Authenticate { .. });
+        let is_change =
+            described.effect != Effect::Read && !matches!(request, Request::Authenticate { .. });
         self.entry(origin, level, (action, object), limit, is_change)
     }
 
@@ -340,8 +347,12 @@ impl AuditLog {
             Request::Authenticate { name, .. } => ("login", self.user_label(name)),
             Request::Alarm(request) => match request {
                 AlarmRequest::List(_) => ("alarm-list", none()),
-                AlarmRequest::Activate(id, kind) => ("alarm-activate", format!("{kind:?}, {}", node(id))),
-                AlarmRequest::Deactivate(id, kind) => ("alarm-disarm", format!("{kind:?}, {}", node(id))),
+                AlarmRequest::Activate(id, kind) => {
+                    ("alarm-activate", format!("{kind:?}, {}", node(id)))
+                }
+                AlarmRequest::Deactivate(id, kind) => {
+                    ("alarm-disarm", format!("{kind:?}, {}", node(id)))
+                }
             },
             Request::HashKv(_) => ("hash-kv", none()),
             Request::ResetFence(key) => ("reset-fence", raft_kv_types::readable(key)),
@@ -351,8 +362,9 @@ impl AuditLog {
             }
             Request::HistoryLimits(None) => ("retention-show", none()),
             Request::HistoryLimits(Some(Retention { age, revisions, bytes })) => {
-                let limit =
-                    |limit: Option<u64>| limit.map_or_else(|| "off".into(), |limit| limit.to_string());
+                let limit = |limit: Option<u64>| {
+                    limit.map_or_else(|| "off".into(), |limit| limit.to_string())
+                };
                 let seconds = limit(age.map(|age| age.as_secs()));
                 let revisions = limit(*revisions);
                 let bytes = match *bytes {
@@ -360,14 +372,18 @@ impl AuditLog {
                     HistoryBytes::AtMost(bytes) => limit(Some(bytes)),
                     HistoryBytes::Unlimited => limit(None),
                 };
-                ("retention-set", format!("seconds {seconds}, revisions {revisions}, bytes {bytes}"))
+                (
+                    "retention-set",
+                    format!("seconds {seconds}, revisions {revisions}, bytes {bytes}"),
+                )
             }
             Request::Backup { key_created } => {
                 ("backup", if key_created.is_some() { "with data keys".into() } else { none() })
             }
-            Request::ArchivedRecords { key_created, .. } => {
-                ("backup-changes", if key_created.is_some() { "with data keys".into() } else { none() })
-            }
+            Request::ArchivedRecords { key_created, .. } => (
+                "backup-changes",
+                if key_created.is_some() { "with data keys".into() } else { none() },
+            ),
             Request::Trust(request) => self.ca_action(request),
             // The other requests have no line. A test checks that.
             _ => ("request", none()),

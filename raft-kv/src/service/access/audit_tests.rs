@@ -80,7 +80,8 @@ impl AuditLog {
         // If this were the only subscriber, a thread without one could turn off the lines for all.
         logs();
         let log = Self::default();
-        let guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(log.clone()));
+        let guard =
+            tracing::subscriber::set_default(tracing_subscriber::registry().with(log.clone()));
         (log, guard)
     }
 
@@ -107,9 +108,16 @@ impl AuditLog {
             Err(Error::Unknown(_)) => "unknown".to_owned(),
             Err(error) => error.to_string(),
         };
-        assert!(!line.get("result").is_empty() && result.starts_with(line.get("result")), "{line:?}");
-        let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
-        assert!(is_name(line.get("action")) && line.get("action") != "request", "{request:?}: {line:?}");
+        assert!(
+            !line.get("result").is_empty() && result.starts_with(line.get("result")),
+            "{line:?}"
+        );
+        let is_name =
+            |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
+        assert!(
+            is_name(line.get("action")) && line.get("action") != "request",
+            "{request:?}: {line:?}"
+        );
         assert!(!line.get("caller").is_empty() && !line.get("from").is_empty(), "{line:?}");
         Some(line)
     }
@@ -143,20 +151,23 @@ async fn every_administrative_request_has_one_line_without_secrets() {
     let given = token.secret.to_text();
     let (mut secrets, mut lines) = (vec![given.clone()], log.take());
     for caller in [Caller::Anonymous, Caller::Administrator] {
-        let client = node.local().acting_as(caller.clone()).client().with_timeout(Duration::from_secs(5));
+        let client =
+            node.local().acting_as(caller.clone()).client().with_timeout(Duration::from_secs(5));
         for request in sample_requests(OTHER, &given) {
             node.service().audit.limits.reset();
             let answered = client.call(request.clone()).await;
             secrets.extend(secret_in(&answered));
             let Some(line) = log.check(&request, &answered) else { continue };
-            let is_denied = caller == Caller::Anonymous && request.policy().permission.is_privileged();
+            let is_denied =
+                caller == Caller::Anonymous && request.policy().permission.is_privileged();
             assert!(!is_denied || (line.level == Level::INFO && answered.is_err()), "{line:?}");
             lines.push(line);
         }
     }
     assert!(secrets.len() > 2, "a token and an unlock key were returned");
     for line in &lines {
-        let leaked = secrets.iter().any(|secret| line.fields.values().any(|text| text.contains(secret)));
+        let leaked =
+            secrets.iter().any(|secret| line.fields.values().any(|text| text.contains(secret)));
         assert!(!leaked, "{line:?}");
     }
     node.shutdown().await.unwrap();
@@ -208,7 +219,11 @@ async fn requests_from_the_network_have_one_line_with_their_sender() {
     node.shutdown().await.unwrap();
 }
 
-async fn first_response(node: &Node, connection: &MemberConnection, request: &Request) -> ServiceResult {
+async fn first_response(
+    node: &Node,
+    connection: &MemberConnection,
+    request: &Request,
+) -> ServiceResult {
     node.service().audit.limits.reset();
     let mut stream = connection.open_stream(request.to_bytes()).await.unwrap();
     stream.finish();
@@ -231,8 +246,8 @@ async fn failed_logins_are_logged_without_passwords() {
         node.client().auth_change(change).await.unwrap();
     }
     let identity = Identity { cluster: node.cluster(), node: OTHER, role: Role::Client };
-    let certificate =
-        ClientCertificate::new(identity, Default::default()).received_from("192.0.2.7:4000".parse().unwrap());
+    let certificate = ClientCertificate::new(identity, Default::default())
+        .received_from("192.0.2.7:4000".parse().unwrap());
     let client = node.local().acting_as(Caller::Anonymous).with_certificate(&certificate);
     log.take();
     let (caller, from) = (("caller", "node (000000000000004d)"), ("from", "192.0.2.7:4000"));
@@ -296,7 +311,8 @@ async fn clients_of_the_client_ca_are_named() {
     let client = node.local().acting_as(Caller::Anonymous).with_certificate(&certificate);
     log.take();
     client.call(Request::MemberRemove { id: OTHER, force: true }).await.unwrap_err();
-    log.take_one().check(&[("action", "member-rm"), ("caller", "client kube-apiserver (client CA)")]);
+    log.take_one()
+        .check(&[("action", "member-rm"), ("caller", "client kube-apiserver (client CA)")]);
     node.shutdown().await.unwrap();
 }
 

@@ -11,12 +11,14 @@ use raft_kv_formats::messages::policy::{AuthorizeOn, RequestPolicy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::{ClientCertificate, ExternalRights};
 use raft_kv_store::auth::{
-    AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
+    AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized,
+    user,
 };
 use raft_kv_store::{Command, StateResult, StateView};
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{
-    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
+    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role,
+    SealedSecret,
 };
 use zeroize::Zeroizing;
 
@@ -48,7 +50,8 @@ pub fn hash_password(password: &str) -> Result<String, Rejection> {
         let why = format!("it is longer than {MAX_PASSWORD_BYTES} bytes, the maximum of bcrypt");
         return Err(Rejection::invalid("password", why));
     }
-    Ok(bcrypt::hash(password, BCRYPT_COST).expect("the cost is valid and random numbers are available"))
+    Ok(bcrypt::hash(password, BCRYPT_COST)
+        .expect("the cost is valid and random numbers are available"))
 }
 
 /// Checks that the text is a bcrypt hash with an acceptable cost.
@@ -96,7 +99,11 @@ pub(crate) struct AccessControl {
 
 impl AccessControl {
     /// A token expires when it was not used for `token_ttl`.
-    pub(crate) fn new(member: Arc<MemberContext>, audit: Arc<AuditLog>, token_ttl: Duration) -> Self {
+    pub(crate) fn new(
+        member: Arc<MemberContext>,
+        audit: Arc<AuditLog>,
+        token_ttl: Duration,
+    ) -> Self {
         Self { member, audit, logins: LoginLimiter::new(), token_uses: TokenUses::new(token_ttl) }
     }
 
@@ -113,14 +120,17 @@ impl AccessControl {
         self.member.barrier(timeout).await?;
         let resolved = match self.bearer(token) {
             Ok(Some(Caller::Bearer { .. })) => Err(AuthRejection::InvalidToken.into()),
-            Ok(known) => Ok(RequestOrigin { caller: known.unwrap_or(Caller::Anonymous), ..origin.clone() }),
+            Ok(known) => {
+                Ok(RequestOrigin { caller: known.unwrap_or(Caller::Anonymous), ..origin.clone() })
+            }
             Err(error) => Err(error),
         };
         resolved.inspect_err(|error| self.audit.invalid_token(origin, error))
     }
 
-    /// Rejects a request that its certificate does not allow, or that its caller has no permission for, unless
-    /// that is checked when the request is served. This is the only such check, for all protocols.
+    /// Rejects a request that its certificate does not allow, or that its caller has no permission
+    /// for, unless that is checked when the request is served. This is the only such check, for all
+    /// protocols.
     pub(crate) async fn admit(
         &self,
         origin: &RequestOrigin,
@@ -158,8 +168,10 @@ impl AccessControl {
         if authorize_on == AuthorizeOn::UpToDate {
             self.member.barrier(timeout).await?;
         }
-        // The cluster and the leases of workers are protected even while authentication is disabled.
-        let is_protected = permission.is_privileged() || matches!(permission, AccessRequest::LeaseRenewal(_));
+        // The cluster and the leases of workers are protected even while authentication is
+        // disabled.
+        let is_protected =
+            permission.is_privileged() || matches!(permission, AccessRequest::LeaseRenewal(_));
         if !self.member.runtime.auth_enabled() && !is_protected {
             return Ok(());
         }
@@ -187,7 +199,9 @@ impl AccessControl {
             Caller::Bearer { token } => &self.bearer(token)?.unwrap_or(Caller::Anonymous),
             known => known,
         };
-        Ok(self.member.read(|view| still_authorized(view, caller, &AccessRequest::Watch(range)))??)
+        Ok(self
+            .member
+            .read(|view| still_authorized(view, caller, &AccessRequest::Watch(range)))??)
     }
 
     /// Rejects further parts of a read if the caller may no longer read the keys.
@@ -195,13 +209,17 @@ impl AccessControl {
         if caller.is_unrestricted() || !self.member.runtime.auth_enabled() {
             return Ok(());
         }
-        Ok(self.member.read(|view| still_authorized(view, caller, &AccessRequest::Range(range)))??)
+        Ok(self
+            .member
+            .read(|view| still_authorized(view, caller, &AccessRequest::Range(range)))??)
     }
 
     /// Rejects a caller that may not write these keys now.
     pub(crate) fn may_write(&self, caller: &Caller, range: &KeyRange) -> Result<(), Error> {
         let delete = Command::Delete(DeleteRequest::new(range.clone()));
-        Ok(self.member.read(|view| still_authorized(view, caller, &AccessRequest::Command(&delete)))??)
+        Ok(self
+            .member
+            .read(|view| still_authorized(view, caller, &AccessRequest::Command(&delete)))??)
     }
 
     /// Rejects a caller that may not change the tasks and the state of an orchestrator.
@@ -211,12 +229,18 @@ impl AccessControl {
         timeout: Duration,
     ) -> Result<(), Error> {
         let caller = self.resolve_origin(origin, timeout).await?.caller;
-        Ok(self.member.read(|view| still_authorized(view, &caller, &AccessRequest::Orchestration))??)
+        Ok(self
+            .member
+            .read(|view| still_authorized(view, &caller, &AccessRequest::Orchestration))??)
     }
 
     /// Rejects a caller that is not an administrator. Does not wait for other members, so it works
     /// without a leader.
-    pub(crate) async fn may_manage(&self, origin: &RequestOrigin, timeout: Duration) -> Result<(), Error> {
+    pub(crate) async fn may_manage(
+        &self,
+        origin: &RequestOrigin,
+        timeout: Duration,
+    ) -> Result<(), Error> {
         let caller = self.resolve_origin(origin, timeout).await?.caller;
         Ok(self.member.read(|view| still_authorized(view, &caller, &AccessRequest::Admin))??)
     }
@@ -243,22 +267,21 @@ impl AccessControl {
             AuthChange::Enable { token_key } => {
                 *token_key = self.member.keyring.seal(TOKEN_KEY, new_token_key().as_ref());
             }
-            AuthChange::UserAdd { name, password } | AuthChange::UserPassword { name, password } => {
-                match password {
-                    Some(PasswordHash::Clear(hash)) => {
-                        check_hash(hash)?;
-                        let sealed = self.member.keyring.seal(&password_of(name), hash.as_bytes());
-                        *password = Some(PasswordHash::Sealed(sealed));
-                    }
-                    Some(PasswordHash::Sealed(_)) => {
-                        return Err(Rejection::invalid(
-                            "password hash",
-                            "it must not be encrypted by the client",
-                        ));
-                    }
-                    None => {}
+            AuthChange::UserAdd { name, password }
+            | AuthChange::UserPassword { name, password } => match password {
+                Some(PasswordHash::Clear(hash)) => {
+                    check_hash(hash)?;
+                    let sealed = self.member.keyring.seal(&password_of(name), hash.as_bytes());
+                    *password = Some(PasswordHash::Sealed(sealed));
                 }
-            }
+                Some(PasswordHash::Sealed(_)) => {
+                    return Err(Rejection::invalid(
+                        "password hash",
+                        "it must not be encrypted by the client",
+                    ));
+                }
+                None => {}
+            },
             _ => {}
         }
         Ok(())
@@ -272,7 +295,8 @@ impl AccessControl {
     ) -> Result<Option<String>, Error> {
         let Some(sealed) = sealed else { return Ok(None) };
         let hash = self.member.keyring.open(&password_of(name), &sealed)?;
-        let damaged = |_| Rejection::invalid("password", "the stored hash is damaged; set a new password");
+        let damaged =
+            |_| Rejection::invalid("password", "the stored hash is damaged; set a new password");
         Ok(Some(String::from_utf8(hash).map_err(damaged)?))
     }
 
@@ -285,7 +309,11 @@ impl AccessControl {
     async fn wait_for_token_key(&self, timeout: Duration) -> Result<(), Error> {
         let mut changes = self.member.runtime.trust_changes();
         let deadline = tokio::time::Instant::now() + timeout;
-        while self.member.read(status).map(|status| status.enabled && status.token_key.0.is_empty())? {
+        while self
+            .member
+            .read(status)
+            .map(|status| status.enabled && status.token_key.0.is_empty())?
+        {
             if !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
@@ -302,8 +330,8 @@ impl AccessControl {
     ) -> ServiceResult {
         // The old key of a member that stays is still accepted, and may have been copied.
         if self.member.read(raft_kv_store::read::trusted)?.trusts_stolen_root() {
-            let why = "users and roles can't be changed while a stolen root is being replaced; wait for that with \
-                       `raft-kv ca status --watch`, and try again";
+            let why = "users and roles can't be changed while a stolen root is being replaced; \
+                       wait for that with `raft-kv ca status --watch`, and try again";
             return Err(Rejection::invalid("request", why).into());
         }
         self.seal_secrets(&mut change)?;
@@ -333,7 +361,8 @@ impl AccessControl {
             return Err(AuthRejection::NotEnabled.into());
         }
         let password_revision = user.as_ref().map_or(0, |user| user.password_revision);
-        let hash = self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
+        let hash =
+            self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
         let guess = Zeroizing::new(format!("{hash:?} {password}"));
         let is_correct = move || {
             let known = hash.is_some();
@@ -378,7 +407,8 @@ impl AccessControl {
         if let Some(token) = token.filter(|token| !token.is_empty()) {
             let user = self.bearer(without_scheme(token));
             if let Err(error) = &user {
-                self.audit.invalid_token(&RequestOrigin::new(Caller::Anonymous, certificate), error);
+                self.audit
+                    .invalid_token(&RequestOrigin::new(Caller::Anonymous, certificate), error);
             }
             if let Some(caller) = user? {
                 return Ok(caller);
@@ -387,24 +417,29 @@ impl AccessControl {
         certificate.map_or(Ok(Caller::Anonymous), |certificate| self.owner_of(certificate))
     }
 
-    /// The caller that a certificate stands for. For one of the cluster, only the record of the node
-    /// decides; the name in it gives no rights. For others, the listener's policy does.
+    /// The caller that a certificate stands for. For one of the cluster, only the record of the
+    /// node decides; the name in it gives no rights. For others, the listener's policy does.
     fn owner_of(&self, certificate: &ClientCertificate) -> Result<Caller, Error> {
         if let Some(name) = certificate.common_name() {
             let has_user = self.member.runtime.auth_enabled() && !name.is_empty();
             return match certificate.rights() {
-                ExternalRights::Limited if has_user => self.member.read(|view| named_user(view, name)),
-                ExternalRights::Limited => Ok(Caller::Anonymous),
-                ExternalRights::Etcd { name_is_user: true } if has_user => {
-                    Ok(Caller::User { name: name.to_string(), revision: self.member.read(status)?.revision })
+                ExternalRights::Limited if has_user => {
+                    self.member.read(|view| named_user(view, name))
                 }
+                ExternalRights::Limited => Ok(Caller::Anonymous),
+                ExternalRights::Etcd { name_is_user: true } if has_user => Ok(Caller::User {
+                    name: name.to_string(),
+                    revision: self.member.read(status)?.revision,
+                }),
                 ExternalRights::Etcd { .. } => Ok(Caller::EtcdClient),
             };
         }
         let identity = certificate.identity();
         match identity.role {
             Role::Manager => return Ok(Caller::Internal),
-            Role::Witness => return Err(Rejection::NotAllowed { role: identity.role.to_string() }.into()),
+            Role::Witness => {
+                return Err(Rejection::NotAllowed { role: identity.role.to_string() }.into());
+            }
             Role::Client | Role::Worker => {}
         }
         let issued_for = match certificate.issued_for().get() {
@@ -441,7 +476,8 @@ impl AccessControl {
         })?;
         let key = status.token_key.key().unwrap_or_default();
         if claims.is_some_and(|claims| claims.revision > status.revision || claims.key > key) {
-            // The token may depend on changes of users or keys that this member has not applied yet.
+            // The token may depend on changes of users or keys that this member has not applied
+            // yet.
             return Ok(Some(Caller::Bearer { token: text.to_owned() }));
         }
         if !status.enabled {
@@ -457,14 +493,16 @@ impl AccessControl {
         Ok(Some(Caller::User { name: token.claims.user, revision: status.revision }))
     }
 
-    /// Keeps a token from expiring. Returns `None` if that is too late, or if it is not a token of this cluster.
+    /// Keeps a token from expiring. Returns `None` if that is too late, or if it is not a token of
+    /// this cluster.
     pub(crate) fn keep_token(&self, text: &str) -> Option<TokenInUse> {
         let token = Token::read(without_scheme(text))?;
         self.use_token(&token, &self.member.read(status).ok()?).ok()?
     }
 
     fn use_token(&self, token: &Token, status: &AuthStatus) -> Result<Option<TokenInUse>, Error> {
-        let is_signed = !status.token_key.0.is_empty() && token.is_signed_with(&self.token_key(status)?);
+        let is_signed =
+            !status.token_key.0.is_empty() && token.is_signed_with(&self.token_key(status)?);
         Ok(is_signed.then(|| self.token_uses.begin(&token.claims, now_millis())).flatten())
     }
 }

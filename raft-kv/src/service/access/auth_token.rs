@@ -3,8 +3,8 @@
 //!
 //! A token is self-contained and signed with a key that only members have, so members store no
 //! tokens. It becomes invalid when its user's password changes, when the user is deleted, when
-//! authentication is disabled, when the data key is replaced, or when it [is not used](super::token_uses). Its content must not be used
-//! before the signature is checked.
+//! authentication is disabled, when the data key is replaced, or when it [is not
+//! used](super::token_uses). Its content must not be used before the signature is checked.
 
 use aws_lc_rs::hmac;
 use base64::Engine;

@@ -28,14 +28,17 @@ pub(crate) struct CostlyWrites {
 
 impl CostlyWrites {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize) }
+        Self {
+            member,
+            turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize),
+        }
     }
 
     /// Checks the cost of a command, then waits until it is applied. The limits of `sender` apply.
     ///
     /// # Errors
-    /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other costly
-    /// writes, and [`NotDone::Deadline`] if the check took too long.
+    /// A rejection if the cost exceeds a limit, [`NotDone::Busy`] if there are too many other
+    /// costly writes, and [`NotDone::Deadline`] if the check took too long.
     pub(crate) async fn apply(
         &self,
         sender: &RequestOrigin,
@@ -59,8 +62,8 @@ impl CostlyWrites {
         let keys = match keys {
             // The members reject it too, and store the rejection for retries.
             Err(Error::Rejected(_)) if has_key => MAX_TXN_READ_KEYS,
-            // Members can't reject it, because they differ in the deleted keys that they still have. A
-            // rejection that is not stored would be wrong for a retry that arrives later.
+            // Members can't reject it, because they differ in the deleted keys that they still
+            // have. A rejection that is not stored would be wrong for a retry that arrives later.
             Ok(None) if has_key => return Err(Error::NotDone(NotDone::Busy)),
             keys => keys?.ok_or_else(too_many_skipped)?,
         };
@@ -91,7 +94,8 @@ impl CostlyWrites {
         applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }
 
-    /// The number of keys that a command reads or deletes; `None` if it skips too many deleted ones.
+    /// The number of keys that a command reads or deletes; `None` if it skips too many deleted
+    /// ones.
     async fn cost(
         &self,
         node: Option<NodeId>,
@@ -111,8 +115,8 @@ impl CostlyWrites {
 }
 
 pub(crate) fn too_many_skipped() -> Rejection {
-    let why = "too many keys were deleted from them recently, which every member would have to skip; use \
-               fewer or smaller ranges, or try again in a minute";
+    let why = "too many keys were deleted from them recently, which every member would have to \
+               skip; use fewer or smaller ranges, or try again in a minute";
     Rejection::invalid("ranges", why)
 }
 
@@ -136,14 +140,16 @@ mod tests {
         }
         let delete = DeleteRequest::prefix("k/");
         client.delete_with(delete.clone()).await.unwrap();
-        let txn = |ranges| Txn { success: vec![TxnOp::Delete(delete.clone()); ranges], ..Txn::default() };
+        let txn =
+            |ranges| Txn { success: vec![TxnOp::Delete(delete.clone()); ranges], ..Txn::default() };
         let refused = client.txn(txn(MAX_TXN_OPS)).await.unwrap_err();
-        let field =
-            matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
+        let field = matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
         assert!(field, "{refused}");
         // With a retry ID, too.
-        let origin =
-            Origin { idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }), ..Origin::default() };
+        let origin = Origin {
+            idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }),
+            ..Origin::default()
+        };
         let command = Command::Txn(txn(MAX_TXN_OPS));
         let refused = node
             .service()

@@ -36,8 +36,9 @@ pub(crate) async fn require_current_certificate(
     if SystemTime::now().duration_since(record.issued).unwrap_or_default() < SWITCH_PERIOD {
         return Err(Error::NotDone(NotDone::Busy));
     }
-    let why = "this request needs the newest certificate of the node, and this one is older or was not \
+    let why =
+        "this request needs the newest certificate of the node, and this one is older or was not \
                issued by the cluster; use the newest one"
-        .into();
+            .into();
     Err(Rejection::CertificateRejected { why }.into())
 }

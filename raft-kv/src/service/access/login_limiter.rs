@@ -4,8 +4,8 @@
 //! The logins of one client wait for each other, and delay those of others by a single check. After
 //! too many wrong passwords for a user, a client must wait. The user can still log in elsewhere.
 //!
-//! A wrong password that is repeated is no new guess, and is rejected without a check. So a program with an old
-//! password does not lock out those that share its certificate and address.
+//! A wrong password that is repeated is no new guess, and is rejected without a check. So a program
+//! with an old password does not lock out those that share its certificate and address.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -42,8 +42,10 @@ pub(crate) struct LoginLimiter {
 impl LoginLimiter {
     /// No logins.
     pub(crate) fn new() -> Self {
-        let per_client =
-            FailureLimit { max: MAX_WRONG_PASSWORDS_PER_CLIENT, decay: WRONG_PASSWORD_DECAY_PER_CLIENT };
+        let per_client = FailureLimit {
+            max: MAX_WRONG_PASSWORDS_PER_CLIENT,
+            decay: WRONG_PASSWORD_DECAY_PER_CLIENT,
+        };
         let in_all = FailureLimit { max: MAX_WRONG_PASSWORDS, decay: WRONG_PASSWORD_DECAY };
         Self {
             checks: FairQueue::new(MAX_PASSWORD_CHECKS, MAX_PASSWORD_CHECKS),
@@ -53,8 +55,8 @@ impl LoginLimiter {
         }
     }
 
-    /// Checks a password for `user` with `is_correct`, once it is the client's turn. `guess` consists of all that
-    /// the result depends on: the password, and the stored hash.
+    /// Checks a password for `user` with `is_correct`, once it is the client's turn. `guess`
+    /// consists of all that the result depends on: the password, and the stored hash.
     ///
     /// # Errors
     /// [`NotDone::Busy`] if it was not its turn in time, and [`NotDone::TooManyWrongPasswords`].
@@ -66,9 +68,12 @@ impl LoginLimiter {
         timeout: Duration,
         is_correct: impl FnOnce() -> bool + Send + 'static,
     ) -> Result<bool, Error> {
-        let digest =
-            hmac::sign(&self.digest_key, &[format!("{client:?} {user:?} ").as_bytes(), guess].concat());
-        let is_known = || self.known_wrong.lock().iter().any(|wrong| wrong.as_ref() == digest.as_ref());
+        let digest = hmac::sign(
+            &self.digest_key,
+            &[format!("{client:?} {user:?} ").as_bytes(), guess].concat(),
+        );
+        let is_known =
+            || self.known_wrong.lock().iter().any(|wrong| wrong.as_ref() == digest.as_ref());
         if is_known() {
             return Ok(false);
         }
@@ -149,7 +154,10 @@ mod tests {
     async fn a_repeated_wrong_password_locks_out_nobody() {
         let limiter = LoginLimiter::new();
         for _ in 0..10 * MAX_WRONG_PASSWORDS_PER_CLIENT {
-            assert_eq!(limiter.check(from(1, 1), "alice", b"old", TIMEOUT, || false).await, Ok(false));
+            assert_eq!(
+                limiter.check(from(1, 1), "alice", b"old", TIMEOUT, || false).await,
+                Ok(false)
+            );
         }
         assert_eq!(limiter.check(from(1, 1), "alice", b"new", TIMEOUT, || true).await, Ok(true));
     }
@@ -164,7 +172,10 @@ mod tests {
             assert_eq!(login(from(1, 1), "alice", false).await, Ok(false));
         }
         let limited = login(from(1, 1), "alice", true).await;
-        assert!(matches!(limited, Err(Error::NotDone(NotDone::TooManyWrongPasswords { .. }))), "{limited:?}");
+        assert!(
+            matches!(limited, Err(Error::NotDone(NotDone::TooManyWrongPasswords { .. }))),
+            "{limited:?}"
+        );
         for (client, user) in [(from(1, 2), "alice"), (from(2, 1), "alice"), (from(1, 1), "bob")] {
             assert_eq!(login(client, user, true).await, Ok(true));
         }

@@ -28,8 +28,8 @@ pub(crate) struct RequestOrigin {
     pub(crate) key: Option<KeyDigest>,
     /// The remote address; `None` for a request of this process. Only for the log and for limits.
     pub(crate) from: Option<SocketAddr>,
-    /// The common name in a certificate of the client CA; `None` for a certificate of the cluster. In
-    /// the first case, `node` is only for the limits of this member.
+    /// The common name in a certificate of the client CA; `None` for a certificate of the cluster.
+    /// In the first case, `node` is only for the limits of this member.
     pub(crate) common_name: Option<Arc<str>>,
     /// More details about the author of its changes.
     pub(crate) annotation: Option<Arc<Annotation>>,
@@ -80,30 +80,35 @@ impl RequestOrigin {
     }
 
     /// The node of the cluster that answers for the request: it changes nothing once the node is
-    /// removed, and leases count for the node. For clients of the client CA, that is this member, `me`.
+    /// removed, and leases count for the node. For clients of the client CA, that is this member,
+    /// `me`.
     pub(crate) fn cluster_node(&self, me: NodeId) -> Option<NodeId> {
         if self.common_name.is_some() { Some(me) } else { self.node }
     }
 
-    /// The origin of a command in the log: the caller, unless it has all permissions, and the node that
-    /// [answers](Self::cluster_node) for it.
+    /// The origin of a command in the log: the caller, unless it has all permissions, and the node
+    /// that [answers](Self::cluster_node) for it.
     pub(crate) fn for_log(&self, me: NodeId) -> Origin {
-        let caller = if self.caller.is_unrestricted() { Caller::Internal } else { self.caller.clone() };
+        let caller =
+            if self.caller.is_unrestricted() { Caller::Internal } else { self.caller.clone() };
         Origin { caller, node: self.cluster_node(me), ..Origin::default() }
     }
 
-    /// Waits until a command of this origin is applied. Returns the header of the response, and the result.
+    /// Waits until a command of this origin is applied. Returns the header of the response, and the
+    /// result.
     pub(crate) async fn apply(
         &self,
         member: &MemberContext,
         command: Command,
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
-        member.apply(NodeRequest::Command { command, origin: self.for_log(member.me) }, timeout).await
+        member
+            .apply(NodeRequest::Command { command, origin: self.for_log(member.me) }, timeout)
+            .await
     }
 
-    /// Reads for a caller, on a view that includes every write acknowledged before. `read` must check the
-    /// caller's permissions. The header has the revision of that view.
+    /// Reads for a caller, on a view that includes every write acknowledged before. `read` must
+    /// check the caller's permissions. The header has the revision of that view.
     pub(crate) async fn read_latest<R: Send + 'static>(
         &self,
         member: &MemberContext,
@@ -122,8 +127,8 @@ impl RequestOrigin {
     }
 
     /// The author to record for a request: the user, or the node whose certificate was used, or
-    /// this member. Clients choose their names, so the node ID is added: undo points are limited for
-    /// each author.
+    /// this member. Clients choose their names, so the node ID is added: undo points are limited
+    /// for each author.
     pub(crate) fn author(&self, member: &MemberContext) -> Result<String, Error> {
         let mut id = String::new();
         let name = match (&self.caller, self.node) {

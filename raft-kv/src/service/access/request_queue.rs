@@ -1,5 +1,6 @@
-//! Gives each request its caller's share of the memory for requests in progress. Otherwise those of one node could
-//! fill the queues in which all requests wait. While the share is used up, a request waits for its turn.
+//! Gives each request its caller's share of the memory for requests in progress. Otherwise those of
+//! one node could fill the queues in which all requests wait. While the share is used up, a request
+//! waits for its turn.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,9 @@ use raft_kv_types::error::Error;
 use tokio::sync::Semaphore;
 
 use super::origin::RequestOrigin;
-use crate::limits::{MAX_LARGE_WRITE_BYTES, MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES};
+use crate::limits::{
+    MAX_LARGE_WRITE_BYTES, MAX_WAITING_BYTES, SMALL_REQUEST_BYTES, WAITING_REQUEST_BYTES,
+};
 use crate::member::memory::Memory;
 
 /// How often the first request of a line looks for room.
@@ -37,7 +40,8 @@ impl RequestQueue {
         }
     }
 
-    /// Waits for the share of a request with so many bytes of `content`; see [`RequestOrigin::queue`].
+    /// Waits for the share of a request with so many bytes of `content`; see
+    /// [`RequestOrigin::queue`].
     pub(crate) async fn enter(
         &self,
         origin: &RequestOrigin,
@@ -55,8 +59,11 @@ impl RequestQueue {
     }
 
     async fn take(&self, node: Option<NodeId>, content: usize) -> (Share, Option<Turn>) {
-        let large =
-            if content > SMALL_REQUEST_BYTES { Some(self.large.turn(node, content).await) } else { None };
+        let large = if content > SMALL_REQUEST_BYTES {
+            Some(self.large.turn(node, content).await)
+        } else {
+            None
+        };
         let _first = self.lines.turn(node, 1).await;
         loop {
             match self.try_take(node, content) {
@@ -83,7 +90,8 @@ mod tests {
         const LARGE: usize = 1024 * 1024;
         let queue = RequestQueue::new(Memory(crate::limits::DEFAULT_MEMORY_BYTES));
         let enter = async |node, content, is_patient| {
-            let origin = RequestOrigin { node: Some(NodeId(node)), is_patient, ..RequestOrigin::default() };
+            let origin =
+                RequestOrigin { node: Some(NodeId(node)), is_patient, ..RequestOrigin::default() };
             queue.enter(&origin, content, &mut Duration::from_millis(10)).await
         };
         let mut burst = Vec::from_iter(std::iter::from_fn(|| enter(1, LARGE, true).now_or_never()));

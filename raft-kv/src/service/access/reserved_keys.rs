@@ -2,9 +2,9 @@
 //! layer writes them, so that its rules always hold. Reads and watches are allowed if permissions
 //! allow them.
 //!
-//! A delete that covers the whole prefix is accepted: it removes all but the control keys, and breaks
-//! no rule. The check does not depend on the state, only on the command. When the delete is applied,
-//! the store's `auth` decides whether the caller may remove existing tasks and state.
+//! A delete that covers the whole prefix is accepted: it removes all but the control keys, and
+//! breaks no rule. The check does not depend on the state, only on the command. When the delete is
+//! applied, the store's `auth` decides whether the caller may remove existing tasks and state.
 
 use raft_kv_store::Command;
 use raft_kv_types::error::Rejection;
@@ -121,7 +121,10 @@ mod tests {
                 assert_eq!(check(&command), Err(Rejection::ReservedPrefix), "{command:?}");
             }
         }
-        assert_eq!(check(&Command::SessionLeaseGrant { id: 1, ttl: 9 }), Err(Rejection::ReservedPrefix));
+        assert_eq!(
+            check(&Command::SessionLeaseGrant { id: 1, ttl: 9 }),
+            Err(Rejection::ReservedPrefix)
+        );
         for op in open.into_iter().chain(empty) {
             for command in all_ways(&op) {
                 assert_eq!(check(&command), Ok(()), "{command:?}");

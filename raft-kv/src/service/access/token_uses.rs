@@ -1,5 +1,6 @@
-//! The expiry of tokens. As with etcd's default tokens, one expires at a member when it was not used there for its
-//! time to live. Its creation counts as a use at all members, and an open stream as one that lasts.
+//! The expiry of tokens. As with etcd's default tokens, one expires at a member when it was not
+//! used there for its time to live. Its creation counts as a use at all members, and an open stream
+//! as one that lasts.
 //!
 //! The uses are only in memory. A client whose token a member has forgotten logs in again.
 
@@ -41,7 +42,8 @@ impl TokenUses {
         Self { ttl: i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX), users: Mutex::default() }
     }
 
-    /// Begins a use of a token whose signature was checked. Returns `None` if it has expired at `now`.
+    /// Begins a use of a token whose signature was checked. Returns `None` if it has expired at
+    /// `now`.
     pub(crate) fn begin(&self, claims: &Claims, now: i64) -> Option<TokenInUse> {
         let is_recent = |time: i64| now.saturating_sub(time) < self.ttl;
         let is_valid =
@@ -57,7 +59,8 @@ impl TokenUses {
         tokens.retain(|_, last| is_valid(last));
         if tokens.len() >= MAX_TOKENS_PER_USER {
             let unused = tokens.iter().filter(|(_, last)| Arc::strong_count(last) == 1);
-            if let Some((&oldest, _)) = unused.min_by_key(|(_, last)| last.load(Ordering::Relaxed)) {
+            if let Some((&oldest, _)) = unused.min_by_key(|(_, last)| last.load(Ordering::Relaxed))
+            {
                 tokens.remove(&oldest);
             }
         }
@@ -77,9 +80,11 @@ mod tests {
         Claims { user: user.into(), password_revision: 1, revision: 1, key: 1, created }
     }
 
-    /// Whether a token with a time to live of 12 hours is accepted at each of these hours after its creation.
+    /// Whether a token with a time to live of 12 hours is accepted at each of these hours after its
+    /// creation.
     fn accepted<const N: usize>(hours: [i64; N]) -> [bool; N] {
-        let (uses, token) = (TokenUses::new(Duration::from_secs(12 * 3600)), claims("u", now_millis()));
+        let (uses, token) =
+            (TokenUses::new(Duration::from_secs(12 * 3600)), claims("u", now_millis()));
         hours.map(|hour| {
             let now = token.created + hour * HOUR;
             uses.begin(&token, now).map(|used| used.0.store(now, Ordering::Relaxed)).is_some()
@@ -100,7 +105,10 @@ mod tests {
         let idle = (1..MAX_TOKENS_PER_USER as i64).map(|age| (now - age, LastUse::new(now.into())));
         uses.users.lock().get_mut("u").unwrap().extend(idle);
         uses.begin(&claims("u", now + 1), now).unwrap();
-        assert_eq!(["u", "other"].map(|user| uses.users.lock()[user].len()), [MAX_TOKENS_PER_USER, 1]);
+        assert_eq!(
+            ["u", "other"].map(|user| uses.users.lock()[user].len()),
+            [MAX_TOKENS_PER_USER, 1]
+        );
         assert!(uses.begin(&claims("u", now), now + 100 * HOUR).is_some(), "{stream:?} is open");
     }
 }

@@ -11,7 +11,9 @@ use raft_kv_net::RequestStream;
 use raft_kv_net::pki::Identity;
 use raft_kv_remote::managers::{MAX_NAMED_ENDPOINTS, with_resolved};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role, report};
+use raft_kv_types::{
+    CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role, report,
+};
 
 use crate::ca::issue::Ca;
 use crate::member::context::MemberContext;
@@ -28,12 +30,19 @@ fn not_allowed() -> Error {
 
 /// Rejects a request that a worker may not send.
 pub(crate) fn admit(identity: Option<Identity>, call: &Request) -> Result<(), Error> {
-    if is_worker(identity) && call.policy().role != Role::Worker { Err(not_allowed()) } else { Ok(()) }
+    if is_worker(identity) && call.policy().role != Role::Worker {
+        Err(not_allowed())
+    } else {
+        Ok(())
+    }
 }
 
 /// Filters a response for its receiver. Responses to workers and joining nodes say nothing about
 /// the managers and the store.
-pub(crate) fn filter_response(identity: Option<Identity>, answered: ServiceResult) -> ServiceResult {
+pub(crate) fn filter_response(
+    identity: Option<Identity>,
+    answered: ServiceResult,
+) -> ServiceResult {
     let without_header = |(header, reply): (Header, Response)| {
         (Header { cluster: header.cluster, ..Header::default() }, reply)
     };
@@ -61,7 +70,8 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
     }
 }
 
-/// Whether a node that connects to `endpoints` knows where a member is, and so may learn where the others are.
+/// Whether a node that connects to `endpoints` knows where a member is, and so may learn where the
+/// others are.
 pub(crate) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>) -> bool {
     endpoints.truncate(MAX_NAMED_ENDPOINTS);
     if endpoints.is_empty() || member.trust.hides_addresses() {
@@ -75,8 +85,10 @@ pub(crate) async fn is_direct(member: &MemberContext, mut endpoints: Vec<String>
 /// The voters that serve workers.
 pub(crate) fn managers(member: &MemberContext) -> Result<Vec<ManagerAddress>, Error> {
     let address = |Member { record, role, .. }| {
-        let client_addr = record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned();
-        (role == MemberRole::Voter).then_some(ManagerAddress { member_addr: record.addr, client_addr })
+        let client_addr =
+            record.client_url.strip_prefix("https://")?.trim_end_matches('/').to_owned();
+        (role == MemberRole::Voter)
+            .then_some(ManagerAddress { member_addr: record.addr, client_addr })
     };
     Ok(member.read(raft_kv_store::read::members)?.into_iter().filter_map(address).collect())
 }
@@ -85,14 +97,15 @@ pub(crate) fn managers(member: &MemberContext) -> Result<Vec<ManagerAddress>, Er
 pub(crate) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult {
     let node = stream.identity.ok_or_else(not_allowed)?.node;
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
-    let (trusted, record) = ca
-        .member
-        .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;
+    let (trusted, record) = ca.member.read(|view| {
+        Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?))
+    })?;
     let moved = |target| record.as_ref().is_some_and(|record| record.issuer == target);
     let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
     let nodes = Vec::from_iter(record);
     let pending = Vec::from_iter(pending.then_some(node));
-    let status = report!(CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? });
+    let status =
+        report!(CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? });
     ca.response(CaResponse::Status(status))
 }
 
@@ -149,12 +162,14 @@ mod tests {
 
     /// Whether any response that identifies another node gets through.
     fn leaks() -> bool {
-        let record = |id| CertifiedNode::new(NodeId(id), Role::Manager, SECRET, RootDigest::default());
+        let record =
+            |id| CertifiedNode::new(NodeId(id), Role::Manager, SECRET, RootDigest::default());
         let status = report!(CaStatus { nodes: vec![record(5), record(6)] });
         let pending = report!(CaStatus { pending: vec![NodeId(6)] });
         let renewing = report!(CaStatus { renewing: vec![NodeId(6)] });
         let member = MemberRecord { addr: SECRET.into(), ..MemberRecord::default() };
-        let member = raft_kv_types::Member { record: member, role: raft_kv_types::MemberRole::Voter };
+        let member =
+            raft_kv_types::Member { record: member, role: raft_kv_types::MemberRole::Voter };
         let replies = [
             Response::Trust(CaResponse::Status(status)),
             Response::Trust(CaResponse::Status(pending)),

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raft_kv_formats::backup::BlockWriter;
-use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult};
+use raft_kv_formats::messages::{
+    ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult,
+};
 use raft_kv_net::RequestStream;
 use raft_kv_store::StateView;
 use raft_kv_store::archive::{Page, PageRequest};
@@ -51,7 +53,8 @@ impl Service {
             self.access.admit(&origin, &request, timeout).await?;
             audit.authorized();
             self.member.barrier(timeout).await?;
-            let copy = self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
+            let copy =
+                self.state_copies.copy(&self.member, origin.node, key_created.is_some()).await?;
             self.check_backup_key(key_created)?;
             let info = copy.info.clone();
             let (blocks, sent) = mpsc::channel(AHEAD);
@@ -63,7 +66,8 @@ impl Service {
         started
     }
 
-    /// Rejects a backup key that a thief may have. Call it after reading the data keys, which may follow a purge.
+    /// Rejects a backup key that a thief may have. Call it after reading the data keys, which may
+    /// follow a purge.
     fn check_backup_key(&self, created: Option<i64>) -> Result<(), Error> {
         let purged = self.member.read(raft_kv_store::read::sealing)?.purged;
         let Some((created, purged)) = created.zip(purged) else { return Ok(()) };
@@ -88,7 +92,8 @@ impl Service {
             let page = Page::read(&journal, view, &request, RECORDS_PAGE)?;
             Ok(Ok((page, raft_kv_store::read::sealing(view)?, keyed_content(view)?)))
         };
-        let (page, sealing, needs_key) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let (page, sealing, needs_key) =
+            read_large(&self.member.runtime, origin.node, timeout, read).await?;
         let keys = key_created.map(|_| all_keys(before, self.member.keyring.handed()));
         self.check_backup_key(key_created)?;
         // A member that was away gets a new key only after it has applied the rotation.
@@ -97,7 +102,12 @@ impl Service {
         }
         Ok((
             self.member.header(page.position.revision),
-            Response::ArchivedRecords(ArchivedRecords { page, keys, needs_key, time: now_millis() }),
+            Response::ArchivedRecords(ArchivedRecords {
+                page,
+                keys,
+                needs_key,
+                time: now_millis(),
+            }),
         ))
     }
 }
@@ -117,7 +127,11 @@ fn send(copy: &StateCopy, blocks: &mpsc::Sender<Result<Bytes, Error>>) {
 }
 
 /// Handles a request for a backup.
-pub(crate) async fn serve(service: &Arc<Service>, mut stream: RequestStream, key_created: Option<i64>) {
+pub(crate) async fn serve(
+    service: &Arc<Service>,
+    mut stream: RequestStream,
+    key_created: Option<i64>,
+) {
     let begun = async {
         let origin = origin(service, &stream)?;
         service.backup(&origin, key_created).await

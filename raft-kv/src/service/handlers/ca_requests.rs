@@ -68,7 +68,9 @@ impl Service {
         self.member.now()?;
         let now = now_seconds();
         self.member.read(|view| {
-            let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else { return Ok(None) };
+            let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else {
+                return Ok(None);
+            };
             let pending = raft_kv_store::read::rotation_action(view, now)?.into_pending().len();
             Ok(Some((rotation, pending)))
         })
@@ -95,7 +97,10 @@ impl Service {
 }
 
 /// The part of the CA's status that every node may know.
-pub(crate) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Result<CaStatus, Error> {
+pub(crate) fn status_without_nodes(
+    trusted: TrustState,
+    now: SystemTime,
+) -> Result<CaStatus, Error> {
     Ok(report!(CaStatus {
         trust_revision: trusted.trust_revision,
         roots: roots_of(&trusted),

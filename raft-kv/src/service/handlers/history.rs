@@ -84,7 +84,8 @@ pub(crate) async fn rollback_check(
     checked.await.map(|(header, ())| (header, Response::Done))
 }
 
-/// Returns the rejection that an authorized command would get, before it is proposed or when it is applied.
+/// Returns the rejection that an authorized command would get, before it is proposed or when it is
+/// applied.
 fn dry_run(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<()> {
     match read::check_cost(view, caller, command)? {
         Ok(Some(_)) => read::dry_run(view, command),

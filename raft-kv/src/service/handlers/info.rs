@@ -16,7 +16,8 @@ pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceR
     // First, so that it is never above the revision.
     let compacted = member.read(read::compacted)?;
     let revision = member.read(read::current_revision)?;
-    let disk_low = member.read(read::alarms)?.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
+    let disk_low =
+        member.read(read::alarms)?.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
     let learner = |listed: &Member| listed.record.id == member.me && !listed.role.votes();
     let leaf = member.trust.credentials().chain.first().cloned().unwrap_or_default();
     let (from, ends) = pki::certificate_validity(&leaf)?;

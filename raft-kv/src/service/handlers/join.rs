@@ -1,4 +1,5 @@
-//! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a new ID.
+//! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a
+//! new ID.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use raft_kv_net::RequestStream;
 use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding, Role,
-    SealingKeys, TrustChange,
+    ConfChange, DataKey, DataKeyId, Header, Member, MemberKind, MemberRecord, NodeId, NodeStanding,
+    Role, SealingKeys, TrustChange,
 };
 
 use super::peers::place_of_peer;
@@ -37,7 +38,9 @@ pub(crate) async fn join(
         Role::Manager => None,
         Role::Witness if request.kind == Some(MemberKind::Witness) => None,
         Role::Witness => Some("it admits only a witness; add --witness".into()),
-        _ => Some(format!("it is for the role {role}; a member needs a token for the role manager")),
+        _ => {
+            Some(format!("it is for the role {role}; a member needs a token for the role manager"))
+        }
     };
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
     if token.role == Role::Manager {
@@ -45,7 +48,8 @@ pub(crate) async fn join(
         if request.kind == Some(MemberKind::Witness) {
             tracing::warn!(
                 token = token.id,
-                "the witness has a token that also admits full members; give it one of `raft-kv token create witness`"
+                "the witness has a token that also admits full members; give it one of `raft-kv \
+                 token create witness`"
             );
         }
     }
@@ -72,10 +76,15 @@ enum Admission {
     Rejoin(OldMember),
 }
 
-async fn admit_new(service: &Arc<Service>, request: JoinRequest, admission: Admission) -> ServiceResult {
+async fn admit_new(
+    service: &Arc<Service>,
+    request: JoinRequest,
+    admission: Admission,
+) -> ServiceResult {
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
-    let admitted = admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
+    let admitted =
+        admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && let (Some(owner), _) = service.member.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
@@ -132,7 +141,10 @@ pub(crate) async fn rejoin(
         confirmed = service.member.barrier(service.member.runtime.request_timeout()) => confirmed?,
     }
     let (standing, sealing) = service.member.read(|view| {
-        Ok((raft_kv_store::read::standing(view, identity.node)?, raft_kv_store::read::sealing(view)?))
+        Ok((
+            raft_kv_store::read::standing(view, identity.node)?,
+            raft_kv_store::read::sealing(view)?,
+        ))
     })?;
     if standing == NodeStanding::Removed {
         return Err(purged());
@@ -146,7 +158,8 @@ pub(crate) async fn rejoin(
     let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
     let mut tries = 0;
     loop {
-        let answered = admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
+        let answered =
+            admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
         let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
@@ -170,7 +183,9 @@ struct OldMember {
 }
 
 fn purged() -> Error {
-    let why = "this node was removed from the cluster in the meantime; let it join again with a token".into();
+    let why =
+        "this node was removed from the cluster in the meantime; let it join again with a token"
+            .into();
     Rejection::CertificateRejected { why }.into()
 }
 
@@ -192,10 +207,12 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
     }
     tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
     let removal = ConfChange::Remove(old.id);
-    match service.member.change_membership(removal, service.member.runtime.request_timeout()).await {
+    match service.member.change_membership(removal, service.member.runtime.request_timeout()).await
+    {
         // The others may return, so the new member can try again.
         Err(Error::Rejected(Rejection::MemberRequired { why, .. })) => {
-            let why = format!("the old member with this name and address can't be replaced now: {why}");
+            let why =
+                format!("the old member with this name and address can't be replaced now: {why}");
             Err(Error::NotDone(NotDone::Unreachable(why)))
         }
         removed => removed.map(drop),
@@ -203,7 +220,10 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
 }
 
 /// Waits for other changes of the members, because the certificate is issued already.
-async fn add_in_turn(service: &Service, change: ConfChange) -> Result<(Header, Vec<Member>), Error> {
+async fn add_in_turn(
+    service: &Service,
+    change: ConfChange,
+) -> Result<(Header, Vec<Member>), Error> {
     let timeout = service.member.runtime.request_timeout();
     let began = Instant::now();
     loop {
@@ -231,8 +251,10 @@ async fn admit_member(
     raft_kv_net::pki::request_public_key(request)?;
     let members = service.member.runtime.read(raft_kv_store::read::members)?;
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
-    let is_own = |record: &MemberRecord| record.name == name || (record.is_announced() && kind.is_none());
-    let replaced = members.iter().find(|member| member.record.addr == addr && is_own(&member.record));
+    let is_own =
+        |record: &MemberRecord| record.name == name || (record.is_announced() && kind.is_none());
+    let replaced =
+        members.iter().find(|member| member.record.addr == addr && is_own(&member.record));
     let stolen_before = match admission {
         Admission::Token(_) => None,
         Admission::Rejoin(old) => Some(old.stolen),
@@ -245,11 +267,13 @@ async fn admit_member(
     let kind = kind.or_else(|| kinds.get(&replaced?.record.id).copied());
     let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
     // A witness must not push a member with data out. Its name and address are then simply taken.
-    let replaced = replaced.filter(|it| role != Role::Witness || kinds.get(&it.record.id).copied() == kind);
+    let replaced =
+        replaced.filter(|it| role != Role::Witness || kinds.get(&it.record.id).copied() == kind);
     let announced = replaced.filter(|it| it.record.is_announced()).map(|it| it.record.id);
     let node = announced.unwrap_or_else(|| NodeId(random()));
     let hosts = hosts_of(&addr, &client_url);
-    let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
+    let change =
+        ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
     if let Admission::Rejoin(old) = admission
         && is_known(&old.id)
     {
@@ -267,7 +291,8 @@ async fn admit_member(
     service.member.barrier(service.member.runtime.request_timeout()).await?;
     let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
     let token_id = token.map_or(String::new(), |token| token.id.clone());
-    let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
+    let wanted =
+        CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
     service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.

@@ -13,7 +13,11 @@ use crate::member::context::MemberContext;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
 
-pub(crate) async fn keep_alive(member: &MemberContext, id: LeaseId, timeout: Duration) -> ServiceResult {
+pub(crate) async fn keep_alive(
+    member: &MemberContext,
+    id: LeaseId,
+    timeout: Duration,
+) -> ServiceResult {
     // Read the header before the renewal. Otherwise the client could see a successful renewal
     // at a revision in which the lease had already ended.
     let header = member.now()?;
@@ -52,7 +56,11 @@ async fn lease_status(
 
 /// Lists all leases in the order in which they expire. Only the leader knows of renewals. Other
 /// members order the leases by their time to live.
-pub(crate) async fn list(member: &MemberContext, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
+pub(crate) async fn list(
+    member: &MemberContext,
+    origin: &RequestOrigin,
+    timeout: Duration,
+) -> ServiceResult {
     let leases = origin.read_latest(member, timeout, |view, caller| {
         read_authorized(view, caller, &AccessRequest::Leases, false, || {
             raft_kv_store::read::leases(view).map(Ok)
@@ -62,5 +70,8 @@ pub(crate) async fn list(member: &MemberContext, origin: &RequestOrigin, timeout
     let places: HashMap<LeaseId, usize> =
         member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
     leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
-    Ok((header, Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect())))
+    Ok((
+        header,
+        Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect()),
+    ))
 }

@@ -1,10 +1,12 @@
 //! Admits members without a token, as etcd does.
 //!
 //! **Property:** such a member joins only in the place of an announced one, and with a
-//! peer certificate for its address if this member has one. So a member that was removed can't return by itself, and no voter is
-//! pushed out. A peer can't enroll clients. After a purge, no peer is admitted: the thief still has the certificates.
+//! peer certificate for its address if this member has one. So a member that was removed can't
+//! return by itself, and no voter is pushed out. A peer can't enroll clients. After a purge, no
+//! peer is admitted: the thief still has the certificates.
 //!
-//! The members of the first list are announced while the cluster forms. Later, the list admits nobody.
+//! The members of the first list are announced while the cluster forms. Later, the list admits
+//! nobody.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -34,18 +36,21 @@ pub(crate) async fn prove_to_peer(
     session: TlsSessionId,
     proof: Bytes,
 ) -> Result<Response, Error> {
-    let peers = peers.ok_or_else(|| not_yet("it admits only members with a token; set RAFT_KV_TOKEN"))?;
+    let peers =
+        peers.ok_or_else(|| not_yet("it admits only members with a token; set RAFT_KV_TOKEN"))?;
     // Failures cost a signature check, and the reading of files.
     ca.join_limiter.admit(from, Instant::now())?;
     let certificates = peers.certificates.clone();
     let respond = move || {
-        let prover = PeerProver::read(certificates.as_ref()).map_err(|why| not_yet(why.to_string()))?;
+        let prover =
+            PeerProver::read(certificates.as_ref()).map_err(|why| not_yet(why.to_string()))?;
         prover.verify_node(TokenClaim::Node, &session, &proof).map_err(not_yet)?;
         prover.verify_source(from, &proof).map_err(not_yet)?;
         Ok(Response::FoundCluster { proof: prover.prove(TokenClaim::Member, &session) })
     };
-    let response =
-        tokio::task::spawn_blocking(respond).await.map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
+    let response = tokio::task::spawn_blocking(respond)
+        .await
+        .map_err(|_| Error::NotDone(NotDone::ShuttingDown))?;
     response.inspect_err(|_| ca.record_failed_proof(from))
 }
 
@@ -57,23 +62,30 @@ pub(crate) async fn place_of_peer(
 ) -> Result<NodeId, Error> {
     let JoinRequest { name, addr, kind, .. } = request;
     if kind.is_some() {
-        return Err(Rejection::invalid("kind of member", "a replica or a witness needs a token").into());
+        return Err(
+            Rejection::invalid("kind of member", "a replica or a witness needs a token").into()
+        );
     }
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {
-        let why = "since a theft, it needs a token; create one with `raft-kv token create manager`, and set RAFT_KV_TOKEN";
+        let why = "since a theft, it needs a token; create one with `raft-kv token create \
+                   manager`, and set RAFT_KV_TOKEN";
         return Err(Rejection::invalid("new member", why).into());
     }
     announce_first_members(ca, peers).await?;
     let members = ca.member.read(read::members)?;
     let rejected = |why: &str| Err(Rejection::invalid(format!("new member at {addr}"), why).into());
-    let Some(Member { record, role }) = members.iter().find(|member| member.record.addr == *addr) else {
-        return rejected("the cluster does not expect it; run `etcdctl member add` with its peer URL first");
+    let Some(Member { record, role }) = members.iter().find(|member| member.record.addr == *addr)
+    else {
+        return rejected(
+            "the cluster does not expect it; run `etcdctl member add` with its peer URL first",
+        );
     };
     let was_interrupted = record.name == *name && *role == MemberRole::Learner;
     if !record.is_announced() && !was_interrupted {
         return rejected(
-            "it has joined before, but has no data now; run `etcdctl member remove` and `member add` first",
+            "it has joined before, but has no data now; run `etcdctl member remove` and `member \
+             add` first",
         );
     }
     Ok(record.id)
@@ -82,14 +94,17 @@ pub(crate) async fn place_of_peer(
 /// The cluster can't finish forming without a join, so all are announced before that.
 async fn announce_first_members(ca: &Ca, peers: Option<&Peers>) -> Result<(), Error> {
     for addr in peers.iter().flat_map(|peers| &peers.members) {
-        let is_known = ca.member.read(read::members)?.iter().any(|member| member.record.addr == *addr);
+        let is_known =
+            ca.member.read(read::members)?.iter().any(|member| member.record.addr == *addr);
         if is_known || ca.member.read(read::forming)?.is_none() {
             continue;
         }
         let timeout = ca.member.runtime.request_timeout();
         match ca.member.announce_member(NodeId(random()), addr.clone(), None, timeout).await {
             // The request of another peer was faster.
-            Err(Error::Rejected(Rejection::MemberConflict { .. })) => ca.member.barrier(timeout).await?,
+            Err(Error::Rejected(Rejection::MemberConflict { .. })) => {
+                ca.member.barrier(timeout).await?
+            }
             announced => drop(announced?),
         }
     }

@@ -1,5 +1,5 @@
-//! The leader keeps the old versions of rollback points within their limit. It measures them when they may be near
-//! it. Above it, it removes the oldest point.
+//! The leader keeps the old versions of rollback points within their limit. It measures them when
+//! they may be near it. Above it, it removes the oldest point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,8 @@ impl PointSpaceTask {
 
     pub(crate) async fn round(&mut self) -> RoundResult {
         let leads = self.member.leads_with_keys();
-        let space = if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
+        let space =
+            if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
         let limit = space.limit;
         let near = space.limit / 5 * 4;
         if space.at_most <= near {
@@ -49,10 +50,13 @@ impl PointSpaceTask {
             *self.member.points_near_limit.lock() = None;
             return Ok(NextRound::after(CHECK_INTERVAL));
         }
-        // What a scan has counted for a point that is gone must not cause the removal of another one.
+        // What a scan has counted for a point that is gone must not cause the removal of another
+        // one.
         let is_other = limit != self.measured.limit || space.pins != self.measured.pins;
-        let has_lost_points = self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
-        let is_outdated = is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
+        let has_lost_points =
+            self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
+        let is_outdated =
+            is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
         if has_lost_points || (self.scan.is_none() && is_outdated) {
             self.measured = space;
             self.scan = Some(Scan::default());
@@ -72,7 +76,9 @@ impl PointSpaceTask {
 
     async fn remove_oldest(&mut self, kept: u64, limit: u64) -> Result<(), Error> {
         let points = self.member.read(read::points)?;
-        let Some(oldest) = points.into_iter().min_by_key(|point| point.revision) else { return Ok(()) };
+        let Some(oldest) = points.into_iter().min_by_key(|point| point.revision) else {
+            return Ok(());
+        };
         // Whatever the outcome, the points are measured again before another one is removed.
         *self = Self::new(self.member.clone());
         let name = oldest.name;
@@ -83,7 +89,10 @@ impl PointSpaceTask {
             "rollback points exceed their limit; removing the oldest one"
         );
         self.member
-            .apply(Command::Point(PointChange::Remove { name }), self.member.runtime.request_timeout())
+            .apply(
+                Command::Point(PointChange::Remove { name }),
+                self.member.runtime.request_timeout(),
+            )
             .await
             .map(drop)
     }

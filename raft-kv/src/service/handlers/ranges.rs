@@ -16,7 +16,9 @@ use raft_kv_types::{
     Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision,
 };
 
-use crate::limits::{MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS};
+use crate::limits::{
+    MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
+};
 use crate::member::read_limiter::{read_large, read_state};
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
@@ -54,8 +56,8 @@ pub(crate) struct RangeCursor {
 pub(crate) fn check_streamed(request: &RangeRequest) -> Result<(), Rejection> {
     request.validate()?;
     if !request.comes_in_order() {
-        let why = "a streamed range is always unfiltered and in key order; use a normal range request \
-                   instead";
+        let why = "a streamed range is always unfiltered and in key order; use a normal range \
+                   request instead";
         return Err(Rejection::invalid("sort or filter", why));
     }
     Ok(())
@@ -87,7 +89,12 @@ impl RangeCursor {
     }
 
     /// Builds a part and updates what remains. A `count` marks the last part.
-    pub(crate) fn part(&mut self, kvs: Vec<KeyValue>, more: bool, count: Option<i64>) -> RangeChunk {
+    pub(crate) fn part(
+        &mut self,
+        kvs: Vec<KeyValue>,
+        more: bool,
+        count: Option<i64>,
+    ) -> RangeChunk {
         self.ended = count.is_some();
         self.sent += kvs.len() as i64;
         self.left -= kvs.len() as i64;
@@ -123,12 +130,14 @@ impl LocalRange {
     ) -> Result<(Vec<KeyValue>, bool), Error> {
         self.service.access.still_may_read(&self.origin.caller, &self.range)?;
         let request = rest.clone();
-        let read =
-            move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
+        let read = move |view: &dyn StateView| {
+            raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES)
+        };
         let runtime = &self.service.member.runtime;
         let node = self.origin.node;
         let (_, kvs, more) =
-            read_state(runtime, node, self.origin.queue_timeout(runtime.request_timeout()), read).await?;
+            read_state(runtime, node, self.origin.queue_timeout(runtime.request_timeout()), read)
+                .await?;
         Ok((kvs, more))
     }
 
@@ -149,9 +158,13 @@ fn read_range<K: KeyCollector>(
     request: &RangeRequest,
     known: Option<CachedCount>,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
-    read_authorized(view, caller, &AccessRequest::Range(&request.range), !request.serializable, || {
-        raft_kv_store::read::range_counted(view, request, known)
-    })
+    read_authorized(
+        view,
+        caller,
+        &AccessRequest::Range(&request.range),
+        !request.serializable,
+        || raft_kv_store::read::range_counted(view, request, known),
+    )
 }
 
 impl Service {
@@ -177,23 +190,31 @@ impl Service {
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
         if request.range.is_single() {
-            return Ok(self.member.read(|view| read_range(view, &origin.caller, &request, None))??);
+            return Ok(self
+                .member
+                .read(|view| read_range(view, &origin.caller, &request, None))??);
         }
         // Without a limit, the keys are counted while they are read.
         let needs_count = request.limit > 0 || request.count_only;
         let lookup = || self.member.counts.lock().lookup(&request.range, request.revision);
         let known = needs_count.then(lookup).flatten();
         let read = |view: &dyn StateView| read_range(view, &origin.caller, &request, known);
-        let (revision, response) = match self.member.runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
-            Some(found) => found?,
-            None => {
-                let asked = request.clone();
-                let caller = origin.caller.clone();
-                let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
-                Box::pin(read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read))
+        let (revision, response) =
+            match self.member.runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
+                Some(found) => found?,
+                None => {
+                    let asked = request.clone();
+                    let caller = origin.caller.clone();
+                    let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
+                    Box::pin(read_state(
+                        &self.member.runtime,
+                        origin.node,
+                        origin.queue_timeout(timeout),
+                        read,
+                    ))
                     .await?
-            }
-        };
+                }
+            };
         if needs_count {
             let at = if request.revision > 0 { request.revision } else { revision };
             self.member.counts.lock().record(&request, at, &response);
@@ -223,7 +244,8 @@ impl Service {
             )
         };
         let (revision, measured) =
-            read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read).await?;
+            read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read)
+                .await?;
         Ok((self.member.header(revision), measured))
     }
 

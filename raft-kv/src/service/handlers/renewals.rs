@@ -18,8 +18,8 @@ use crate::service::context::Service;
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// Each renewal wakes all streams, so the period grows with their number. Each waits for a random part of it, so that
-/// a fleet does not renew at once.
+/// Each renewal wakes all streams, so the period grows with their number. Each waits for a random
+/// part of it, so that a fleet does not renew at once.
 const BATCH_PERIOD_PER_STREAM: Duration = Duration::from_millis(20);
 
 /// Limits the concurrent requests of one connection.
@@ -59,7 +59,9 @@ pub(crate) async fn renew(
         return rejected("a member renews its own certificate while it is running");
     }
     let Some(record) = record else {
-        return rejected("the cluster does not know this node; enroll it again with `raft-kv enroll`");
+        return rejected(
+            "the cluster does not know this node; enroll it again with `raft-kv enroll`",
+        );
     };
     match ca.renewed(&record, shown, request).await {
         Ok(issued) => ca.response(issued.into()),
@@ -92,8 +94,8 @@ impl Drop for RenewingNode<'_> {
     }
 }
 
-/// Sends the trusted roots and the managers now and after each change, until the client disconnects, or the member
-/// lags or ends.
+/// Sends the trusted roots and the managers now and after each change, until the client
+/// disconnects, or the member lags or ends.
 pub(crate) async fn follow(
     service: &Service,
     mut stream: RequestStream,
@@ -121,33 +123,36 @@ pub(crate) async fn follow(
         let roots = std::mem::replace(&mut begun, Ok(()))
             .and_then(|()| Ok((service.member.now()?, service.ca.trusted_roots()?)));
         let managers = shows_managers.then(|| managers(&service.member)).transpose();
-        let answered: ServiceResult = match roots.and_then(|(header, roots)| Ok((header, roots, managers?))) {
-            Ok((header, roots, _)) if last.as_ref() != Some(&roots) => {
-                last = Some(roots.clone());
-                Ok((header, Response::Trust(roots)))
-            }
-            Ok((header, _, Some(managers))) if managers != last_managers => {
-                last_managers.clone_from(&managers);
-                Ok((header, Response::Trust(CaResponse::Managers(managers))))
-            }
-            Ok(_) => {
-                let changed = async {
-                    changes.changed().await.ok()?;
-                    let spread = BATCH_PERIOD_PER_STREAM * service.member.renewing.lock().len() as u32;
-                    tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
-                    Some(())
-                };
-                tokio::select! {
-                    () = &mut stopped => return,
-                    // The next stream begins with a barrier, which sends the client to another member.
-                    _ = &mut lagging => return stream.finish(),
-                    _ = ended.wait_for(Option::is_some) => return stream.finish(),
-                    changed = changed => if changed.is_none() { return stream.finish() },
+        let answered: ServiceResult =
+            match roots.and_then(|(header, roots)| Ok((header, roots, managers?))) {
+                Ok((header, roots, _)) if last.as_ref() != Some(&roots) => {
+                    last = Some(roots.clone());
+                    Ok((header, Response::Trust(roots)))
                 }
-                continue;
-            }
-            Err(error) => Err(error),
-        };
+                Ok((header, _, Some(managers))) if managers != last_managers => {
+                    last_managers.clone_from(&managers);
+                    Ok((header, Response::Trust(CaResponse::Managers(managers))))
+                }
+                Ok(_) => {
+                    let changed = async {
+                        changes.changed().await.ok()?;
+                        let spread =
+                            BATCH_PERIOD_PER_STREAM * service.member.renewing.lock().len() as u32;
+                        tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
+                        Some(())
+                    };
+                    tokio::select! {
+                        () = &mut stopped => return,
+                        // The next stream begins with a barrier, which sends the client to another
+                        // member.
+                        _ = &mut lagging => return stream.finish(),
+                        _ = ended.wait_for(Option::is_some) => return stream.finish(),
+                        changed = changed => if changed.is_none() { return stream.finish() },
+                    }
+                    continue;
+                }
+                Err(error) => Err(error),
+            };
         let last_one = answered.is_err();
         let filtered = filter_response(stream.identity, answered);
         if stream.send(filtered.to_bytes()).await.is_err() {

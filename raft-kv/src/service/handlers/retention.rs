@@ -1,5 +1,5 @@
-//! The limits on the history on this member: its requests, and the leader's part in enforcing them. The
-//! store's `history/retention.rs` decides what is compacted.
+//! The limits on the history on this member: its requests, and the leader's part in enforcing them.
+//! The store's `history/retention.rs` decides what is compacted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two compactions for the number of revisions, so that readers can keep up.
 const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
 
-/// Tells the cluster about this member's options. Then, as the leader, lets the history age and compacts it.
+/// Tells the cluster about this member's options. Then, as the leader, lets the history age and
+/// compacts it.
 pub(crate) struct RetentionTask {
     member: Arc<MemberContext>,
     /// What the options ask for, until the cluster knows it.
@@ -60,8 +61,8 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
     let now = member.read(RetentionRecord::load)?.retention;
     if now != retention {
         tracing::warn!(
-            "the cluster has other limits on its history than the options of this member ask for; show and \
-             change them with `raft-kv quota history`"
+            "the cluster has other limits on its history than the options of this member ask for; \
+             show and change them with `raft-kv quota history`"
         );
     } else if now != before.retention {
         tracing::info!("the options of this member have set the cluster's limits on its history");
@@ -87,10 +88,15 @@ async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
     Ok(())
 }
 
-/// `last_report` has the term in which this member leads, and the time up to which the history has aged.
-async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Instant)>) -> Result<(), Error> {
+/// `last_report` has the term in which this member leads, and the time up to which the history has
+/// aged.
+async fn report_time(
+    member: &MemberContext,
+    last_report: &mut Option<(Term, Instant)>,
+) -> Result<(), Error> {
     let leadership = member.runtime.current_leadership();
-    if leadership.leader != Some(member.me) || !leadership.ready || member.check_has_keys().is_err() {
+    if leadership.leader != Some(member.me) || !leadership.ready || member.check_has_keys().is_err()
+    {
         return Ok(());
     }
     let term = leadership.term;
@@ -100,7 +106,8 @@ async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Ins
     };
     let elapsed = since.elapsed();
     let is_due = member.read(|view| {
-        Ok(is_time_report_due(view, elapsed)? || (elapsed >= COMPACTION_PAUSE && is_compaction_due(view)?))
+        Ok(is_time_report_due(view, elapsed)?
+            || (elapsed >= COMPACTION_PAUSE && is_compaction_due(view)?))
     })?;
     if !is_due {
         return Ok(());

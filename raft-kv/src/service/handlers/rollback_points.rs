@@ -17,19 +17,21 @@ use crate::member::health::task_health::TaskError;
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// As the leader: creates scheduled points and removes expired ones. Two leaders doing this at the same time
-/// do no harm.
+/// As the leader: creates scheduled points and removes expired ones. Two leaders doing this at the
+/// same time do no harm.
 pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
     if member.leads() {
         let now = now_millis();
         let PointsDue { needs_tidy, blocked } = member.read(|view| points_due(view, now))?;
         if needs_tidy {
-            member.apply(Command::Point(PointChange::Tidy { now }), member.runtime.request_timeout()).await?;
+            member
+                .apply(Command::Point(PointChange::Tidy { now }), member.runtime.request_timeout())
+                .await?;
         }
         if !blocked.is_empty() {
             return Err(TaskError::Other(format!(
-                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv rollback point rm`, \
-                 so that these schedules can create theirs: {}",
+                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv \
+                 rollback point rm`, so that these schedules can create theirs: {}",
                 blocked.join(", ")
             )));
         }

@@ -1,7 +1,7 @@
 //! Encrypts and decrypts the content of objects of the kind `secret`, for managers only.
 //!
-//! They have keys of their own, which the data key seals. So a new data key changes no object, and the history and
-//! rollback points stay readable. The content is bound to the object's ID.
+//! They have keys of their own, which the data key seals. So a new data key changes no object, and
+//! the history and rollback points stay readable. The content is bound to the object's ID.
 
 use std::time::Duration;
 
@@ -33,12 +33,14 @@ pub(crate) async fn seal_secret(
     let mut state = ca.member.read(sealing)?;
     if state.object_key().is_none() && state.active > state.stolen {
         let key = ca.member.keyring.seal(OBJECT_KEY, DataKey::generate(0).key.as_ref());
-        let added = ca.propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
+        let added = ca
+            .propose_trust(TrustChange::ObjectKey { number: state.object_keys.len() as u64, key });
         // Nothing that the caller has asked for is changed either way.
         added.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
         state = ca.member.read(sealing)?;
     }
-    let key = state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
+    let key =
+        state.object_key().map(|number| object_key(ca, &state, number)).transpose()?.flatten();
     let sealed = key.ok_or(Error::NotDone(NotDone::Busy))?.seal(id, plain);
     Ok((ca.member.now()?, Response::Secret(Ok(SecretBytes { bytes: sealed.0 }))))
 }
@@ -77,10 +79,12 @@ async fn decrypted(
 
 /// The key with this number; `None` if there is none, or if a restore has lost it.
 fn object_key(ca: &Ca, state: &SealingState, number: u64) -> Result<Option<ObjectCipher>, Error> {
-    let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty()) else {
+    let Some(sealed) = state.object_keys.get(number as usize).filter(|key| !key.0.is_empty())
+    else {
         return Ok(None);
     };
     // This member may still have to fetch the data key.
-    let key = ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
+    let key =
+        ca.member.keyring.open(OBJECT_KEY, sealed).map_err(|_| Error::NotDone(NotDone::Busy))?;
     Ok(ObjectCipher::new(number, &Zeroizing::new(key)))
 }

@@ -1,4 +1,5 @@
-//! The snapshot that clients of the etcd API get. It has etcd's format, and is made while it is sent.
+//! The snapshot that clients of the etcd API get. It has etcd's format, and is made while it is
+//! sent.
 
 use std::io;
 use std::time::Duration;
@@ -31,8 +32,8 @@ pub struct SnapshotBlock {
     pub remaining: u64,
 }
 
-/// A snapshot for `etcdutl` that is being read. It is not encrypted, and has the hashes of the passwords. Dropping it
-/// removes its files.
+/// A snapshot for `etcdutl` that is being read. It is not encrypted, and has the hashes of the
+/// passwords. Dropping it removes its files.
 #[derive(Debug)]
 pub struct Snapshot(mpsc::Receiver<Result<SnapshotBlock, Error>>);
 
@@ -40,7 +41,8 @@ impl Snapshot {
     /// Size of a block in bytes, as in etcd.
     pub const BLOCK_BYTES: usize = 32 * 1024;
 
-    /// The next block, or `None` after the last one. The first one takes a pass over all keys. Cancel safe.
+    /// The next block, or `None` after the last one. The first one takes a pass over all keys.
+    /// Cancel safe.
     ///
     /// # Errors
     /// [`Error::NotDone`] if the state could not be read completely.
@@ -58,13 +60,14 @@ impl Service {
     ) -> Result<(Header, Snapshot), Error> {
         let request = Request::Backup { key_created: None };
         self.access.may_send(origin, &request, timeout).await?;
-        let mut audit = self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
+        let mut audit =
+            self.audit.begin(&self.access.resolve_origin(origin, timeout).await?, &request);
         audit.authorized();
         let started = async {
             let copy = self.state_copies.copy(&self.member, origin.node, false).await?;
             if copy.info.needs_key.secrets > 0 {
-                let why = "the cluster has objects of the kind `secret`, which etcd's format can't protect; use \
-                           `raft-kv backup create` with a key";
+                let why = "the cluster has objects of the kind `secret`, which etcd's format can't \
+                           protect; use `raft-kv backup create` with a key";
                 return Err(Rejection::invalid("snapshot", why).into());
             }
             let header = self.member.header(copy.info.revision);
@@ -92,8 +95,9 @@ fn send(
 ) -> Result<(), StartError> {
     inspect_checkpoint(copy.folder(), |view| {
         let scratch = copy.folder().join("sorted");
-        let export =
-            Export::prepare(view, Some(keyring), &scratch, outlives_cluster, || !blocks.is_closed())?;
+        let export = Export::prepare(view, Some(keyring), &scratch, outlives_cluster, || {
+            !blocks.is_closed()
+        })?;
         let layout = export.write(None)?;
         let mut remaining = layout.bytes();
         let emit = |bytes: Bytes| {

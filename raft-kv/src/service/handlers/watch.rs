@@ -19,11 +19,11 @@ use crate::service::context::Service;
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
-/// It gets one earlier after this many revisions of other keys, or when its last one is in the older half of
-/// the history. So its client has a position that is not compacted soon.
+/// It gets one earlier after this many revisions of other keys, or when its last one is in the
+/// older half of the history. So its client has a position that is not compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
-/// The time between two checks of this. It grows while a watch has no events, because there can be very many
-/// such watches.
+/// The time between two checks of this. It grows while a watch has no events, because there can be
+/// very many such watches.
 const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
 /// Maximum number of revisions in a batch with authors.
 const MAX_AUTHORED_REVISIONS: usize = 500;
@@ -36,8 +36,8 @@ pub(crate) struct LocalWatch {
     notify: bool,
     /// The revision of the last notification.
     notified: Revision,
-    /// Since when nothing was delivered, when to look next whether a notification is due, and the pause before
-    /// that. They are kept here, because calls can be cancelled.
+    /// Since when nothing was delivered, when to look next whether a notification is due, and the
+    /// pause before that. They are kept here, because calls can be cancelled.
     idle_since: Instant,
     next_check: Instant,
     pause: Duration,
@@ -45,8 +45,9 @@ pub(crate) struct LocalWatch {
     authors: Option<AuthorLookup>,
 }
 
-/// Adds the authors to the batches of a watch. They are read from the state, because the recent changes in
-/// memory have none. If a compaction has removed them in the meantime, the changes have no authors.
+/// Adds the authors to the batches of a watch. They are read from the state, because the recent
+/// changes in memory have none. If a compaction has removed them in the meantime, the changes have
+/// no authors.
 struct AuthorLookup {
     runtime: Arc<NodeRuntime>,
     caller: Option<NodeId>,
@@ -55,7 +56,8 @@ struct AuthorLookup {
 }
 
 impl AuthorLookup {
-    /// Adds a batch. A long one is divided, because its authors can be much larger than its changes.
+    /// Adds a batch. A long one is divided, because its authors can be much larger than its
+    /// changes.
     fn push(&mut self, batch: WatchBatch) {
         match batch {
             WatchBatch::Changes(changes) if changes.len() > MAX_AUTHORED_REVISIONS => {
@@ -69,12 +71,15 @@ impl AuthorLookup {
     /// Takes the first batch, if there is one. Cancel safe.
     async fn pop(&mut self) -> Result<Option<AuthoredBatch>, Error> {
         let revisions: Vec<Revision> = match self.waiting.front() {
-            Some(WatchBatch::Changes(changes)) => changes.iter().map(|change| change.revision).collect(),
+            Some(WatchBatch::Changes(changes)) => {
+                changes.iter().map(|change| change.revision).collect()
+            }
             Some(WatchBatch::Part(part)) => vec![part.revision],
             _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
         };
         let read = move |view: &dyn StateView| Ok(Ok(read::attributions(view, &revisions)?));
-        let authors = read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
+        let authors =
+            read_state(&self.runtime, self.caller, self.runtime.request_timeout(), read).await?;
         Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
     }
 }

@@ -1,5 +1,5 @@
-//! The watchers of one set whose next events are no longer in memory. Each first takes part in the member's search
-//! of the history, and then reads the events that were found for it.
+//! The watchers of one set whose next events are no longer in memory. Each first takes part in the
+//! member's search of the history, and then reads the events that were found for it.
 //!
 //! A set has one read at a time, and holds no more than its result.
 
@@ -67,7 +67,13 @@ impl HistoryReader {
     }
 
     /// A watcher of `keys` needs the history `wanted`. It gets one chunk.
-    pub(crate) fn request(&mut self, runtime: &NodeRuntime, ids: Ids, keys: KeyRange, wanted: HistoryRange) {
+    pub(crate) fn request(
+        &mut self,
+        runtime: &NodeRuntime,
+        ids: Ids,
+        keys: KeyRange,
+        wanted: HistoryRange,
+    ) {
         let (id, in_hub) = ids;
         if let Some(watcher) = self.watchers.get_mut(&id)
             && watcher.matches.as_ref().is_some_and(|matches| matches.covers(wanted))
@@ -81,7 +87,11 @@ impl HistoryReader {
             found.waker.wake();
         });
         let max_matches = (MAX_WATCH_MATCHES / runtime.watches().len()).clamp(1, WATCHER_MATCHES);
-        runtime.watches().searcher.search(runtime.state(), Query { keys, wanted, max_matches }, &on_found);
+        runtime.watches().searcher.search(
+            runtime.state(),
+            Query { keys, wanted, max_matches },
+            &on_found,
+        );
         self.watchers.insert(id, Behind { in_hub, wanted, matches: None, _search: on_found });
     }
 
@@ -103,7 +113,8 @@ impl HistoryReader {
         self.read.drain(..).for_each(|((id, _), _)| self.queue.wake(id));
     }
 
-    /// Takes in the searches and the read that have ended. It is ready when [`is_ready`](Self::is_ready) is true.
+    /// Takes in the searches and the read that have ended. It is ready when
+    /// [`is_ready`](Self::is_ready) is true.
     pub(crate) fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         if self.is_idle() {
             return Poll::Pending;
@@ -116,7 +127,9 @@ impl HistoryReader {
                 self.queue.wake(ids.0);
             }
         }
-        if let Some(Poll::Ready(result)) = self.reading.as_mut().map(|reading| reading.poll_unpin(context)) {
+        if let Some(Poll::Ready(result)) =
+            self.reading.as_mut().map(|reading| reading.poll_unpin(context))
+        {
             self.reading = None;
             // A runtime that is shutting down cancels the read.
             let result = result.unwrap_or(Ok(Chunks::new()));
@@ -154,7 +167,8 @@ impl HistoryReader {
         chunk.map_err(|failed| Error::Stopped(failed.to_string()))
     }
 
-    /// Starts a read for the first watchers in the queue, in the turn of `node`, unless the last one is not used up.
+    /// Starts a read for the first watchers in the queue, in the turn of `node`, unless the last
+    /// one is not used up.
     pub(crate) fn start_reading(&mut self, runtime: &NodeRuntime, node: Option<NodeId>) {
         if self.reading.is_some() || !self.read.is_empty() || self.queue.is_empty() {
             return;

@@ -227,8 +227,9 @@ impl WatchSet {
         Ok(found)
     }
 
-    /// Takes back the events that [`try_next`](Self::try_next) has just returned, for a consumer that has no room for
-    /// them. Their watch pauses, and gets them again after [`resume`](Self::resume).
+    /// Takes back the events that [`try_next`](Self::try_next) has just returned, for a consumer
+    /// that has no room for them. Their watch pauses, and gets them again after
+    /// [`resume`](Self::resume).
     pub fn put_back(&mut self) {
         if let Some((id, watcher, position)) = self.before_batch.take() {
             self.service.member.runtime.watches().lock().hub.rewind(watcher, position);
@@ -243,25 +244,32 @@ impl WatchSet {
         }
     }
 
-    /// Reads from the `revision` of which the watch `id` has just got a [`WatchBatch::Part`], for a consumer that
-    /// needs all of it before any other batch. The first part has the number 0. Parts can be read any number of
-    /// times, until [`skip_parts`](Self::skip_parts) is called.
+    /// Reads from the `revision` of which the watch `id` has just got a [`WatchBatch::Part`], for a
+    /// consumer that needs all of it before any other batch. The first part has the number 0. Parts
+    /// can be read any number of times, until [`skip_parts`](Self::skip_parts) is called.
     ///
     /// # Errors
     /// [`Rejection::Compacted`], and those of [`next`](Self::next).
     ///
     /// # Panics
     /// If the last batch of the watch was no part.
-    pub async fn read_part(&self, id: i64, revision: Revision, part: u32) -> Result<RevisionPart, Error> {
+    pub async fn read_part(
+        &self,
+        id: i64,
+        revision: Revision,
+        part: u32,
+    ) -> Result<RevisionPart, Error> {
         let runtime = &self.service.member.runtime;
         let wanted = HistoryRange { from: revision, part, to: revision };
         let chunk = self.history.read_for(runtime, self.node, id, wanted).await?;
-        let changes =
-            chunk.changes.map_err(|compacted| Rejection::Compacted { requested: revision, compacted })?;
+        let changes = chunk
+            .changes
+            .map_err(|compacted| Rejection::Compacted { requested: revision, compacted })?;
 
         let watcher = self.watchers[&id].id;
         let inner = runtime.watches().lock();
-        let events = changes.iter().flat_map(|change| inner.hub.matching_events(watcher, change)).collect();
+        let events =
+            changes.iter().flat_map(|change| inner.hub.matching_events(watcher, change)).collect();
         Ok(RevisionPart { events, next: chunk.rest })
     }
 
@@ -284,7 +292,8 @@ impl WatchSet {
     pub fn progress(&mut self) -> Option<Revision> {
         let inner = self.service.member.runtime.watches().lock();
         let head = inner.hub.head();
-        while self.future.first().is_some_and(|(no_progress_before, _)| *no_progress_before <= head) {
+        while self.future.first().is_some_and(|(no_progress_before, _)| *no_progress_before <= head)
+        {
             self.future.pop_first();
         }
         // A watcher that is behind is in one of the queues, because notifications happen under this
@@ -324,11 +333,13 @@ impl WatchSet {
             self.queue_woken();
             let id = self.ready.take()?;
             // The watcher was removed or paused while it was being notified.
-            let Some(watcher) = self.watchers.get(&id).filter(|_| !self.paused.contains(&id)) else {
+            let Some(watcher) = self.watchers.get(&id).filter(|_| !self.paused.contains(&id))
+            else {
                 continue;
             };
             let mut inner = self.service.member.runtime.watches().lock();
-            self.before_batch = inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
+            self.before_batch =
+                inner.hub.position(watcher.id).map(|position| (id, watcher.id, position));
             let poll = inner.hub.poll(watcher.id, limits::WATCH_BATCH_BYTES);
             if let WatchPoll::Read(wanted) = poll {
                 let keys = inner.hub.keys(watcher.id).expect("it was just polled").clone();

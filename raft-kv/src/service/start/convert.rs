@@ -1,11 +1,13 @@
 //! Turns the data directories of a stopped or restored etcd into one cluster.
 //!
-//! 1. Each member asks all others about their directories, and all of them [choose](choose_directory) the same one.
+//! 1. Each member asks all others about their directories, and all of them
+//!    [choose](choose_directory) the same one.
 //! 2. Its member converts it, beside the original. Until here, a failure leaves everything to etcd.
 //! 3. The others put their originals aside, so that etcd can't continue with them.
 //! 4. The chosen member does the same, and starts. The others join it.
 //!
-//! **Property:** a member puts its data aside only if the chosen one has all its acknowledged writes.
+//! **Property:** a member puts its data aside only if the chosen one has all its acknowledged
+//! writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,15 +35,17 @@ use crate::member::start_error::StartError;
 /// How long a member still responds after it has refused, so that the others can say why, too.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), together with the other members. It waits
-/// for all of them, without a time limit. With `is_alone`, they are ignored, as with etcd's `--force-new-cluster`.
+/// Converts a directory that [holds etcd's data](crate::backups::holds_etcd), together with the
+/// other members. It waits for all of them, without a time limit. With `is_alone`, they are
+/// ignored, as with etcd's `--force-new-cluster`.
 ///
-/// Afterwards the directory [holds a member](crate::config::holds_member), or must only join. Either needs the list of
-/// [`members_of_converted`](crate::backups::members_of_converted). If the future is dropped, another call continues.
+/// Afterwards the directory [holds a member](crate::config::holds_member), or must only join.
+/// Either needs the list of [`members_of_converted`](crate::backups::members_of_converted). If the
+/// future is dropped, another call continues.
 ///
 /// # Errors
-/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and those of
-/// [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
+/// [`StartError::DataDir`] if the directories differ or may lack an acknowledged write, and those
+/// of [`restore_etcd_snapshot`](crate::backups::restore_etcd_snapshot).
 pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Result<(), StartError> {
     let folders = EtcdFolders::lock(&config.data_dir)?;
     if folders.is_decided() {
@@ -50,9 +54,13 @@ pub async fn convert_etcd_directory(mut config: Config, is_alone: bool) -> Resul
             return Ok(());
         }
     }
-    tracing::info!("found the data of etcd in {}; checking and converting it", config.data_dir.display());
+    tracing::info!(
+        "found the data of etcd in {}; checking and converting it",
+        config.data_dir.display()
+    );
     if config.advertise_addr.is_none() {
-        config.advertise_addr = find_own_endpoint(config.listen_addr, listed(&config), false).await?;
+        config.advertise_addr =
+            find_own_endpoint(config.listen_addr, listed(&config), false).await?;
     }
     // Its start must not fail after the conversion.
     let addr = validate_config(&config)?;
@@ -109,11 +117,13 @@ impl Conversion {
         let mut database = EtcdSnapshot::open(&original.join(DATABASE), None)?;
         let end = log_end(&original.join("wal")).map_err(|why| {
             self.refusal(&format!(
-                "its log can't be read: {why}; after a crash, start etcd once, and stop it with SIGTERM"
+                "its log can't be read: {why}; after a crash, start etcd once, and stop it with \
+                 SIGTERM"
             ))
         })?;
         let known = members_of(&original.join(DATABASE))?;
-        let Some(known_as) = known.iter().find(|member| member.id == end.member).and_then(EtcdMember::addr)
+        let Some(known_as) =
+            known.iter().find(|member| member.id == end.member).and_then(EtcdMember::addr)
         else {
             return Err(self.refusal(
                 "its database does not list its member, which was removed or not stopped cleanly; \
@@ -144,9 +154,9 @@ impl Conversion {
             (None, Some(peers)) => Box::new(PeerProver::read(peers.certificates.as_ref())?),
             (None, None) if own.members.len() == 1 => Box::new(ClusterToken::generate().secret()),
             (None, None) => {
-                return Err(
-                    self.refusal("it has several members, which need `raft-kv etcd` or a cluster token")
-                );
+                return Err(self.refusal(
+                    "it has several members, which need `raft-kv etcd` or a cluster token",
+                ));
             }
         })
     }
@@ -157,8 +167,9 @@ impl Conversion {
         listener: &FormingListener,
         database: EtcdSnapshot,
     ) -> Result<(), StartError> {
-        let set_ready =
-            |is_ready| formation.converting.lock().iter_mut().for_each(|own| own.is_ready = is_ready);
+        let set_ready = |is_ready| {
+            formation.converting.lock().iter_mut().for_each(|own| own.is_ready = is_ready)
+        };
         let mut database = Some(database);
         let mut log = WaitLog::new();
         loop {
@@ -177,13 +188,16 @@ impl Conversion {
                     continue;
                 }
             }
-            let all = Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
+            let all =
+                Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
             let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
-            let unready = Vec::from_iter(all.iter().filter(|(_, it)| !it.is_ready).map(|(addr, _)| *addr));
+            let unready =
+                Vec::from_iter(all.iter().filter(|(_, it)| !it.is_ready).map(|(addr, _)| *addr));
             if chosen != self.addr && database.is_none() {
                 set_ready(false);
                 let why = format!(
-                    "{chosen} has got other data during the conversion. Nothing was changed; start again"
+                    "{chosen} has got other data during the conversion. Nothing was changed; start \
+                     again"
                 );
                 return Err(StartError::data_dir(&self.config.data_dir, why));
             } else if chosen != self.addr {
@@ -193,13 +207,17 @@ impl Conversion {
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
             } else if self.folders.is_decided() {
-                return Err(
-                    self.refusal("it was put aside for a cluster of raft-kv, which may have had newer data")
-                );
+                return Err(self.refusal(
+                    "it was put aside for a cluster of raft-kv, which may have had newer data",
+                ));
             } else if let Some(database) = database.take() {
                 let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
-                continue_from_etcd(&config, database, voters_of_new_cluster(formation.endpoints.len()))
-                    .await?;
+                continue_from_etcd(
+                    &config,
+                    database,
+                    voters_of_new_cluster(formation.endpoints.len()),
+                )
+                .await?;
                 self.folders.new_files()?;
                 set_ready(true);
                 continue;
@@ -223,7 +241,9 @@ impl Conversion {
             formation.endpoints.iter().zip(join_all(formation.endpoints.iter().map(ask)).await)
         {
             match found {
-                Ok(FoundServer::Converting(directory)) => round.directories.push((addr, *directory)),
+                Ok(FoundServer::Converting(directory)) => {
+                    round.directories.push((addr, *directory))
+                }
                 Ok(FoundServer::Member(_)) => round.running = Some(addr),
                 Ok(FoundServer::Waiting { .. }) => {}
                 Err(error) => round.missing.push(format!("{addr}: {error}")),
@@ -234,8 +254,9 @@ impl Conversion {
 
     fn describe_wait(&self, missing: &[String]) -> String {
         format!(
-            "all members of etcd to run raft-kv, to compare their data. Start one that has lost its data with an empty \
-             directory and all members in {0}. If one no longer exists, remove it in etcd and from {0} ({1})",
+            "all members of etcd to run raft-kv, to compare their data. Start one that has lost \
+             its data with an empty directory and all members in {0}. If one no longer exists, \
+             remove it in etcd and from {0} ({1})",
             self.config.tuning.list_option,
             missing.join("; ")
         )
@@ -243,9 +264,10 @@ impl Conversion {
 
     fn other_cluster(&self, addr: &str) -> StartError {
         let why = format!(
-            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. Nothing was changed. If \
-             that one is empty or outdated, stop it, move its data away, and start all members with the list of all. Only \
-             if it has your data, move this directory away to join it"
+            "it contains the data of etcd, but {addr} already belongs to a cluster of raft-kv. \
+             Nothing was changed. If that one is empty or outdated, stop it, move its data away, \
+             and start all members with the list of all. Only if it has your data, move this \
+             directory away to join it"
         );
         StartError::data_dir(&self.config.data_dir, why)
     }
@@ -253,7 +275,9 @@ impl Conversion {
     /// The error for a directory whose data must go through a snapshot.
     fn refusal(&self, why: &str) -> StartError {
         let state = match self.folders.is_decided() {
-            true => format!("To use it again, delete the file `{ETCD}`, and give `{KEPT}` that name."),
+            true => {
+                format!("To use it again, delete the file `{ETCD}`, and give `{KEPT}` that name.")
+            }
             false => "Nothing was changed.".to_owned(),
         };
         let why = format!(
@@ -261,8 +285,8 @@ impl Conversion {
              {state} If that does not help, use a snapshot:\n  \
              1. While etcd runs and no client writes: etcdctl snapshot save etcd.db\n  \
              2. Stop all members, and move their data directories away.\n  \
-             3. On each, with the same file: etcdutl snapshot restore etcd.db --data-dir DIR --name NAME \
-             --initial-advertise-peer-urls URL --initial-cluster ALL_MEMBERS\n  \
+             3. On each, with the same file: etcdutl snapshot restore etcd.db --data-dir DIR \
+             --name NAME --initial-advertise-peer-urls URL --initial-cluster ALL_MEMBERS\n  \
              4. Start raft-kv on all of them."
         );
         StartError::data_dir(&self.config.data_dir, why)

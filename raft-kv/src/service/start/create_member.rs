@@ -72,13 +72,17 @@ impl NewCluster {
             external: external.as_ref(),
             validity: config.tuning.leaf_validity,
         };
-        let (credentials, node) =
-            signer.first_member(&authority, &roots, (cluster, &[]), &member, NodeKey::generate()).await?;
+        let (credentials, node) = signer
+            .first_member(&authority, &roots, (cluster, &[]), &member, NodeKey::generate())
+            .await?;
         let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
         let voters = voters as u64;
         dir.begin_data()?;
         let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
-        StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
+        StateMachine::create(
+            &state,
+            &Genesis { cluster, member, authority, node, tokens, voters },
+        )?;
         Ok(Self { state, keyring, identity, credentials })
     }
 
@@ -155,8 +159,8 @@ impl NewMember {
         }
     }
 
-    /// Writes the data of a new cluster's first member. The cluster knows `token`, and accepts changes
-    /// when it has this number of `voters`.
+    /// Writes the data of a new cluster's first member. The cluster knows `token`, and accepts
+    /// changes when it has this number of `voters`.
     pub(crate) async fn create_cluster(
         &self,
         token: Option<&ClusterToken>,
@@ -164,12 +168,13 @@ impl NewMember {
     ) -> Result<(NodeConfig, Keystore), StartError> {
         let Self { config, dir, .. } = self;
         if config.no_create {
-            let why = "it is empty, and --no-create forbids a new cluster; check the path and its volume, or add \
-                       --join and a token to join the existing cluster";
+            let why = "it is empty, and --no-create forbids a new cluster; check the path and its \
+                       volume, or add --join and a token to join the existing cluster";
             return Err(StartError::data_dir(dir.path(), why));
         }
         if config.kind.is_some() {
-            let why = "a read replica or a witness can't create a cluster; let it join one that exists";
+            let why =
+                "a read replica or a witness can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
         let client_url = self.client_endpoint.url();
@@ -208,7 +213,8 @@ pub(crate) fn store_joined_member(
     create_log(dir.path(), tuning, identity, SnapshotMeta::default())?;
     let addr_of = |member: &Member| (member.record.id, member.record.addr.clone());
     let members = joined.members.iter().map(addr_of).collect();
-    let node_config = NodeConfig { cluster: joined.cluster, node: joined.node, members, ..settings };
+    let node_config =
+        NodeConfig { cluster: joined.cluster, node: joined.node, members, ..settings };
     dir.write_config(&node_config)?;
     Ok((node_config, keystore))
 }
@@ -232,7 +238,8 @@ pub(crate) async fn open_parts(
             if let Some(token) = token
                 && token.is_needed(&credentials).await
             {
-                credentials = token.request(&credentials, &keystore.next_key(&credentials.key)?).await?;
+                credentials =
+                    token.request(&credentials, &keystore.next_key(&credentials.key)?).await?;
             }
             Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints)).await
         }
@@ -240,7 +247,11 @@ pub(crate) async fn open_parts(
     }
 }
 
-fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<RuntimeParts, StartError> {
+fn open_disk(
+    dir: &DataDir,
+    node: &NodeConfig,
+    tuning: &Tuning,
+) -> Result<RuntimeParts, StartError> {
     if let Some(damage) = damage::recorded_damage(dir.path()) {
         return Err(damage.into());
     }
@@ -256,7 +267,8 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
     let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
-    let is_witness = applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
+    let is_witness =
+        applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
     let tuning = &if is_witness { tuning.for_witness() } else { tuning.clone() };
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
     let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
@@ -290,8 +302,10 @@ async fn rejoin(
         return Err(damage::no_other_member(damage));
     }
     let key = NodeKey::generate();
-    credentials
-        .check_date(SystemTime::now(), "readmit it with a token: `raft-kv start --token-file FILE`")?;
+    credentials.check_date(
+        SystemTime::now(),
+        "readmit it with a token: `raft-kv start --token-file FILE`",
+    )?;
     let request = call::Rejoin {
         request: key.request().into(),
         name: node.name.clone(),

@@ -1,8 +1,9 @@
 //! The folders of a data directory while it is converted. etcd's files are kept, and never changed.
 //!
-//! The new member is built in `converting/`. Renaming `member/` to `member.etcd/` makes the decision. Before
-//! it, etcd can still start, and an interrupted conversion begins again. After it, the new files are moved to
-//! their places, and an interrupted conversion continues. A member that joins another one builds nothing.
+//! The new member is built in `converting/`. Renaming `member/` to `member.etcd/` makes the
+//! decision. Before it, etcd can still start, and an interrupted conversion begins again. After it,
+//! the new files are moved to their places, and an interrupted conversion continues. A member that
+//! joins another one builds nothing.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,8 +30,8 @@ pub fn holds_etcd(data_dir: &Path) -> bool {
     has(ETCD) || (has(KEPT) && (has(BUILDING) || !holds_member(data_dir)))
 }
 
-/// The addresses of etcd's members, if it had several and their conversion is not complete. They replace the list in the
-/// member's settings, which etcd needs only at its first start.
+/// The addresses of etcd's members, if it had several and their conversion is not complete. They
+/// replace the list in the member's settings, which etcd needs only at its first start.
 ///
 /// # Errors
 /// [`StartError::DataDir`] if they can't be read.
@@ -39,8 +40,9 @@ pub fn members_of_converted(data_dir: &Path) -> Result<Option<Vec<String>>, Star
     if !file.exists() {
         return Ok(None);
     }
-    let members =
-        Vec::from_iter(fs::read_to_string(file).map_err(failed(data_dir))?.lines().map(String::from));
+    let members = Vec::from_iter(
+        fs::read_to_string(file).map_err(failed(data_dir))?.lines().map(String::from),
+    );
     Ok((members.len() > 1).then_some(members))
 }
 
@@ -61,15 +63,18 @@ impl EtcdFolders {
         let is_decided = !path.join(ETCD).is_dir();
         if !is_decided && (holds_member(path) || path.join(KEPT).exists()) {
             return rejected(&format!(
-                "it contains the data of etcd in `{ETCD}`, but raft-kv has used it, too, and either may be newer. To \
-                 keep the data of raft-kv, move `{ETCD}` away. To convert that of etcd, move everything else away"
+                "it contains the data of etcd in `{ETCD}`, but raft-kv has used it, too, and \
+                 either may be newer. To keep the data of raft-kv, move `{ETCD}` away. To convert \
+                 that of etcd, move everything else away"
             ));
         }
         let database = path.join(if is_decided { KEPT } else { ETCD }).join(DATABASE);
         let database = match File::open(&database) {
             Ok(file) if file.try_lock_shared().is_ok() => file,
             Ok(_) => return rejected("etcd is using it; stop etcd with SIGTERM first"),
-            Err(error) => return rejected(&format!("{} can't be opened: {error}", database.display())),
+            Err(error) => {
+                return rejected(&format!("{} can't be opened: {error}", database.display()));
+            }
         };
         if !is_decided {
             remove_folder(&path.join(BUILDING))?;
@@ -90,12 +95,16 @@ impl EtcdFolders {
         self.path.join(BUILDING)
     }
 
-    /// The files of the new member that are not in their places yet. Fails if one would replace other data.
+    /// The files of the new member that are not in their places yet. Fails if one would replace
+    /// other data.
     pub(crate) fn new_files(&self) -> Result<Vec<fs::DirEntry>, StartError> {
         let files = fs::read_dir(self.building()).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let files = files.map_err(failed(&self.path))?;
-        for name in files.iter().map(fs::DirEntry::file_name).filter(|name| name != ETCD_GUARD_FILE) {
-            if fs::metadata(self.path.join(&name)).is_ok_and(|other| other.is_dir() || other.len() > 0) {
+        for name in files.iter().map(fs::DirEntry::file_name).filter(|name| name != ETCD_GUARD_FILE)
+        {
+            if fs::metadata(self.path.join(&name))
+                .is_ok_and(|other| other.is_dir() || other.len() > 0)
+            {
                 return Err(failed(&self.path)(io::Error::other(format!(
                     "`{}` is in the way",
                     name.display()

@@ -2,34 +2,37 @@
 //! addresses, in any order. Also lets new members wait for a cluster that does not respond yet.
 //!
 //! Each member asks all others whether they belong to a cluster that knows the token, and joins it.
-//! Only the first ordinary voter of the list creates a cluster, once every other member has announced
-//! that it has no data.
+//! Only the first ordinary voter of the list creates a cluster, once every other member has
+//! announced that it has no data.
 //!
-//! **Property:** no cluster is created while a member of the list has data. A member that has some never announces
-//! itself, and no other process can put data into the directory of one that has none. The new cluster then passes
-//! `gate.rs`.
+//! **Property:** no cluster is created while a member of the list has data. A member that has some
+//! never announces itself, and no other process can put data into the directory of one that has
+//! none. The new cluster then passes `gate.rs`.
 //!
-//! A cluster may also live on in members that are not in the list, such as replacements. These keep reconnecting
-//! to those listed addresses that still belong to members. So every member first waits for incoming connections, and
-//! queries their source addresses. Only if it finds no cluster there does its announcement count.
-//! This does not detect members that are down or partitioned; only `Config::no_create` covers those.
+//! A cluster may also live on in members that are not in the list, such as replacements. These keep
+//! reconnecting to those listed addresses that still belong to members. So every member first waits
+//! for incoming connections, and queries their source addresses. Only if it finds no cluster there
+//! does its announcement count. This does not detect members that are down or partitioned; only
+//! `Config::no_create` covers those.
 //!
 //! What happens after a fault:
 //!
-//! - **The first member returns with an empty disk:** it joins the others. While they don't respond,
-//!   it waits. Only if all others have lost their data as well, they form a new cluster.
-//! - **The first member loses its data before the others have got any:** those that have joined leave the
-//!   cluster, and all of them form a new one.
-//! - **A member stops after its announcement:** the announcement expires. If the cluster was created
-//!   in the meantime, the member joins it later.
-//! - **The first member stops while it creates the cluster:** after its restart, it does so again, or
-//!   opens the cluster that it has created.
-//! - **Two members have the same address:** the second one can't join. If it is the first address, and
-//!   the others reach both in turn, each can create a cluster. One of them at most accepts changes.
-//! - **The lists or the tokens differ:** the announcements don't count. The members say why they wait.
+//! - **The first member returns with an empty disk:** it joins the others. While they don't
+//!   respond, it waits. Only if all others have lost their data as well, they form a new cluster.
+//! - **The first member loses its data before the others have got any:** those that have joined
+//!   leave the cluster, and all of them form a new one.
+//! - **A member stops after its announcement:** the announcement expires. If the cluster was
+//!   created in the meantime, the member joins it later.
+//! - **The first member stops while it creates the cluster:** after its restart, it does so again,
+//!   or opens the cluster that it has created.
+//! - **Two members have the same address:** the second one can't join. If it is the first address,
+//!   and the others reach both in turn, each can create a cluster. One of them at most accepts
+//!   changes.
+//! - **The lists or the tokens differ:** the announcements don't count. The members say why they
+//!   wait.
 //! - **A cluster does not know the token:** the new member stops with an error.
-//! - **A server responds that does not know the token:** it is not trusted. `pki/token_proof.rs` says
-//!   how the members notice.
+//! - **A server responds that does not know the token:** it is not trusted. `pki/token_proof.rs`
+//!   says how the members notice.
 
 use std::collections::BTreeSet;
 use std::future::ready;
@@ -53,8 +56,9 @@ use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 /// Pause before a server is asked again.
 pub(crate) const PAUSE: Duration = Duration::from_millis(500);
 
-/// The entry of `endpoints` that is the address of this machine, if there is one. With `wait`, names
-/// that are not known yet are retried for as long as this process runs: one of them can be its own.
+/// The entry of `endpoints` that is the address of this machine, if there is one. With `wait`,
+/// names that are not known yet are retried for as long as this process runs: one of them can be
+/// its own.
 pub(crate) async fn find_own_endpoint(
     listen: SocketAddr,
     endpoints: &[String],
@@ -64,7 +68,10 @@ pub(crate) async fn find_own_endpoint(
     loop {
         match own_endpoint(listen, endpoints).await {
             Err(Error::NotDone(why)) if wait => log.write(|| {
-                format!("the addresses in --join, to know which is its own ({why}); or set --advertise-addr")
+                format!(
+                    "the addresses in --join, to know which is its own ({why}); or set \
+                         --advertise-addr"
+                )
             }),
             Err(Error::NotDone(_)) => return Ok(None),
             found => return Ok(found?),
@@ -103,7 +110,8 @@ fn temporary(error: StartError) -> Result<String, StartError> {
     }
 }
 
-/// Asks the server at `endpoint`, after a pause. Also returns its `position` among all that are asked.
+/// Asks the server at `endpoint`, after a pause. Also returns its `position` among all that are
+/// asked.
 async fn ask(
     formation: Arc<Formation>,
     (position, endpoint): (usize, String),
@@ -112,8 +120,12 @@ async fn ask(
 ) -> (usize, Result<FoundServer, Error>) {
     tokio::time::sleep(pause).await;
     let Formation { prover, endpoints, own, can_create, .. } = &*formation;
-    let announcement =
-        own.map(|position| Announcement { endpoints, position, can_create: *can_create, is_searching });
+    let announcement = own.map(|position| Announcement {
+        endpoints,
+        position,
+        can_create: *can_create,
+        is_searching,
+    });
     (position, find_cluster(&**prover, &endpoint, announcement).await)
 }
 
@@ -127,23 +139,32 @@ enum Obstacle {
     Temporary(String),
 }
 
-/// Joins the cluster of a cluster token, or that of the peers. Returns `None` if this member has to create it.
+/// Joins the cluster of a cluster token, or that of the peers. Returns `None` if this member has to
+/// create it.
 pub(crate) async fn form_cluster(
     new: &NewMember,
     prover: Box<dyn Prover>,
     endpoints: &[String],
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
     if endpoints.is_empty() {
-        return Err(Rejection::invalid("endpoints", "none is given; list the members of the cluster").into());
+        return Err(Rejection::invalid(
+            "endpoints",
+            "none is given; list the members of the cluster",
+        )
+        .into());
     }
-    if let Some(twice) = (1..endpoints.len()).find(|at| endpoints[..*at].contains(&endpoints[*at])) {
+    if let Some(twice) = (1..endpoints.len()).find(|at| endpoints[..*at].contains(&endpoints[*at]))
+    {
         let why = format!("{} is in the list twice", endpoints[twice]);
         return Err(Rejection::invalid("endpoints", why).into());
     }
     let formation = Arc::new(Formation {
         prover,
         endpoints: endpoints.to_vec(),
-        own: endpoints.iter().position(|endpoint| *endpoint == new.addr).filter(|_| !new.config.no_create),
+        own: endpoints
+            .iter()
+            .position(|endpoint| *endpoint == new.addr)
+            .filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
         list_option: new.config.tuning.list_option,
         converting: None.into(),
@@ -178,18 +199,24 @@ async fn join_or_create(
     loop {
         for caller in listener.callers().iter().map(ToString::to_string) {
             if !servers.contains(&caller) {
-                asked.spawn(ask(formation.clone(), (servers.len(), caller.clone()), Duration::ZERO, true));
+                asked.spawn(ask(
+                    formation.clone(),
+                    (servers.len(), caller.clone()),
+                    Duration::ZERO,
+                    true,
+                ));
                 servers.push(caller);
                 obstacles.push(None);
             }
         }
-        let has_listened = Instant::now() >= listens_until && obstacles[listed..].iter().all(Option::is_some);
+        let has_listened =
+            Instant::now() >= listens_until && obstacles[listed..].iter().all(Option::is_some);
         if has_listened && !found_cluster && listener.is_creator() {
             if listed == 1 {
                 tracing::warn!(
-                    "creating a new cluster, because {0} lists no other member and none has called. If this \
-                     member belongs to an existing cluster, stop it now, empty its data directory, and add the \
-                     other members to {0}",
+                    "creating a new cluster, because {0} lists no other member and none has \
+                     called. If this member belongs to an existing cluster, stop it now, empty its \
+                     data directory, and add the other members to {0}",
                     formation.list_option
                 );
             }
@@ -215,7 +242,9 @@ async fn join_or_create(
                     Err(error) => Obstacle::Temporary(temporary(error)?),
                 }
             }
-            Ok(FoundServer::Converting(_)) => Obstacle::Temporary("it converts the data of etcd".into()),
+            Ok(FoundServer::Converting(_)) => {
+                Obstacle::Temporary("it converts the data of etcd".into())
+            }
             Ok(FoundServer::Waiting { same_endpoints: true }) => Obstacle::NoData,
             Ok(FoundServer::Waiting { same_endpoints: false }) => {
                 Obstacle::Temporary("it was started with another list of addresses".into())
@@ -227,15 +256,24 @@ async fn join_or_create(
             Err(error) => Obstacle::Temporary(error.to_string()),
         });
         let is_searching = (heeds_callers && !has_listened) || !members.is_empty();
-        asked.spawn(ask(formation.clone(), (position, servers[position].clone()), PAUSE, is_searching));
-        if (0..listed).any(|position| servers[position] != new.addr && obstacles[position].is_none()) {
+        asked.spawn(ask(
+            formation.clone(),
+            (position, servers[position].clone()),
+            PAUSE,
+            is_searching,
+        ));
+        if (0..listed)
+            .any(|position| servers[position] != new.addr && obstacles[position].is_none())
+        {
             continue;
         }
-        // All members of the list were asked, and none of them belongs to a cluster that knows the token.
-        let other_token = obstacles[..listed].iter().flatten().find_map(|obstacle| match obstacle {
-            Obstacle::OtherToken(rejection) => Some(rejection.clone()),
-            _ => None,
-        });
+        // All members of the list were asked, and none of them belongs to a cluster that knows the
+        // token.
+        let other_token =
+            obstacles[..listed].iter().flatten().find_map(|obstacle| match obstacle {
+                Obstacle::OtherToken(rejection) => Some(rejection.clone()),
+                _ => None,
+            });
         if let Some(rejection) = other_token.filter(|_| !found_cluster) {
             return Err(rejection.into());
         }
@@ -255,8 +293,9 @@ fn describe_wait<'a>(
     let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
             Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
-                "it has no data, but can't reach this member at {addr}, still looks for an existing cluster, only \
-                 joins existing clusters, or {list_option} lacks its own address"
+                "it has no data, but can't reach this member at {addr}, still looks for an \
+                 existing cluster, only joins existing clusters, or {list_option} lacks its own \
+                 address"
             ),
             Obstacle::NoData => "it has no data yet".to_owned(),
             Obstacle::OtherToken(rejection) => rejection.to_string(),
@@ -270,13 +309,15 @@ fn describe_wait<'a>(
             "all members of the list, to join their cluster or to create one".to_owned()
         }
         Some(_) => {
-            "a cluster, which the first ordinary voter of the list creates when all members run".to_owned()
+            "a cluster, which the first ordinary voter of the list creates when all members run"
+                .to_owned()
         }
         None if endpoints.iter().any(|endpoint| endpoint == addr) => {
             "a cluster to join; its settings forbid this member to create one".to_owned()
         }
         None => format!(
-            "a cluster; this member can't take part in creating it, because it only joins, or {list_option} lacks {addr}"
+            "a cluster; this member can't take part in creating it, because it only joins, or \
+             {list_option} lacks {addr}"
         ),
     };
     if reasons.is_empty() { what } else { format!("{what} ({})", reasons.join("; ")) }
@@ -298,12 +339,24 @@ mod tests {
                 list_option: "--join",
                 converting: None.into(),
             };
-            let obstacles =
-                [None, Some(Obstacle::NoData), Some(Obstacle::Temporary("there is no response".into()))];
-            let text = describe_wait(&formation, "x:1", missing, formation.endpoints.iter().zip(&obstacles));
+            let obstacles = [
+                None,
+                Some(Obstacle::NoData),
+                Some(Obstacle::Temporary("there is no response".into())),
+            ];
+            let text = describe_wait(
+                &formation,
+                "x:1",
+                missing,
+                formation.endpoints.iter().zip(&obstacles),
+            );
             assert!(expect.iter().all(|part| text.contains(part)), "{text}");
         };
-        check(Some(0), &[1, 2], &["b:1: it has no data, but can't reach", "c:1: there is no response"]);
+        check(
+            Some(0),
+            &[1, 2],
+            &["b:1: it has no data, but can't reach", "c:1: there is no response"],
+        );
         check(Some(0), &[2], &["b:1: it has no data yet; c:1: there"]);
         check(Some(1), &[0, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);
         check(None, &[0, 1, 2], &["--join lacks x:1"]);

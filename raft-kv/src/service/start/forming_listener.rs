@@ -1,7 +1,8 @@
 //! Answers the other members of a list while none of them has data. `form_cluster.rs` says why.
 //!
 //! The listener has credentials that no node trusts, because there is no cluster yet. It accepts
-//! only requests that prove the cluster token or come from a peer, and its responses contain no secret.
+//! only requests that prove the cluster token or come from a peer, and its responses contain no
+//! secret.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,7 +13,9 @@ use parking_lot::Mutex;
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::pki::{Prover, TlsSessionId, TokenClaim};
-use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic};
+use raft_kv_net::{
+    AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic,
+};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
@@ -27,7 +30,8 @@ const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
 /// How long to wait until the port is free after the listener was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When each member of the list last announced that it has no data, and whether it can create a cluster, by position.
+/// When each member of the list last announced that it has no data, and whether it can create a
+/// cluster, by position.
 struct Announcements(Vec<Option<(Instant, bool)>>);
 
 impl Announcements {
@@ -48,8 +52,11 @@ impl Announcements {
 
     /// Whether no member before the position `own` can create a cluster, and none is missing.
     fn leave_creation_to(&self, own: usize, now: Instant) -> bool {
-        let is_first =
-            self.0.iter().take(own).all(|earlier| earlier.is_some_and(|(_, can_create)| !can_create));
+        let is_first = self
+            .0
+            .iter()
+            .take(own)
+            .all(|earlier| earlier.is_some_and(|(_, can_create)| !can_create));
         is_first && self.missing(Some(own), now).is_empty()
     }
 }
@@ -187,10 +194,12 @@ impl FormingMembers {
         if let Some(directory) = self.formation.converting.lock().clone() {
             return Ok(Response::Converting { proof, directory: directory.into() });
         }
-        let Some(WaitingMember { endpoints, position, can_create, is_searching }) = new_member else {
+        let Some(WaitingMember { endpoints, position, can_create, is_searching }) = new_member
+        else {
             return Ok(Response::NoCluster { proof, same_endpoints: true });
         };
-        let same_endpoints = prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
+        let same_endpoints =
+            prover.verify_node(TokenClaim::Endpoints(own_list), session, &endpoints).is_ok();
         if !same_endpoints {
             self.report_other_list(from);
         } else if !is_searching {
@@ -204,8 +213,8 @@ impl FormingMembers {
         if let Some(omitted) = OTHER_LIST.admit() {
             tracing::warn!(
                 %from, omitted, own = self.formation.endpoints.join(","),
-                "a new member has another list of addresses in {}, so no cluster is created; give all \
-                 members the same list in the same order", self.formation.list_option
+                "a new member has another list of addresses in {}, so no cluster is created; give \
+                 all members the same list in the same order", self.formation.list_option
             );
         }
     }
@@ -217,13 +226,15 @@ mod tests {
 
     use super::*;
 
-    /// Whether a cluster may be created. Each announcement is a position in the list of three and its
-    /// time in seconds. This member is the first.
+    /// Whether a cluster may be created. Each announcement is a position in the list of three and
+    /// its time in seconds. This member is the first.
     fn may_create(announced: &[(u64, u64)], now: u64) -> bool {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut announcements = Announcements(vec![None; 3]);
-        announced.iter().for_each(|(position, seconds)| announcements.add(*position, true, at(*seconds)));
+        announced
+            .iter()
+            .for_each(|(position, seconds)| announcements.add(*position, true, at(*seconds)));
         announcements.leave_creation_to(0, at(now))
     }
 
@@ -238,7 +249,8 @@ mod tests {
         assert!(may_create(&[(1, 0), (2, 4), (1, 5)], 6));
     }
 
-    /// The other member would stop, and have to be started again after the wrong token is corrected.
+    /// The other member would stop, and have to be started again after the wrong token is
+    /// corrected.
     #[tokio::test]
     async fn another_token_does_not_end_the_wait_of_others() {
         let prover = Box::new(ClusterToken::generate().secret());
@@ -256,7 +268,8 @@ mod tests {
         let session = TlsSessionId([7; 32]);
         let proof = ClusterToken::generate().secret().prove(TokenClaim::Node, &session);
         let request = Request::FindCluster { proof, new_member: None }.to_bytes();
-        let answered = members.answer([127, 0, 0, 1].into(), &session, request, Instant::now()).await;
+        let answered =
+            members.answer([127, 0, 0, 1].into(), &session, request, Instant::now()).await;
         assert!(matches!(answered, Err(Error::NotDone(_))), "{answered:?}");
     }
 }

@@ -45,8 +45,9 @@ pub struct ClusterFromEtcd {
     pub keys: u64,
 }
 
-/// Like [`restore_backup`](crate::backups::restore_backup), for a snapshot of etcd. Keys keep their revisions,
-/// and users their passwords. The current revision is raised, because etcd may have had later ones.
+/// Like [`restore_backup`](crate::backups::restore_backup), for a snapshot of etcd. Keys keep their
+/// revisions, and users their passwords. The current revision is raised, because etcd may have had
+/// later ones.
 ///
 /// # Errors
 /// [`StartError`]: the plan has options that only backups support; a key, user or role exceeds a limit; or the
@@ -57,26 +58,32 @@ pub async fn restore_etcd_snapshot(
     plan: &RestorePlan,
 ) -> Result<ClusterFromEtcd, StartError> {
     plan.check()?;
-    if plan.key.is_some() || !plan.changes.is_empty() || plan.to != RestoreTo::End || !plan.without.is_empty()
+    if plan.key.is_some()
+        || !plan.changes.is_empty()
+        || plan.to != RestoreTo::End
+        || !plan.without.is_empty()
     {
-        let why = "the file is a snapshot of etcd; leave out --key-file, --then, --to and --without";
+        let why =
+            "the file is a snapshot of etcd; leave out --key-file, --then, --to and --without";
         return Err(Rejection::invalid("restore", why).into());
     }
     let known = snapshot.summary().revision;
     let raise = plan.raise.unwrap_or_else(|| unused_revision(known, SystemTime::now()) - known);
     let revision = check_raise(known, raise)?;
-    let source = Source { snapshot, revision, is_restore: true, keeps_passwords: !plan.new_secrets };
+    let source =
+        Source { snapshot, revision, is_restore: true, keeps_passwords: !plan.new_secrets };
     create(&config, source, plan.cluster_token.as_ref(), 1).await
 }
 
-/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. Its cluster accepts changes
-/// when it has this number of `voters`.
+/// Creates a member in `config.data_dir` that continues at the revision of a stopped etcd. Its
+/// cluster accepts changes when it has this number of `voters`.
 pub(crate) async fn continue_from_etcd(
     config: &Config,
     database: EtcdSnapshot,
     voters: usize,
 ) -> Result<(), StartError> {
-    let token = config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
+    let token =
+        config.join.as_ref().map(|join| join.token.0.parse::<ClusterToken>()).transpose()?;
     let revision = database.summary().revision;
     let source = Source { snapshot: database, revision, is_restore: false, keeps_passwords: true };
     create(config, source, token.as_ref(), voters).await.map(drop)
@@ -104,10 +111,17 @@ async fn create(
     let backup = source.snapshot.summary().clone();
     let write = async {
         let begun =
-            NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, voters).await?;
-        let (keys, begun) = blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
+            NewCluster::begin(config, &dir, provisional::record(NodeId(random())), token, voters)
+                .await?;
+        let (keys, begun) =
+            blocking(move || load(source, &begun).map(|keys| (keys, begun))).await?;
         let revision = begun.state.view(read::current_revision)?;
-        let made = provisional::node_config(config, begun.identity.cluster, begun.identity.node, new_secrets);
+        let made = provisional::node_config(
+            config,
+            begun.identity.cluster,
+            begun.identity.node,
+            new_secrets,
+        );
         begun.complete(&config.tuning, &dir, &made)?;
         Ok(ClusterFromEtcd { backup, cluster: made.cluster, node: made.node, revision, keys })
     };
@@ -130,10 +144,13 @@ fn load(source: Source, NewCluster { state, keyring, .. }: &NewCluster) -> Resul
         now: to_millis(now),
     };
     let mut import = Import::open(state.clone(), options)?;
-    snapshot.read_all(|record| load_record(&mut import, record, keeps_passwords.then_some(keyring)))?;
+    snapshot
+        .read_all(|record| load_record(&mut import, record, keeps_passwords.then_some(keyring)))?;
     if snapshot.summary().auth_enabled {
         let token_key = keyring.seal(TOKEN_KEY, new_token_key().as_ref());
-        import.auth(&AuthChange::Enable { token_key })?.map_err(|why| unsupported("authentication", why))?;
+        import
+            .auth(&AuthChange::Enable { token_key })?
+            .map_err(|why| unsupported("authentication", why))?;
     }
     let keys = import.finish()?.map_err(|why| unsupported("data", why))?;
     if is_restore {
@@ -157,14 +174,20 @@ fn load_record(
             let rejected = |why| unsupported(&format!("role {name:?}"), why);
             import.auth(&AuthChange::RoleAdd { role: name.clone() })?.map_err(rejected)?;
             for permission in permissions {
-                import.auth(&AuthChange::RoleGrant { role: name.clone(), permission })?.map_err(rejected)?;
+                import
+                    .auth(&AuthChange::RoleGrant { role: name.clone(), permission })?
+                    .map_err(rejected)?;
             }
         }
         EtcdRecord::User { name, password_hash, roles } => {
             let rejected = |why| unsupported(&format!("user {name:?}"), why);
-            import.auth(&AuthChange::UserAdd { name: name.clone(), password: None })?.map_err(rejected)?;
+            import
+                .auth(&AuthChange::UserAdd { name: name.clone(), password: None })?
+                .map_err(rejected)?;
             for role in roles {
-                import.auth(&AuthChange::UserGrant { name: name.clone(), role })?.map_err(rejected)?;
+                import
+                    .auth(&AuthChange::UserGrant { name: name.clone(), role })?
+                    .map_err(rejected)?;
             }
             let password = password_hash.map(|hash| seal_password(&name, &hash, keyring));
             import.password(&name, password.transpose().map_err(rejected)?)?;
@@ -173,8 +196,14 @@ fn load_record(
     Ok(())
 }
 
-fn seal_password(user: &str, hash: &[u8], keyring: Option<&Keyring>) -> Result<SealedSecret, Rejection> {
-    let Some(keyring) = keyring.filter(|_| !hash.is_empty()) else { return Ok(SealedSecret::default()) };
+fn seal_password(
+    user: &str,
+    hash: &[u8],
+    keyring: Option<&Keyring>,
+) -> Result<SealedSecret, Rejection> {
+    let Some(keyring) = keyring.filter(|_| !hash.is_empty()) else {
+        return Ok(SealedSecret::default());
+    };
     check_hash(&String::from_utf8_lossy(hash))?;
     Ok(keyring.seal(&password_of(user), hash))
 }

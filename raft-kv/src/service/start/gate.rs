@@ -1,13 +1,15 @@
-//! What the first member of a cluster must pass, whether it was created, restored, converted or recovered.
+//! What the first member of a cluster must pass, whether it was created, restored, converted or
+//! recovered.
 //!
 //! **Property:** of the clusters that the same members begin, one at most keeps accepting changes.
 //!
-//! 1. With a list of members, a cluster accepts no change until a majority of them have joined. Each of them belongs to
-//!    one cluster. A recovery is exempt, because its purpose is to do without them.
+//! 1. With a list of members, a cluster accepts no change until a majority of them have joined.
+//!    Each of them belongs to one cluster. A recovery is exempt, because its purpose is to do
+//!    without them.
 //! 2. A member that waits for them stops if one earlier in the list has another cluster.
-//! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its address. That cluster
-//!    still counts on it. This holds only in its first minute, and not after a theft, because `rivals.rs` can't
-//!    verify every caller.
+//! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its
+//!    address. That cluster still counts on it. This holds only in its first minute, and not after
+//!    a theft, because `rivals.rs` can't verify every caller.
 //!
 //! Rule 3 does not find members that are down or cut off. Only `Config::no_create` covers those.
 
@@ -91,15 +93,21 @@ impl Gate {
                     raft_kv_store::add_token(state, cluster_token_record(&token, keyring))?;
                 }
                 Some(token)
-                    if others > 0 && !state.view(|view| belongs_to_cluster(&token, view, keyring))? =>
+                    if others > 0
+                        && !state.view(|view| belongs_to_cluster(&token, view, keyring))? =>
                 {
                     return Err(old_token(node, list_option).into());
                 }
                 _ => {}
             }
-            raft_kv_store::await_members(state, voters_of_restored_cluster(others, list_option) as u64)?;
+            raft_kv_store::await_members(
+                state,
+                voters_of_restored_cluster(others, list_option) as u64,
+            )?;
         }
-        if others > 0 && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))? {
+        if others > 0
+            && state.view(|view| is_started_too_early(view, keyring, valid_token.as_ref()))?
+        {
             let error = started_too_early(folder, list_option);
             // Without a token, nothing proves that the others belong to another cluster.
             if valid_token.is_some() {
@@ -146,24 +154,31 @@ impl Gate {
     async fn find_rival(&self, node: &Node) -> StartError {
         let mut unknown: Vec<_> = self.list.others.iter().enumerate().collect();
         loop {
-            let asked = unknown.iter().map(|(_, addr)| self.rivals.has_begun_at(&node.endpoint, addr));
+            let asked =
+                unknown.iter().map(|(_, addr)| self.rivals.has_begun_at(&node.endpoint, addr));
             let answers = join_all(asked).await;
-            for ((position, addr), is_other) in std::mem::take(&mut unknown).into_iter().zip(answers) {
+            for ((position, addr), is_other) in
+                std::mem::take(&mut unknown).into_iter().zip(answers)
+            {
                 let why = |advice: &str| {
                     format!(
-                        "this member has begun a cluster, but {addr} belongs to another one. Restore on one member only: \
-                         {advice}. If {addr} is a member of the old cluster or of an empty one, stop it, empty its \
-                         directory, and give it the complete list of members"
+                        "this member has begun a cluster, but {addr} belongs to another one. \
+                         Restore on one member only: {advice}. If {addr} is a member of the old \
+                         cluster or of an empty one, stop it, empty its directory, and give it the \
+                         complete list of members"
                     )
                 };
-                let join = "check that the other cluster has your data, and move the data directory of this member away; it then joins";
+                let join = "check that the other cluster has your data, and move the data \
+                            directory of this member away; it then joins";
                 match is_other {
                     true if position < self.list.earlier => {
                         return StartError::data_dir(node.data_dir(), why(join));
                     }
                     true => tracing::error!(
                         "{}",
-                        why(&format!("if {addr} accepts writes, {join}; otherwise, empty that one"))
+                        why(&format!(
+                            "if {addr} accepts writes, {join}; otherwise, empty that one"
+                        ))
                     ),
                     false => unknown.push((position, addr)),
                 }
@@ -178,10 +193,12 @@ fn is_alone(view: &dyn StateView) -> Result<bool, StorageFailure> {
 }
 
 fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
-    let what = if node.distrusts_token { "a thief may know it" } else { "it belongs to the old cluster" };
+    let what =
+        if node.distrusts_token { "a thief may know it" } else { "it belongs to the old cluster" };
     let why = format!(
-        "this member was restored, and does not take it, because {what}. Start the member without {list_option}, run \
-         `raft-kv token rotate cluster --out FILE`, and give that file to all members"
+        "this member was restored, and does not take it, because {what}. Start the member without \
+         {list_option}, run `raft-kv token rotate cluster --out FILE`, and give that file to all \
+         members"
     );
     Rejection::invalid("token", why)
 }
@@ -189,9 +206,9 @@ fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
 fn started_too_early(data_dir: &Path, list_option: &str) -> StartError {
     let dir = data_dir.display();
     let why = format!(
-        "this member has a cluster of its own, because it was started before {list_option} listed others. To join \
-         them, move its data away and start it again: `mv {dir} {dir}.old`. To keep its data instead, start it \
-         without {list_option}"
+        "this member has a cluster of its own, because it was started before {list_option} listed \
+         others. To join them, move its data away and start it again: `mv {dir} {dir}.old`. To \
+         keep its data instead, start it without {list_option}"
     );
     StartError::data_dir(data_dir, why)
 }
@@ -237,9 +254,9 @@ async fn watch_callers(
 
 fn called_by(addr: &str) -> String {
     format!(
-        "this member has begun a second cluster: {addr} belongs to another one, which has a member at this address. To \
-         return to that cluster, remove this member there and add it again. Then start it with an empty data \
-         directory and the list of all members"
+        "this member has begun a second cluster: {addr} belongs to another one, which has a member \
+         at this address. To return to that cluster, remove this member there and add it again. \
+         Then start it with an empty data directory and the list of all members"
     )
 }
 
@@ -249,14 +266,15 @@ fn voters_of_restored_cluster(others: usize, list_option: &str) -> usize {
         return 1;
     }
     tracing::info!(
-        "the restored cluster waits for a majority of the members in {list_option}; start them with empty data \
-         directories, or start this member without that option, before any has joined, to let it serve alone"
+        "the restored cluster waits for a majority of the members in {list_option}; start them \
+         with empty data directories, or start this member without that option, before any has \
+         joined, to let it serve alone"
     );
     others.div_ceil(2) + 1
 }
 
-/// Whether the state is that of a cluster that never had another member, and that none can join with the
-/// token.
+/// Whether the state is that of a cluster that never had another member, and that none can join
+/// with the token.
 fn is_started_too_early(
     view: &dyn StateView,
     keyring: &Keyring,
@@ -273,20 +291,22 @@ fn is_started_too_early(
     })
 }
 
-/// The number of voters and replicas with which a new cluster accepts changes: the first member, and a majority of
-/// the others. `members` is the length of the list.
+/// The number of voters and replicas with which a new cluster accepts changes: the first member,
+/// and a majority of the others. `members` is the length of the list.
 pub(crate) fn voters_of_new_cluster(members: usize) -> usize {
     if members < 2 { 1 } else { (members - 1) / 2 + 2 }
 }
 
-/// Waits until the cluster accepts changes, if this member knows that it is a new one. If that never
-/// happens, the operator notices it before there is any data.
+/// Waits until the cluster accepts changes, if this member knows that it is a new one. If that
+/// never happens, the operator notices it before there is any data.
 async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
     let member = &node.service.member;
     let formed = async {
         let mut log = WaitLog::new();
         while let Ok(Some(voters)) = member.read(read::forming) {
-            log.write(|| format!("more members: the new cluster accepts changes when it has {voters}"));
+            log.write(|| {
+                format!("more members: the new cluster accepts changes when it has {voters}")
+            });
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
@@ -298,15 +318,18 @@ async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
 }
 
 /// Waits until the cluster accepts changes.
-pub(crate) async fn wait_for_voters(member: &MemberContext, timeout: Duration) -> Result<(), Error> {
+pub(crate) async fn wait_for_voters(
+    member: &MemberContext,
+    timeout: Duration,
+) -> Result<(), Error> {
     let formed = async {
         while !member.accepts_changes() {
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
     tokio::time::timeout(timeout, formed).await.map_err(|_| {
-        let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
-                   them with empty data directories";
+        let why = "the cluster is new or restored, and accepts no changes until more of its \
+                   members vote; start them with empty data directories";
         Error::NotDone(NotDone::Unreachable(why.into()))
     })
 }

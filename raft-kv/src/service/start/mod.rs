@@ -1,4 +1,5 @@
-//! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` has the order.
+//! How a member starts: it creates, joins, converts or opens a cluster. `start_node.rs` has the
+//! order.
 
 pub(crate) mod convert;
 pub(crate) mod create_member;

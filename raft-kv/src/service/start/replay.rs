@@ -1,7 +1,7 @@
 //! Keeps a member that starts from serving its own past.
 //!
-//! After a crash, its state is that of the last flush, and the log has the rest. The commit index on disk lags, so
-//! only a quorum can say whether the last entries of the log count.
+//! After a crash, its state is that of the last flush, and the log has the rest. The commit index
+//! on disk lags, so only a quorum can say whether the last entries of the log count.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 use crate::member::context::{CATCH_UP_PAUSE, MemberContext};
 use crate::runtime::NodeRuntime;
 
-/// For how many election timeouts a member waits for a quorum if it may lack writes that it has served.
+/// For how many election timeouts a member waits for a quorum if it may lack writes that it has
+/// served.
 const QUORUM_WAIT: u32 = 5;
 const REPLAY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -39,14 +40,15 @@ async fn replay(runtime: &NodeRuntime) -> Result<(), Error> {
     // A quorum may have responded, and only the entries take long.
     if !apply_committed(runtime, log_end).await? {
         tracing::warn!(
-            "starting without a quorum; until there is one, serializable reads and watches may lack the last writes"
+            "starting without a quorum; until there is one, serializable reads and watches may \
+             lack the last writes"
         );
     }
     Ok(())
 }
 
-/// Waits until the entries up to `log_end` are applied, as far as they are known to be committed. Returns whether
-/// these were all.
+/// Waits until the entries up to `log_end` are applied, as far as they are known to be committed.
+/// Returns whether these were all.
 async fn apply_committed(runtime: &NodeRuntime, log_end: Index) -> Result<bool, Error> {
     loop {
         let (status, _) = runtime.status().await?;

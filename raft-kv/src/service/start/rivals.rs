@@ -1,7 +1,7 @@
 //! Recognizes the members of another cluster, for the rules of `gate.rs`.
 //!
-//! They have no certificate that this member trusts. If it has a cluster token or a peer CA, they must prove to have
-//! the same. Otherwise nothing tells them from a stranger.
+//! They have no certificate that this member trusts. If it has a cluster token or a peer CA, they
+//! must prove to have the same. Otherwise nothing tells them from a stranger.
 
 use raft_kv_net::pki::{ClusterToken, MemberToken, Prover};
 use raft_kv_net::{Endpoint, LiveTrust, PeerProver};
@@ -18,7 +18,10 @@ pub(super) struct Rivals {
 }
 
 impl Rivals {
-    pub(super) fn new(token: Option<&MemberToken>, peers: Option<&Peers>) -> Result<Self, Rejection> {
+    pub(super) fn new(
+        token: Option<&MemberToken>,
+        peers: Option<&Peers>,
+    ) -> Result<Self, Rejection> {
         let mut provers: Vec<Box<dyn Prover>> = Vec::new();
         if let Some(MemberToken::Cluster(token)) = token {
             provers.push(Box::new(token.secret()));
@@ -29,19 +32,24 @@ impl Rivals {
         Ok(Self { provers })
     }
 
-    /// Whether the server at `addr` is a member of another cluster, or has the data of one in etcd's format.
+    /// Whether the server at `addr` is a member of another cluster, or has the data of one in
+    /// etcd's format.
     pub(super) async fn is_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
         is_foreign(endpoint, addr).await
             && (self.provers.is_empty() || self.proven_rival(endpoint.live(), addr).await.is_some())
     }
 
-    /// Whether the server at `addr` has begun another cluster. Without a proof, that must have a quorum.
+    /// Whether the server at `addr` has begun another cluster. Without a proof, that must have a
+    /// quorum.
     pub(super) async fn has_begun_at(&self, endpoint: &Endpoint, addr: &str) -> bool {
         if self.provers.is_empty() {
             return self.has_quorum_at(endpoint, addr).await;
         }
         is_foreign(endpoint, addr).await
-            && matches!(self.proven_rival(endpoint.live(), addr).await, Some(FoundServer::Member(_)))
+            && matches!(
+                self.proven_rival(endpoint.live(), addr).await,
+                Some(FoundServer::Member(_))
+            )
     }
 
     /// Whether the server at `addr` is a member of another cluster that has a quorum.
@@ -50,7 +58,8 @@ impl Rivals {
             return false;
         }
 
-        // A member rejects an unknown token only when a quorum has confirmed that its state is up to date.
+        // A member rejects an unknown token only when a quorum has confirmed that its state is up
+        // to date.
         let answer = find_cluster(&ClusterToken::generate().secret(), addr, None).await;
         let has_quorum = matches!(answer, Err(Error::Rejected(Rejection::InvalidJoinToken { .. })));
         // It may have joined this cluster in between.
@@ -77,8 +86,9 @@ impl Rivals {
             tracing::warn!(
                 addr,
                 omitted,
-                "ignoring a server that is no member of this cluster, and has neither its cluster token nor a peer \
-                 certificate; if it belongs to an earlier cluster of these members, stop one of the two clusters"
+                "ignoring a server that is no member of this cluster, and has neither its cluster \
+                 token nor a peer certificate; if it belongs to an earlier cluster of these \
+                 members, stop one of the two clusters"
             );
         }
         None
@@ -98,7 +108,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_rival_must_know_the_token_if_there_is_one() {
-        let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::untrusted().unwrap()).unwrap();
+        let endpoint =
+            Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::untrusted().unwrap()).unwrap();
         let token = ClusterToken::generate();
         let rival = serve(Server::Member(token.secret()));
         let stranger = serve(Server::Member(ClusterToken::generate().secret()));

@@ -38,7 +38,9 @@ use crate::member::disk::keystore::Keystore;
 use crate::member::disk::metadata_copies;
 use crate::member::disk::reclaim::ReclaimTask;
 use crate::member::disk::unlock::open_keystore;
-use crate::member::health::background_tasks::{BackgroundTasks, NextRound, RoundResult, TaskRegistry};
+use crate::member::health::background_tasks::{
+    BackgroundTasks, NextRound, RoundResult, TaskRegistry,
+};
 use crate::member::health::freshness::Freshness;
 use crate::member::health::leader_log::LeaderLogger;
 use crate::member::health::task_health::TaskError;
@@ -177,8 +179,8 @@ impl Node {
         }
     }
 
-    /// Joins the cluster of `token`, which may not respond yet. With a cluster token, it may not even
-    /// exist.
+    /// Joins the cluster of `token`, which may not respond yet. With a cluster token, it may not
+    /// even exist.
     async fn join_or_create(
         mut config: Config,
         token: &str,
@@ -239,7 +241,11 @@ impl Node {
     /// # Errors
     /// [`StartError`]: the token is damaged or belongs to another cluster, another member has the
     /// name or address, or no endpoint responds.
-    pub async fn join(config: Config, token: &str, endpoints: &[String]) -> Result<Self, StartError> {
+    pub async fn join(
+        config: Config,
+        token: &str,
+        endpoints: &[String],
+    ) -> Result<Self, StartError> {
         let readmission = Readmission::new(token);
         let token: MemberToken = token.parse()?;
         let new = NewMember::prepare(config)?;
@@ -264,14 +270,18 @@ impl Node {
 
     /// Restarts a member from its data directory.
     ///
-    /// It returns when the member has replayed its log, and has caught up with a quorum. It waits at most five
-    /// [election timeouts](Tuning::election_timeout) for the latter. Without a quorum, serializable reads and watches
-    /// may lack the last writes before a crash.
+    /// It returns when the member has replayed its log, and has caught up with a quorum. It waits
+    /// at most five [election timeouts](Tuning::election_timeout) for the latter. Without a quorum,
+    /// serializable reads and watches may lack the last writes before a crash.
     ///
     /// # Errors
     /// [`StartError`]: the directory holds no member, is in use, unreadable, damaged or written by
     /// a newer version; the certificate has expired; or the address is in use.
-    pub async fn open(data_dir: &Path, mut overrides: Overrides, tuning: Tuning) -> Result<Self, StartError> {
+    pub async fn open(
+        data_dir: &Path,
+        mut overrides: Overrides,
+        tuning: Tuning,
+    ) -> Result<Self, StartError> {
         tuning.check()?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
         let dir = DataDir::open(data_dir, false)?;
@@ -288,15 +298,20 @@ impl Node {
         }
         if has_default_addr || overrides.advertise_addr.is_some() {
             let addr = match overrides.advertise_addr.clone() {
-                None => find_own_endpoint(node_config.listen_addr, &overrides.endpoints, false).await?,
+                None => {
+                    find_own_endpoint(node_config.listen_addr, &overrides.endpoints, false).await?
+                }
                 set => set,
             };
             node_config.advertise_addr = advertised(node_config.listen_addr, addr.as_deref())?;
             node_config.is_addr_set = overrides.advertise_addr.is_some();
         }
         // Members can be given the list of all of them.
-        let earlier =
-            overrides.endpoints.iter().take_while(|addr| **addr != node_config.advertise_addr).count();
+        let earlier = overrides
+            .endpoints
+            .iter()
+            .take_while(|addr| **addr != node_config.advertise_addr)
+            .count();
         overrides.endpoints.retain(|endpoint| *endpoint != node_config.advertise_addr);
         if overrides.advertise_addr.is_some() {
             // The address is announced, even if it is the one that the cluster last had.
@@ -308,18 +323,31 @@ impl Node {
         if node_config.is_provisional {
             node_config.name = overrides.name.take().unwrap_or(node_config.name);
             let keys = (&keystore, signer.as_ref());
-            restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning).await?;
+            restored_member::complete(&dir, &mut node_config, client_endpoint.url(), keys, &tuning)
+                .await?;
         }
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, peers, hide_addresses, .. } = overrides;
         let list = MemberList { others: endpoints, earlier };
-        let startup =
-            Startup { dir, tuning, client_endpoint, signer, list, readmission, peers, hide_addresses };
+        let startup = Startup {
+            dir,
+            tuning,
+            client_endpoint,
+            signer,
+            list,
+            readmission,
+            peers,
+            hide_addresses,
+        };
         Self::run(startup, node_config, keystore).await
     }
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
-    async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
+    async fn run(
+        startup: Startup,
+        node: NodeConfig,
+        keystore: Keystore,
+    ) -> Result<Self, StartError> {
         let Startup {
             dir,
             tuning,
@@ -333,15 +361,33 @@ impl Node {
         let endpoints = list.others.clone();
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
-        let token = readmission
-            .map(|Readmission { token: text }| ReadmissionToken { text, endpoints: node.others(&endpoints) });
+        let token = readmission.map(|Readmission { token: text }| ReadmissionToken {
+            text,
+            endpoints: node.others(&endpoints),
+        });
         let (parts, node, keystore) =
-            open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
+            open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref())
+                .await?;
         let text = token.as_ref().map(|token| &*token.text.0);
-        let gate = Gate::enter(&parts, &node, &keystore.keyring(), text, admitted.as_ref(), list, &tuning)?;
+        let gate = Gate::enter(
+            &parts,
+            &node,
+            &keystore.keyring(),
+            text,
+            admitted.as_ref(),
+            list,
+            &tuning,
+        )?;
         // Load them again: a rejoin under a new id has replaced them.
-        let credentials =
-            renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;
+        let credentials = renew_invalid(
+            &keystore,
+            signer.as_ref(),
+            &parts.state,
+            &node,
+            &tuning,
+            token.is_some(),
+        )
+        .await?;
         let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
         let replaced_roots = replaced_roots(&known, &credentials);
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
@@ -350,9 +396,10 @@ impl Node {
         }
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
-        let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {
-            tuning.memory.budget(full)
-        })?;
+        let endpoint =
+            Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {
+                tuning.memory.budget(full)
+            })?;
         admit_by_state(&trust, &state);
         let (events, incoming) = mpsc::channel(1024);
         let peers = PeerNet::new(endpoint.clone(), events);
@@ -395,18 +442,20 @@ impl Node {
         let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
         let ca = &service.ca;
         transport.connect(&member);
-        let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
+        let has_external_key =
+            |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
         if ca.external_signer.is_none()
             && !member.is_witness()
             && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key)
         {
             tracing::warn!(
-                "the cluster's signing key is external, but this member has no --external-signer: it can't \
-                 renew its certificate or let nodes join"
+                "the cluster's signing key is external, but this member has no --external-signer: \
+                 it can't renew its certificate or let nodes join"
             );
         }
         // Some requests are never completed, so one node can't have all turns.
-        let served = FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
+        let served =
+            FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
         let served = Arc::new(served);
 
         let mut tasks = BackgroundTasks::new(member.tasks.clone());
@@ -418,11 +467,14 @@ impl Node {
             server::accept(service.clone(), endpoint.clone(), peers, served.clone()),
         );
         let panicked = endpoint.panicked_task();
-        tasks.serve("member-connections", async { panic!("the task {} has panicked", panicked.await) });
+        tasks.serve("member-connections", async {
+            panic!("the task {} has panicked", panicked.await)
+        });
         let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
-        let updater = AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
+        let updater =
+            AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
         let client_listener = Mutex::new(client_endpoint.listener);
@@ -441,10 +493,15 @@ fn spawn_membership_tasks(
     endpoint: &Endpoint,
     endpoints: Vec<String>,
 ) {
-    let removal =
-        membership::detect_removal(member.clone(), transport.clone(), endpoint.clone(), endpoints.clone());
+    let removal = membership::detect_removal(
+        member.clone(),
+        transport.clone(),
+        endpoint.clone(),
+        endpoints.clone(),
+    );
     tasks.serve("own-removal", removal);
-    let search = find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
+    let search =
+        find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
     tasks.serve("member-search", search);
     tasks.serve("unknown-members", vouch(member.clone(), transport.clone(), endpoints));
     tasks.serve("eviction", transport::evict(member.clone(), endpoint.clone()));
@@ -452,11 +509,18 @@ fn spawn_membership_tasks(
 }
 
 /// The tasks that look after the state and the disk.
-fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: PathBuf, tuning: Tuning) {
+fn spawn_maintenance_tasks(
+    tasks: &mut BackgroundTasks,
+    service: &Service,
+    dir: PathBuf,
+    tuning: Tuning,
+) {
     let member = &service.member;
     tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
     tasks.once("unlock-key", service.ca.clone().serve_unlock_key(dir.clone()));
-    tasks.repeat("rollback-points", member.clone(), |member| rollback_points::run_schedules(member).boxed());
+    tasks.repeat("rollback-points", member.clone(), |member| {
+        rollback_points::run_schedules(member).boxed()
+    });
     tasks.repeat("point-space", PointSpaceTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("retention", RetentionTask::new(member.clone(), tuning.retention), |task| {
         task.round().boxed()
@@ -466,7 +530,9 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
             quota::set_from_options(member, *bytes).boxed()
         });
     }
-    tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
+    tasks.repeat("freshness", member.clone(), |member| {
+        member.freshness.renew(&member.runtime).boxed()
+    });
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
@@ -517,12 +583,16 @@ fn new_service(
 }
 
 /// Rejects a data directory with the files of different members.
-fn check_identity(dir: &DataDir, node: &NodeConfig, credentials: &Credentials) -> Result<(), StartError> {
+fn check_identity(
+    dir: &DataDir,
+    node: &NodeConfig,
+    credentials: &Credentials,
+) -> Result<(), StartError> {
     let identity = credentials.check()?;
     if (identity.cluster, identity.node) != (node.cluster, node.node) {
         let why = format!(
-            "its certificate belongs to member {} of cluster {}, but its file `node` to member {} of \
-                 cluster {}; one of them was copied from another member: restore the original",
+            "its certificate belongs to member {} of cluster {}, but its file `node` to member {} \
+             of cluster {}; one of them was copied from another member: restore the original",
             identity.node, identity.cluster, node.node, node.cluster
         );
         return Err(StartError::data_dir(dir.path(), why));
@@ -536,10 +606,14 @@ fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
     trust.set_standing(move |identity| standing(&trust_state, identity));
     let trust_state = state.clone();
     trust.set_predecessors(move |cluster| {
-        trust_state.view(raft_kv_store::read::predecessors).is_ok_and(|before| before.contains(&cluster))
+        trust_state
+            .view(raft_kv_store::read::predecessors)
+            .is_ok_and(|before| before.contains(&cluster))
     });
     let trust_state = state.clone();
-    trust.set_records(move |id| trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten());
+    trust.set_records(move |id| {
+        trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten()
+    });
 }
 
 /// Whether a node with a verified certificate may connect. A member without state relies on the

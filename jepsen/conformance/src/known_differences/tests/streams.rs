@@ -26,7 +26,12 @@ struct StreamLogs {
 impl StreamLogs {
     fn new(id: i64, etcd: Vec<WatchItem>, ours: Vec<WatchItem>) -> Self {
         let of = |lines| WatchItems::from([(id, lines), (5, vec![WatchItem::Created(REVISION)])]);
-        Self { user: Some("u0"), requests: vec![create("a", "", 3)], etcd: of(etcd), ours: of(ours) }
+        Self {
+            user: Some("u0"),
+            requests: vec![create("a", "", 3)],
+            etcd: of(etcd),
+            ours: of(ours),
+        }
     }
 }
 
@@ -84,7 +89,9 @@ fn watch_ends_without_permission() {
     // The stream stops without a cancellation, or the watch is canceled for another reason.
     real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
     real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended(""));
-    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied"));
+    real.assert_unknown_if(|logs| {
+        lines(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied")
+    });
     real.assert_unknown_if(|logs| {
         let reason = DENIED.to_owned();
         lines(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
@@ -130,15 +137,20 @@ fn empty_range_is_a_reason() {
 fn previous_values_at_the_compacted_revision() {
     for kind in [0, 1] {
         let etcd = vec![created(), event(kind, COMPACTED, None), put(11)];
-        let mut real = StreamLogs::new(0, etcd, vec![created(), event(kind, COMPACTED, Some(9)), put(11)]);
+        let mut real =
+            StreamLogs::new(0, etcd, vec![created(), event(kind, COMPACTED, Some(9)), put(11)]);
         (real.user, real.requests) = (None, vec![create("a", "", COMPACTED)]);
         real.assert_known("previous-at-compaction");
-        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED)));
+        real.assert_unknown_if(|logs| {
+            lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED))
+        });
         real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(0, 11, Some(COMPACTED)));
         real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0)[1] = event(0, COMPACTED, Some(8)));
         real.assert_unknown_if(|logs| drop(lines(&mut logs.etcd, 0).remove(1)));
         real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
-        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1));
+        real.assert_unknown_if(|logs| {
+            lines(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1)
+        });
         real.assert_unknown_if(|logs| logs.requests.clear());
     }
 }
@@ -148,8 +160,9 @@ fn compacted_watch_is_canceled_once() {
     let compacted = WatchItem::Canceled { compact_revision: COMPACTED, reason: String::new() };
     let etcd = vec![created(), compacted.clone(), ended("")];
     let mut real = StreamLogs::new(0, etcd, vec![created(), compacted]);
-    let cancel =
-        WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })) };
+    let cancel = WatchRequest {
+        request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })),
+    };
     (real.user, real.requests) = (None, vec![create("a", "", 3), cancel]);
     real.assert_known("cancel-after-compaction");
     real.assert_unknown_if(|logs| drop(logs.requests.pop()));

@@ -7,7 +7,8 @@ use clap::{Args, Subcommand};
 use raft_kv::Revision;
 
 use super::{
-    ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, ListenArgs, SignerArgs, parse_period, parse_size,
+    ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, ListenArgs, SignerArgs, parse_period,
+    parse_size,
 };
 
 #[derive(Args, Debug)]
@@ -24,8 +25,8 @@ pub enum BackupCommand {
     Archive(BackupArchiveArgs),
     /// Verify a backup or an archive offline, and show what it contains
     Verify(BackupVerifyArgs),
-    /// Write the data directory of a new cluster from a backup, an archive or a snapshot of etcd, offline;
-    /// the first start supplies the name, the addresses and the cluster token
+    /// Write the data directory of a new cluster from a backup, an archive or a snapshot of etcd,
+    /// offline; the first start supplies the name, the addresses and the cluster token
     Restore(Box<BackupRestoreArgs>),
     /// Convert a backup to a snapshot of etcd, offline, for `etcdutl snapshot restore`
     Export(BackupExportArgs),
@@ -38,7 +39,8 @@ pub enum BackupCommand {
 
 #[derive(Args, Debug)]
 pub struct BackupCreateArgs {
-    /// File to write the backup to, or a URL such as s3://BUCKET/NAME, gs://… or az://…; a URL requires a key
+    /// File to write the backup to, or a URL such as s3://BUCKET/NAME, gs://… or az://…; a URL
+    /// requires a key
     pub file: PathBuf,
     /// File with the encryption key, as created by `raft-kv backup key`, or `-` for standard input
     /// [env: RAFT_KV_BACKUP_KEY, the key itself]. An encrypted backup includes the cluster's
@@ -60,8 +62,8 @@ pub struct BackupCreateArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupArchiveArgs {
-    /// Directory of the archive, or a URL such as s3://BUCKET/PREFIX, gs://… or az://…; a URL requires a key.
-    /// An existing archive is continued
+    /// Directory of the archive, or a URL such as s3://BUCKET/PREFIX, gs://… or az://…; a URL
+    /// requires a key. An existing archive is continued
     pub dir: PathBuf,
     #[command(flatten)]
     pub schedule: ArchiveScheduleArgs,
@@ -85,8 +87,8 @@ pub struct ArchiveScheduleArgs {
     /// Maximum time from a change until its file is closed
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "10s")]
     pub every: Duration,
-    /// Size of changes at which a file is closed, at most 1GiB; the changes are held in memory until
-    /// then
+    /// Size of changes at which a file is closed, at most 1GiB; the changes are held in memory
+    /// until then
     #[arg(long, value_name = "SIZE", value_parser = parse_file_size, default_value = "16MiB")]
     pub every_bytes: u64,
     /// Interval between full backups; none is made if nothing has changed
@@ -100,8 +102,8 @@ pub struct ArchiveScheduleArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupVerifyArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a backup or an
-    /// archive in object storage
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a
+    /// backup or an archive in object storage
     pub file: PathBuf,
     /// File with the encryption key of the backup, or `-` for standard input [env:
     /// RAFT_KV_BACKUP_KEY, the key itself]
@@ -111,8 +113,8 @@ pub struct BackupVerifyArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupRestoreArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a backup or an
-    /// archive in object storage
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a
+    /// backup or an archive in object storage
     pub file: PathBuf,
     /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
@@ -126,19 +128,20 @@ pub struct BackupRestoreArgs {
     /// repeated, in order
     #[arg(long, value_name = "FILE")]
     pub then: Vec<PathBuf>,
-    /// Moment to restore with --then or from an archive: a revision of the old cluster, a time such as
-    /// 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after their end
+    /// Moment to restore with --then or from an archive: a revision of the old cluster, a time such
+    /// as 2026-11-22T10:00Z, or 10m for ten minutes ago; must not be after their end
     #[arg(long, value_name = "MOMENT", value_parser = super::parse_moment)]
     pub to: Option<raft_kv::history::Moment>,
     /// With --to: make valid again what was revoked later, such as a replaced root or a
     /// deleted user [default: keep these revocations, or fail if one can't be kept]
     #[arg(long)]
     pub undo_revocations: bool,
-    /// Restore the data without the secrets in the backup, because a thief may know them: the root is new, and
-    /// no old certificate, token or password is valid
+    /// Restore the data without the secrets in the backup, because a thief may know them: the root
+    /// is new, and no old certificate, token or password is valid
     #[arg(long)]
     pub new_secrets: bool,
-    /// Restore although secret objects can't be decrypted, because the backup was made without a key
+    /// Restore although secret objects can't be decrypted, because the backup was made without a
+    /// key
     #[arg(long)]
     pub allow_loss: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
@@ -173,7 +176,8 @@ pub struct BackupExportArgs {
     /// File to write the snapshot to; it is not encrypted
     pub snapshot: PathBuf,
     /// File with the encryption key of the backup, or `-` for standard input [env:
-    /// RAFT_KV_BACKUP_KEY, the key itself]. Only an encrypted backup includes the passwords of users
+    /// RAFT_KV_BACKUP_KEY, the key itself]. Only an encrypted backup includes the passwords of
+    /// users
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
     /// Overwrite an existing file
@@ -183,7 +187,11 @@ pub struct BackupExportArgs {
 
 fn parse_file_size(text: &str) -> Result<u64, String> {
     let size = parse_size(text)?;
-    if (1..=1 << 30).contains(&size) { Ok(size) } else { Err("expected a size from 1 to 1GiB".into()) }
+    if (1..=1 << 30).contains(&size) {
+        Ok(size)
+    } else {
+        Err("expected a size from 1 to 1GiB".into())
+    }
 }
 
 /// Parses an RFC 3339 time, in which the seconds and the time of day are optional.
@@ -195,9 +203,9 @@ pub fn parse_time(text: &str) -> Result<SystemTime, String> {
         16 => format!("{bare}:00Z"),
         _ => text.to_owned(),
     };
-    time::OffsetDateTime::parse(&full, &Rfc3339)
-        .map(SystemTime::from)
-        .map_err(|_| "expected a time such as 2026-11-22T10:00Z or 2026-11-22T11:00:00+01:00".into())
+    time::OffsetDateTime::parse(&full, &Rfc3339).map(SystemTime::from).map_err(|_| {
+        "expected a time such as 2026-11-22T10:00Z or 2026-11-22T11:00:00+01:00".into()
+    })
 }
 
 #[cfg(test)]
@@ -218,7 +226,8 @@ mod tests {
             ("2026-13-01", None),
             ("", None),
         ] {
-            let expect = expect.map(|millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis));
+            let expect =
+                expect.map(|millis| SystemTime::UNIX_EPOCH + Duration::from_millis(millis));
             assert_eq!(parse_time(text).ok(), expect, "{text}");
         }
     }

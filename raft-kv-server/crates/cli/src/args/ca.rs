@@ -50,18 +50,18 @@ pub struct RotateArgs {
     #[arg(long, value_name = "FILE", requires = "ca_cert", group = "new_key")]
     pub ca_key: Option<PathBuf>,
     /// Time to wait for nodes that have no new certificate yet. They can use their old certificates
-    /// until these expire. With --stolen, only connected nodes are awaited, and late ones are excluded [default: 30s,
-    /// and 1s more for every 20 nodes]
+    /// until these expire. With --stolen, only connected nodes are awaited, and late ones are
+    /// excluded [default: 30s, and 1s more for every 20 nodes]
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     pub deadline: Option<Duration>,
     #[command(flatten)]
     pub theft: TheftArgs,
-    /// With --stolen and autolock: write the new unlock key to this file, which only you can read, instead of
-    /// printing it
+    /// With --stolen and autolock: write the new unlock key to this file, which only you can read,
+    /// instead of printing it
     #[arg(long, value_name = "FILE", requires = "stolen")]
     pub out: Option<PathBuf>,
-    /// Start even with --stolen, or if some nodes do not renew their certificates by themselves; without this
-    /// option, the command then shows what it would do and changes nothing
+    /// Start even with --stolen, or if some nodes do not renew their certificates by themselves;
+    /// without this option, the command then shows what it would do and changes nothing
     #[arg(long)]
     pub yes: bool,
     /// Return as soon as the rotation has started
@@ -71,21 +71,23 @@ pub struct RotateArgs {
 
 #[derive(Args, Debug)]
 pub struct TheftArgs {
-    /// Take the cluster back after a disk, a token or a key was stolen: remove the thief's nodes and all
-    /// administrators that are not kept, and replace every secret
+    /// Take the cluster back after a disk, a token or a key was stolen: remove the thief's nodes
+    /// and all administrators that are not kept, and replace every secret
     #[arg(long)]
     pub stolen: bool,
-    /// With --stolen: remove the nodes and users that were added since this time: 2h for the last two hours, or a
-    /// time such as 2026-11-22T10:00Z
+    /// With --stolen: remove the nodes and users that were added since this time: 2h for the last
+    /// two hours, or a time such as 2026-11-22T10:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_past, requires = "stolen")]
     pub since: Option<SystemTime>,
-    /// With --stolen: name or ID of a member or client whose disk or key was stolen; can be repeated
+    /// With --stolen: name or ID of a member or client whose disk or key was stolen; can be
+    /// repeated
     #[arg(long, value_name = "NODE", requires = "stolen")]
     pub remove: Vec<String>,
     /// With --stolen: name or ID of an administrator or a new node that you trust; can be repeated
     #[arg(long, value_name = "NODE", requires = "stolen")]
     pub keep: Vec<String>,
-    /// With --stolen: a user that you trust although it is new, changed or has the role root; can be repeated
+    /// With --stolen: a user that you trust although it is new, changed or has the role root; can
+    /// be repeated
     #[arg(long, value_name = "USER", requires = "stolen")]
     pub keep_user: Vec<String>,
 }

@@ -22,7 +22,8 @@ pub enum CertCommand {
         name: String,
         #[command(flatten)]
         issued_for: IssuedForArgs,
-        /// Directory to write cacert.pem, cert.pem and key.pem to, or `-` to print them as a tar archive
+        /// Directory to write cacert.pem, cert.pem and key.pem to, or `-` to print them as a tar
+        /// archive
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },

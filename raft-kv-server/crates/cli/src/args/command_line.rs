@@ -1,6 +1,6 @@
 //! Parses the command line. The connection options can also precede the command. If a word is
-//! unknown here and has a meaning in etcdctl, Docker Swarm or Consul, the error names the command that
-//! does the same.
+//! unknown here and has a meaning in etcdctl, Docker Swarm or Consul, the error names the command
+//! that does the same.
 
 use std::ffi::OsString;
 
@@ -19,12 +19,13 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
     ),
     (
         &["promote", "node promote"],
-        "`raft-kv member promote` makes a learner a voter; `raft-kv member add` adds a machine as a member",
+        "`raft-kv member promote` makes a learner a voter; `raft-kv member add` adds a machine as \
+         a member",
     ),
     (
         &["demote", "node demote"],
-        "`raft-kv member rm` removes a member; with an empty data directory, its machine can join again in \
-         another role",
+        "`raft-kv member rm` removes a member; with an empty data directory, its machine can join \
+         again in another role",
     ),
     (&["info", "ps"], "`raft-kv status` shows the status"),
     (&["endpoint"], "`raft-kv status health` and `raft-kv status members` ask each member"),
@@ -49,10 +50,14 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 27] = [
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),
     (&["compaction"], "`raft-kv compact` does the same"),
     (&["defrag"], "there is nothing to defragment: space is released by itself"),
-    (&["alarm"], "`raft-kv status` names disks that are nearly full; `etcdctl alarm` works as well"),
+    (
+        &["alarm"],
+        "`raft-kv status` names disks that are nearly full; `etcdctl alarm` works as well",
+    ),
     (
         &["user", "role", "auth"],
-        "`etcdctl` manages users, roles and permissions of this cluster; `raft-kv passwd` sets a password",
+        "`etcdctl` manages users, roles and permissions of this cluster; `raft-kv passwd` sets a \
+         password",
     ),
     (&["elect"], "`etcdctl elect` works with this cluster"),
     (&["swarm"], "`raft-kv start`, `token`, `ca` and `autolock` need no `swarm`"),
@@ -94,27 +99,30 @@ fn unused_option(root: &Command, matches: &ArgMatches) -> Option<String> {
 
 /// Adds to the error what the user probably wants.
 fn with_tip(mut error: clap::Error, root: &Command, words: &[OsString]) -> clap::Error {
-    let tip =
-        match (error.kind(), error.get(ContextKind::InvalidSubcommand), error.get(ContextKind::InvalidArg)) {
-            (ErrorKind::InvalidSubcommand, Some(ContextValue::String(unknown)), _) => {
-                let before = words.iter().skip(1).take_while(|word| *word != unknown.as_str());
-                let command = before.filter_map(|word| Some(root.find_subcommand(word)?.get_name()));
-                let command = command.chain([unknown.as_str()]).collect::<Vec<_>>().join(" ");
-                let found = KNOWN_ELSEWHERE.iter().find(|(known, _)| known.contains(&command.as_str()));
-                found.map(|(_, tip)| *tip)
-            }
-            (ErrorKind::UnknownArgument, _, Some(ContextValue::String(unknown))) => {
-                let is_same = |option: &Arg| option.get_long() == unknown.strip_prefix("--");
-                let mut before = words.iter().take_while(|word| *word != unknown.as_str());
-                let tip = if before.any(|word| word == "--") {
-                    "options must precede `--`"
-                } else {
-                    "this command does not connect as a client, so it has no connection options"
-                };
-                connection_options().iter().any(is_same).then_some(tip)
-            }
-            _ => None,
-        };
+    let tip = match (
+        error.kind(),
+        error.get(ContextKind::InvalidSubcommand),
+        error.get(ContextKind::InvalidArg),
+    ) {
+        (ErrorKind::InvalidSubcommand, Some(ContextValue::String(unknown)), _) => {
+            let before = words.iter().skip(1).take_while(|word| *word != unknown.as_str());
+            let command = before.filter_map(|word| Some(root.find_subcommand(word)?.get_name()));
+            let command = command.chain([unknown.as_str()]).collect::<Vec<_>>().join(" ");
+            let found = KNOWN_ELSEWHERE.iter().find(|(known, _)| known.contains(&command.as_str()));
+            found.map(|(_, tip)| *tip)
+        }
+        (ErrorKind::UnknownArgument, _, Some(ContextValue::String(unknown))) => {
+            let is_same = |option: &Arg| option.get_long() == unknown.strip_prefix("--");
+            let mut before = words.iter().take_while(|word| *word != unknown.as_str());
+            let tip = if before.any(|word| word == "--") {
+                "options must precede `--`"
+            } else {
+                "this command does not connect as a client, so it has no connection options"
+            };
+            connection_options().iter().any(is_same).then_some(tip)
+        }
+        _ => None,
+    };
     if let Some(tip) = tip {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
@@ -131,7 +139,8 @@ mod tests {
     use crate::args::ConnectArgs;
 
     fn read(line: &str) -> Result<Cli, String> {
-        let words: Vec<OsString> = format!("raft-kv {line}").split(' ').map(OsString::from).collect();
+        let words: Vec<OsString> =
+            format!("raft-kv {line}").split(' ').map(OsString::from).collect();
         Cli::read(&words).map_err(|error| error.to_string())
     }
 
@@ -143,10 +152,16 @@ mod tests {
             "member ls --endpoints a:1 --key k --timeout 90s",
             "--key k --endpoints b:1 --timeout 90s member ls --endpoints a:1",
         ] {
-            let crate::args::Command::Member(args) = read(line).unwrap().command else { panic!("{line}") };
+            let crate::args::Command::Member(args) = read(line).unwrap().command else {
+                panic!("{line}")
+            };
             let ConnectArgs { endpoints, client_key, timeout, cert, .. } = args.connect;
             assert_eq!((endpoints.as_deref(), cert), (Some("a:1"), None), "{line}");
-            assert_eq!((client_key, timeout), (Some("k".into()), Some(Duration::from_secs(90))), "{line}");
+            assert_eq!(
+                (client_key, timeout),
+                (Some("k".into()), Some(Duration::from_secs(90))),
+                "{line}"
+            );
         }
         read("--data-dir d backup create f").unwrap();
         read("--endpoints a:1 enroll --name n --out d").unwrap();
@@ -191,7 +206,10 @@ mod tests {
     fn table_of_other_tools_fits_the_commands() {
         let root = Cli::command();
         let exists = |words: &str| {
-            words.split(' ').try_fold(&root, |command, word| command.find_subcommand(word)).is_some()
+            words
+                .split(' ')
+                .try_fold(&root, |command, word| command.find_subcommand(word))
+                .is_some()
         };
         for (words, tip) in KNOWN_ELSEWHERE {
             assert!(!words.iter().any(|words| exists(words)), "{words:?}");

@@ -1,5 +1,5 @@
-//! The hidden settings with which `raft-kv etcd` starts a member. Each has the name of etcd's option, after
-//! `compat-`. Without them, a member has the strict defaults of `raft-kv start`.
+//! The hidden settings with which `raft-kv etcd` starts a member. Each has the name of etcd's
+//! option, after `compat-`. Without them, a member has the strict defaults of `raft-kv start`.
 
 use std::path::PathBuf;
 

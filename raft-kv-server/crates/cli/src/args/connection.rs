@@ -37,15 +37,15 @@ pub struct ConnectArgs {
     /// RAFT_KV_DATA_DIR] [default: /var/lib/raft-kv, if it exists]
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Time to wait for a member, a leader and the response together [default: 2s for a leader, or 7s to
-    /// write, and 8s for the response]
+    /// Time to wait for a member, a leader and the response together [default: 2s for a leader, or
+    /// 7s to write, and 8s for the response]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub timeout: Option<Duration>,
 }
 
-/// The connection options, for the place before the command. They are not global there, so that only
-/// commands that connect to a cluster have them: clap passes each value on to the global option with the
-/// same name.
+/// The connection options, for the place before the command. They are not global there, so that
+/// only commands that connect to a cluster have them: clap passes each value on to the global
+/// option with the same name.
 pub(super) fn connection_options() -> Vec<Arg> {
     let options = ConnectArgs::augment_args(Command::default());
     options.get_arguments().map(|option| option.clone().global(false)).collect()

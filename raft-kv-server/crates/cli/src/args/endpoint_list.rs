@@ -22,7 +22,9 @@ pub fn parse_endpoints(list: &str) -> Result<Vec<String>, Failure> {
 pub fn parse_endpoint(given: &str) -> Result<String, Failure> {
     let bad = |why: &str| {
         let shown = without_password(given);
-        Failure::usage(format!("invalid endpoint {shown:?}: {why}; expected HOST:PORT or https://HOST:PORT"))
+        Failure::usage(format!(
+            "invalid endpoint {shown:?}: {why}; expected HOST:PORT or https://HOST:PORT"
+        ))
     };
     let place = match given.split_once("://") {
         Some(("https", place)) => place,
@@ -55,7 +57,9 @@ mod tests {
     fn check_endpoint(given: &str, expect: Result<&str, &str>) {
         match (parse_endpoint(given), expect) {
             (Ok(got), Ok(expected)) => assert_eq!(got, expected),
-            (Err(failure), Err(part)) => assert!(failure.message.contains(part), "{failure} lacks {part:?}"),
+            (Err(failure), Err(part)) => {
+                assert!(failure.message.contains(part), "{failure} lacks {part:?}")
+            }
             (got, expected) => panic!("{given:?}: got {got:?}, expected {expected:?}"),
         }
     }

@@ -11,7 +11,8 @@ pub enum Treatment {
     Setting(&'static str),
     /// It is a limit that works as in etcd, up to this number.
     AtMost(usize),
-    /// It has no effect, because raft-kv does by itself what it asks for. The text says what that is.
+    /// It has no effect, because raft-kv does by itself what it asks for. The text says what that
+    /// is.
     NoEffect(&'static str),
     /// Only these values are accepted, and those that turn the option off. They have no effect. The
     /// text says why, and what to do instead.
@@ -53,7 +54,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         Setting("one address, over UDP and always encrypted; of several, the advertised one"),
     ),
     (&["auto-tls"], Setting("the certificate is from the cluster's own CA")),
-    (&["quota-backend-bytes"], Setting("sets the cluster's quota on live keys and values at each start")),
+    (
+        &["quota-backend-bytes"],
+        Setting("sets the cluster's quota on live keys and values at each start"),
+    ),
     (&["max-request-bytes"], AtMost(MAX_REQUEST_BYTES)),
     (&["max-txn-ops"], AtMost(MAX_STORE_TXN_OPS)),
     (&["max-concurrent-streams"], AtMost(u32::MAX as usize)),
@@ -76,7 +80,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "peer-skip-client-san-verification",
         ],
         Setting(
-            "checked when a member joins, unless there is RAFT_KV_TOKEN. It then has a certificate of the cluster's own CA",
+            "checked when a member joins, unless there is RAFT_KV_TOKEN. It then has a certificate \
+             of the cluster's own CA",
         ),
     ),
     (
@@ -85,7 +90,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     ),
     (&["initial-cluster-token"], NoEffect("each new cluster gets a random ID")),
     (&["strict-reconfig-check"], NoEffect("no change of the members can cost the quorum")),
-    (&["peer-crl-file"], Rejected(&[], "removing a member revokes its certificate; remove the option")),
+    (
+        &["peer-crl-file"],
+        Rejected(&[], "removing a member revokes its certificate; remove the option"),
+    ),
     (
         &["client-cert-file", "client-key-file"],
         NoEffect("the JSON gateway needs no connection to its own member"),
@@ -103,7 +111,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "raft-write-timeout",
         ],
         NoEffect(
-            "leaders send heartbeats every 100 ms, and members ask each other before they start an election",
+            "leaders send heartbeats every 100 ms, and members ask each other before they start an \
+             election",
         ),
     ),
     (
@@ -170,7 +179,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["unsafe-no-fsync"], NoEffect("members always sync their log")),
     (
         &["auth-token"],
-        Rejected(&["simple"], "tokens are not JWTs, but all members accept them; remove the option"),
+        Rejected(
+            &["simple"],
+            "tokens are not JWTs, but all members accept them; remove the option",
+        ),
     ),
     (&["bcrypt-cost"], Rejected(&["10"], "new passwords have the cost 10; remove the option")),
     (
@@ -185,8 +197,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         &["client-crl-file", "client-cert-allowed-cn", "client-cert-allowed-hostname"],
         Rejected(
             &[],
-            "permissions of users limit what clients can do: enable authentication. Clients without a user \
-             can do nothing then",
+            "permissions of users limit what clients can do: enable authentication. Clients \
+             without a user can do nothing then",
         ),
     ),
     (&["cors"], Rejected(&["*"], "pages of other origins can't use the API; remove the option")),
@@ -258,8 +270,9 @@ pub fn help() -> String {
         text.push_str(&format!("\n{}\n{}", wrap(&names, "  "), wrap(&why, "          ")));
     }
     let introduction = wrap(
-        "Environment variables such as ETCD_DATA_DIR, and --config-file, work as with etcd. Settings of \
-         raft-kv without a counterpart in etcd are in the environment, such as RAFT_KV_TOKEN.",
+        "Environment variables such as ETCD_DATA_DIR, and --config-file, work as with etcd. \
+         Settings of raft-kv without a counterpart in etcd are in the environment, such as \
+         RAFT_KV_TOKEN.",
         "",
     );
     let groups = groups.map(|(heading, text)| format!("{heading}{text}"));

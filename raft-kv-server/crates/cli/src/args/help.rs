@@ -19,12 +19,16 @@ pub fn with_groups(root: Command) -> Command {
     for (subject, names) in GROUPS {
         groups += &format!("{heading}Commands for {subject}:{heading:#}\n");
         for name in names {
-            let about = root.find_subcommand(name).and_then(Command::get_about).expect("the command exists");
+            let about = root
+                .find_subcommand(name)
+                .and_then(Command::get_about)
+                .expect("the command exists");
             groups += &format!("  {name:<13}{about}\n");
         }
         groups += "\n";
     }
-    let template = format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{{all-args}}{{after-help}}");
+    let template =
+        format!("{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}{{all-args}}{{after-help}}");
     let root = root.mut_subcommands(|command| command.hide(true));
     root.override_usage("raft-kv [OPTIONS] <COMMAND>").help_template(template)
 }

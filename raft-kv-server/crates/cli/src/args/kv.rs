@@ -182,7 +182,8 @@ pub struct DeleteArgs {
 pub struct WatchCommand {
     #[command(flatten)]
     pub range: RangeArgs,
-    /// First revision to watch, or a moment such as 10m for the changes after it [default: only new changes]
+    /// First revision to watch, or a moment such as 10m for the changes after it [default: only new
+    /// changes]
     #[arg(long, value_name = "MOMENT", value_parser = parse_moment, allow_negative_numbers = true)]
     pub rev: Option<Moment>,
     /// Also print the previous values

@@ -59,14 +59,14 @@ pub fn parse_lease(text: &str) -> Result<LeaseId, String> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
     match LeaseId::from_str_radix(digits, 16) {
         Ok(id) if !digits.starts_with(['+', '-']) => Ok(id),
-        _ => {
-            Err("invalid lease id: expected up to 16 hexadecimal digits, as shown by `raft-kv lease ls`"
-                .into())
-        }
+        _ => Err("invalid lease id: expected up to 16 hexadecimal digits, as shown by `raft-kv \
+                 lease ls`"
+            .into()),
     }
 }
 
-/// Parses the time to live of a lease to seconds. The cluster rejects numbers that are not positive.
+/// Parses the time to live of a lease to seconds. The cluster rejects numbers that are not
+/// positive.
 fn parse_ttl(text: &str) -> Result<i64, String> {
     let seconds = text.parse().ok();
     let duration = || i64::try_from(parse_period(text).ok()?.as_secs()).ok();

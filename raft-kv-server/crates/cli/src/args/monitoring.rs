@@ -13,8 +13,8 @@ use super::{DATA_DIR_VARIABLE, DEFAULT_DATA_DIR};
 /// The listener for probes and metrics, whose clients need no certificate.
 #[derive(Args, Debug, Clone)]
 pub struct MonitoringArgs {
-    /// Address to listen on for health probes and metrics (TCP), usually with port 2381. Clients need no
-    /// certificate. Off by default
+    /// Address to listen on for health probes and metrics (TCP), usually with port 2381. Clients
+    /// need no certificate. Off by default
     #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_addr)]
     pub metrics_addr: Option<SocketAddr>,
     /// Whether health probes and metrics use TLS, with the member's certificate
@@ -75,9 +75,13 @@ mod tests {
 
     #[test]
     fn ratio_is_from_zero_to_one() {
-        for (given, expect) in
-            [("0", Some(0.0)), ("0.001", Some(0.001)), ("1", Some(1.0)), ("1.1", None), ("-1", None)]
-        {
+        for (given, expect) in [
+            ("0", Some(0.0)),
+            ("0.001", Some(0.001)),
+            ("1", Some(1.0)),
+            ("1.1", None),
+            ("-1", None),
+        ] {
             assert_eq!(parse_ratio(given).ok(), expect, "{given}");
         }
         assert!(parse_ratio("NaN").is_err() && parse_ratio("").is_err());

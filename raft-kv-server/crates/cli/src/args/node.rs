@@ -29,7 +29,8 @@ pub enum NodeCommand {
         /// Name or ID of the node; the first six digits of an ID are enough
         node: String,
     },
-    /// Let a node whose certificate is no longer trusted rejoin within one day. Only a worker needs no token for that
+    /// Let a node whose certificate is no longer trusted rejoin within one day. Only a worker needs
+    /// no token for that
     Readmit {
         /// Name or ID of the node; the first six digits of an ID are enough
         #[arg(required_unless_present = "workers")]

@@ -71,7 +71,8 @@ pub enum StateCommand {
         kind: String,
         /// Name or ID of the object
         name: String,
-        /// Moment to return to, such as 1207, 10m or a rollback point [default: before its last change]
+        /// Moment to return to, such as 1207, 10m or a rollback point [default: before its last
+        /// change]
         #[arg(long, value_name = "MOMENT", value_parser = parse_moment)]
         to: Option<Moment>,
     },
@@ -264,5 +265,7 @@ fn parse_state(given: &str) -> Result<TaskState, String> {
 
 fn parse_cause(given: &str) -> Result<AlertKind, String> {
     let known = AlertKind::ALL.into_iter().find(|kind| kind.as_str() == given);
-    known.ok_or_else(|| format!("expected one of {}", AlertKind::ALL.map(AlertKind::as_str).join(", ")))
+    known.ok_or_else(|| {
+        format!("expected one of {}", AlertKind::ALL.map(AlertKind::as_str).join(", "))
+    })
 }

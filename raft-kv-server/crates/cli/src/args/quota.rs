@@ -49,7 +49,9 @@ pub struct Limit(pub Option<u64>);
 fn limit(text: &str, number: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
     match text {
         "off" => Ok(Limit(None)),
-        _ => number(text).map(|number| Limit(Some(number))).map_err(|why| format!("{why}, or `off`")),
+        _ => {
+            number(text).map(|number| Limit(Some(number))).map_err(|why| format!("{why}, or `off`"))
+        }
     }
 }
 

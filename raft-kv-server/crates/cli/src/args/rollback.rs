@@ -82,8 +82,8 @@ pub struct RollbackToArgs {
     /// Prefix of the keys to include [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
-    /// Only show which keys the rollback would change, with their current values and the values that
-    /// they would get, and which ones it would keep
+    /// Only show which keys the rollback would change, with their current values and the values
+    /// that they would get, and which ones it would keep
     #[arg(long)]
     pub dry_run: bool,
     /// Leave the objects of the kind `secret` as they are

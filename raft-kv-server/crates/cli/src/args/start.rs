@@ -1,9 +1,10 @@
 //! The options of `start` and `config`: the settings of a member.
 //!
 //! Each field of [`Settings`] is one setting: an option, an environment variable and a key of the
-//! configuration file, for example `--listen-addr`, `RAFT_KV_LISTEN_ADDR` and `listen-addr`. To add a
-//! setting, add a field here and use it in `serve.rs`. `UPDATE_EXPECTED=1 cargo xtask test --only
-//! workspace` then adds it to the documents and to the file in the package.
+//! configuration file, for example `--listen-addr`, `RAFT_KV_LISTEN_ADDR` and `listen-addr`. To add
+//! a setting, add a field here and use it in `serve.rs`.
+//! `UPDATE_EXPECTED=1 cargo xtask test --only workspace` then adds it to the documents and to the
+//! file in the package.
 //!
 //! * A setting that is on or off has the type `bool` and `#[arg(long, action = ArgAction::Set,
 //!   num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value =
@@ -69,19 +70,19 @@ pub struct Settings {
     pub data_dir: PathBuf,
     #[command(flatten)]
     pub listen: ListenArgs,
-    /// File with CAs whose client certificates the etcd API accepts, too (PEM). The common name in such
-    /// a certificate is the user. Read again when it changes
+    /// File with CAs whose client certificates the etcd API accepts, too (PEM). The common name in
+    /// such a certificate is the user. Read again when it changes
     #[arg(long, value_name = "FILE")]
     pub client_ca: Option<PathBuf>,
-    /// File with the server certificate for etcd clients that trust another CA than the cluster's, and
-    /// its chain (PEM). Read again when it changes
+    /// File with the server certificate for etcd clients that trust another CA than the cluster's,
+    /// and its chain (PEM). Read again when it changes
     #[arg(long, value_name = "FILE")]
     pub etcd_cert: Option<PathBuf>,
     /// File with the private key of --etcd-cert (PEM). Read again when it changes
     #[arg(long, value_name = "FILE")]
     pub etcd_key: Option<PathBuf>,
-    /// Show no client a certificate with this member's IP addresses, so that workers behind a proxy can't learn
-    /// them. etcd clients must then connect to a host name
+    /// Show no client a certificate with this member's IP addresses, so that workers behind a proxy
+    /// can't learn them. etcd clients must then connect to a host name
     #[arg(long)]
     pub hide_addresses: bool,
     #[command(flatten)]
@@ -92,13 +93,13 @@ pub struct Settings {
     /// the same order on each of them
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_member)]
     pub join: Vec<String>,
-    /// File with the join token or cluster token of a new member, or `-` for standard input. It also
-    /// readmits a member whose certificate is no longer trusted [env: RAFT_KV_TOKEN, the token
+    /// File with the join token or cluster token of a new member, or `-` for standard input. It
+    /// also readmits a member whose certificate is no longer trusted [env: RAFT_KV_TOKEN, the token
     /// itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Never create a cluster: with an empty data directory, wait for the existing one. Set this once
-    /// the cluster runs
+    /// Never create a cluster: with an empty data directory, wait for the existing one. Set this
+    /// once the cluster runs
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub no_create: bool,
     /// Let a new member join as a read replica, which serves clients but never votes
@@ -107,15 +108,16 @@ pub struct Settings {
     /// Let a new member join as a witness, which votes but stores no keys and serves no clients
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub witness: bool,
-    /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of a slow
-    /// disk sync. Should be the same on all members
+    /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of
+    /// a slow disk sync. Should be the same on all members
     #[arg(long, value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
     pub election_timeout: Duration,
-    /// Reject serializable reads while this member may be further behind the cluster, at least 100ms
-    /// [default: serve them at any lag]
+    /// Reject serializable reads while this member may be further behind the cluster, at least
+    /// 100ms [default: serve them at any lag]
     #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
     pub max_lag: Option<Duration>,
-    /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key itself]
+    /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key
+    /// itself]
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
     /// File with the certificate chain of a custom CA for a new cluster (PEM): signing certificate
@@ -128,7 +130,8 @@ pub struct Settings {
     pub ca_key: Option<PathBuf>,
     #[command(flatten)]
     pub signer: SignerArgs,
-    /// Memory that the member may use, at least 256MiB [default: 4GiB, or what the machine or the cgroup has if that is less]
+    /// Memory that the member may use, at least 256MiB [default: 4GiB, or what the machine or the
+    /// cgroup has if that is less]
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     pub memory: Option<u64>,
     /// Maximum rate for sending snapshots to other members, in bytes per second for all transfers
@@ -232,9 +235,9 @@ impl std::str::FromStr for EtcdAddr {
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             "off" => Ok(Self(None)),
-            _ => {
-                parse_socket_addr(text).map(|addr| Self(Some(addr))).map_err(|why| format!("{why} or `off`"))
-            }
+            _ => parse_socket_addr(text)
+                .map(|addr| Self(Some(addr)))
+                .map_err(|why| format!("{why} or `off`")),
         }
     }
 }
@@ -263,7 +266,9 @@ fn parse_snapshot_rate(text: &str) -> Result<u64, String> {
 
 fn parse_memory(text: &str) -> Result<u64, String> {
     let size = parse_size(text).ok().filter(|size| *size >= MIN_MEMORY_BYTES);
-    size.ok_or_else(|| format!("expected a size of at least {}MiB, such as 2GiB", MIN_MEMORY_BYTES >> 20))
+    size.ok_or_else(|| {
+        format!("expected a size of at least {}MiB, such as 2GiB", MIN_MEMORY_BYTES >> 20)
+    })
 }
 
 fn parse_heartbeat(text: &str) -> Result<Duration, String> {
@@ -287,10 +292,16 @@ fn parse_auth_token_ttl(text: &str) -> Result<Duration, String> {
 }
 
 fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
-    Some(parse_duration(text)?).filter(|time| *time >= least).ok_or(format!("expected at least {least:?}"))
+    Some(parse_duration(text)?)
+        .filter(|time| *time >= least)
+        .ok_or(format!("expected at least {least:?}"))
 }
 
-fn within(text: &str, (least, most): (Duration, Duration), bounds: &str) -> Result<Duration, String> {
+fn within(
+    text: &str,
+    (least, most): (Duration, Duration),
+    bounds: &str,
+) -> Result<Duration, String> {
     let duration = parse_duration(text)?;
     let fits = (least..=most).contains(&duration);
     if fits { Ok(duration) } else { Err(format!("expected a duration from {bounds}")) }
@@ -299,6 +310,8 @@ fn within(text: &str, (least, most): (Duration, Duration), bounds: &str) -> Resu
 fn parse_log_filter(text: &str) -> Result<String, String> {
     match EnvFilter::try_new(text) {
         Ok(_) => Ok(text.to_owned()),
-        Err(error) => Err(format!("{error}; expected a filter such as debug or warn,raft_kv=debug")),
+        Err(error) => {
+            Err(format!("{error}; expected a filter such as debug or warn,raft_kv=debug"))
+        }
     }
 }

@@ -23,7 +23,8 @@ pub struct TokenArgs {
     pub command: TokenCommand,
 }
 
-/// The subcommands of `token`. A token is identified by its ID. All but `generate` connect to the cluster.
+/// The subcommands of `token`. A token is identified by its ID. All but `generate` connect to the
+/// cluster.
 #[derive(Subcommand, Debug)]
 pub enum TokenCommand {
     /// List the join tokens, without their secrets
@@ -114,13 +115,13 @@ pub enum TokenRole {
 
 #[derive(Args, Debug)]
 pub struct EnrollArgs {
-    /// File with the join token for clients or workers, as created by `raft-kv token create`, or `-`
-    /// for standard input. With the cluster token, the client is an administrator [env:
+    /// File with the join token for clients or workers, as created by `raft-kv token create`, or
+    /// `-` for standard input. With the cluster token, the client is an administrator [env:
     /// RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// File with the unlock key, which the cluster token needs while autolock is on [env: RAFT_KV_UNLOCK_KEY,
-    /// the key itself]
+    /// File with the unlock key, which the cluster token needs while autolock is on [env:
+    /// RAFT_KV_UNLOCK_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
     /// Comma-separated list of members to contact, as HOST:PORT [env: RAFT_KV_ENDPOINTS]
@@ -147,7 +148,9 @@ mod tests {
         let expires = |words: &[&str]| {
             let words = [&["raft-kv", "token", "create", "manager"], words].concat();
             match Cli::try_parse_from(words).unwrap().command {
-                Command::Token(TokenArgs { command: TokenCommand::Create { expires, .. } }) => expires.0,
+                Command::Token(TokenArgs { command: TokenCommand::Create { expires, .. } }) => {
+                    expires.0
+                }
                 other => panic!("{other:?}"),
             }
         };

@@ -17,22 +17,29 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 pub fn parse_period(text: &str) -> Result<Duration, String> {
     let period = parse_duration(text)?;
     let is_valid = period >= Duration::from_secs(1);
-    is_valid.then_some(period).ok_or_else(|| "expected at least 1s, such as 90s, 10m, 2h or 1d".to_owned())
+    is_valid
+        .then_some(period)
+        .ok_or_else(|| "expected at least 1s, such as 90s, 10m, 2h or 1d".to_owned())
 }
 
-/// Parses how much history is kept: a duration, a number of revisions, or `off` for everything. A bare number
-/// is rejected: in etcd, it means hours or revisions, and never seconds.
+/// Parses how much history is kept: a duration, a number of revisions, or `off` for everything. A
+/// bare number is rejected: in etcd, it means hours or revisions, and never seconds.
 pub fn parse_retention(text: &str) -> Result<Retention, String> {
     let all = Retention::UNLIMITED;
     let parsed = match text.strip_suffix("revisions") {
-        Some(count) => {
-            count.trim_end().parse().ok().filter(|count| *count > 0).map(|count: u64| all.revisions(count))
-        }
+        Some(count) => count
+            .trim_end()
+            .parse()
+            .ok()
+            .filter(|count| *count > 0)
+            .map(|count: u64| all.revisions(count)),
         None if text == "off" => Some(all),
         None if text.parse::<u64>().is_ok() => None,
         None => parse_period(text).ok().map(|age| all.age(Duration::from_secs(age.as_secs()))),
     };
-    parsed.ok_or_else(|| "expected a time such as `1h`, or a number such as `1000 revisions`".to_owned())
+    parsed.ok_or_else(|| {
+        "expected a time such as `1h`, or a number such as `1000 revisions`".to_owned()
+    })
 }
 
 /// Parses a size such as `64KiB`, `16MiB` or `2GiB`.
@@ -82,7 +89,8 @@ mod tests {
 
     #[test]
     fn sizes_have_units_or_are_in_bytes() {
-        let check = |text: &str, expect: Option<u64>| assert_eq!(parse_size(text).ok(), expect, "{text:?}");
+        let check =
+            |text: &str, expect: Option<u64>| assert_eq!(parse_size(text).ok(), expect, "{text:?}");
         check("0", Some(0));
         check("4096", Some(4096));
         check("2KiB", Some(2048));

@@ -30,7 +30,8 @@ async fn turn_on(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failur
     let secret_output = SecretOutput::open(args.to.out.as_deref())?;
     print(connect(&args.connect).await?.autolock(true).await?, secret_output, output)?;
     output.advise(
-        "The cluster token and join tokens for members are now only valid together with the unlock key.",
+        "The cluster token and join tokens for members are now only valid together with the unlock \
+         key.",
     );
     Ok(())
 }
@@ -49,8 +50,8 @@ fn print(
     output.print(|| as_json(&status), || as_text(&status))?;
     if is_in_file {
         output.advise(
-            "Store the file with the unlock key outside the cluster: without it, a member that stops cannot \
-             start again.",
+            "Store the file with the unlock key outside the cluster: without it, a member that \
+             stops cannot start again.",
         );
     }
     Ok(())
@@ -79,11 +80,13 @@ async fn show_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failu
     {
         let text = key.to_text();
         let shown = (!secret_output.write(&text)?).then_some(text);
-        return output.print(|| json::field("unlock_key", &shown), || shown.clone().unwrap_or_default());
+        return output
+            .print(|| json::field("unlock_key", &shown), || shown.clone().unwrap_or_default());
     }
     let status = connected?.unlock_key().await?;
     if status.key.is_none() && args.to.out.is_some() {
-        let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` creates one";
+        let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` \
+                   creates one";
         return Err(Failure::rejected(why));
     }
     print(status, secret_output, output)
@@ -111,7 +114,9 @@ struct AutolockJson<'a> {
 }
 
 fn as_json(status: &AutolockStatus) -> AutolockJson<'_> {
-    let AutolockStatus { locked: autolock, version, active: data_key, settled, ref pending, .. } = *status;
+    let AutolockStatus {
+        locked: autolock, version, active: data_key, settled, ref pending, ..
+    } = *status;
     AutolockJson { autolock, version, data_key, settled, pending, unlock_key: key_of(status) }
 }
 
@@ -152,8 +157,7 @@ mod tests {
     fn autolock_status_in_text_and_json() {
         let off = report!(AutolockStatus { active: 1, settled: true });
         assert_eq!(as_text(&off), "autolock is off: members start without an unlock key\n");
-        let expect =
-            r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
+        let expect = r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
         assert_eq!(to_json(as_json(&off)), serde_json::from_str::<Value>(expect).unwrap());
         let key = Some("RAFTKV-UNLOCK-1-x".into());
         let on = report!(AutolockStatus {

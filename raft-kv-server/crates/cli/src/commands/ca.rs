@@ -1,4 +1,5 @@
-//! `ca`: shows the cluster's root certificates and starts their rotation. All decisions are made by the cluster.
+//! `ca`: shows the cluster's root certificates and starts their rotation. All decisions are made by
+//! the cluster.
 
 use bytes::Bytes;
 use raft_kv::Credentials;
@@ -20,7 +21,11 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
             let RotateArgs { deadline, detach, yes, .. } = **rotate;
             let key = rotate.ca_key.as_deref();
             let cross = rotate.cross_cert.as_deref();
-            let new = rotate.ca_cert.as_deref().map(|cert| read_custom_root(cert, key, cross)).transpose()?;
+            let new = rotate
+                .ca_cert
+                .as_deref()
+                .map(|cert| read_custom_root(cert, key, cross))
+                .transpose()?;
             if let Some(purge) = theft::purge_of(&rotate.theft)? {
                 return theft::run(connect, client, rotate, (purge, new), output).await;
             }
@@ -30,7 +35,9 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
                 if !unattended.is_empty() {
                     let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
                     output.print(|| plan, || unattended.text(false))?;
-                    return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
+                    return Err(Failure::rejected(
+                        "nothing was changed; add --yes to rotate the root",
+                    ));
                 }
             }
             client.ca_rotate(NewRotation::default().root(new).deadline(deadline)).await?;
@@ -40,7 +47,9 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
             client.ca_abort().await?;
             RotationFollower::new(connect, client).run(!detach, output).await
         }
-        CaCommand::Status { watch: true } => RotationFollower::new(connect, client).run(true, output).await,
+        CaCommand::Status { watch: true } => {
+            RotationFollower::new(connect, client).run(true, output).await
+        }
         CaCommand::Status { watch: false } => {
             let status = client.ca_status().await?;
             output.print(|| status_json(&status), || status_text(&status))

@@ -58,7 +58,8 @@ impl UnattendedNodes {
             if info.kind == Some(MemberKind::Witness) {
                 return Some(vec![info.member]);
             }
-            let status = tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
+            let status =
+                tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
             Some([vec![info.member], status.renewing].concat())
         }));
         let renewing: BTreeSet<NodeId> = responses.await.into_iter().flatten().flatten().collect();
@@ -97,9 +98,12 @@ impl UnattendedNodes {
             return String::new();
         }
         let mut text =
-            "These nodes are stopped, or do not renew their certificates by themselves. ".to_owned();
+            "These nodes are stopped, or do not renew their certificates by themselves. "
+                .to_owned();
         text.push_str(match stolen {
-            true => "They would lose their access\nat once, and each would have to be readmitted:\n",
+            true => {
+                "They would lose their access\nat once, and each would have to be readmitted:\n"
+            }
             false => "They would keep their\naccess until their certificates expire:\n",
         });
         for node in &self.0 {
@@ -184,7 +188,8 @@ impl RotationProgress {
             ),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
-                let kept = list("old certificates that stay valid until they expire", &self.pending);
+                let kept =
+                    list("old certificates that stay valid until they expire", &self.pending);
                 let excluded = list("excluded", &self.excluded);
                 format!("{phase}    root {root}{kept}{excluded}\n")
             }
@@ -192,8 +197,12 @@ impl RotationProgress {
                 let ready = self.ready();
                 let nodes = self.nodes;
                 let pending = list("pending", &self.pending);
-                let blocked = if self.blocked { "; blocked: too few members are ready" } else { "" };
-                format!("{phase:<10} root {root}: {ready} of {nodes} nodes are ready{pending}{blocked}\n")
+                let blocked =
+                    if self.blocked { "; blocked: too few members are ready" } else { "" };
+                format!(
+                    "{phase:<10} root {root}: {ready} of {nodes} nodes are \
+                     ready{pending}{blocked}\n"
+                )
             }
         }
     }
@@ -221,15 +230,19 @@ impl<'a> RotationFollower<'a> {
                 aborting = rotation.aborting;
             }
             // The whole rotation may have passed between two requests.
-            let new_root =
-                status.digests.first().copied().filter(|root| self.replaced.is_some_and(|old| old != *root));
+            let new_root = status
+                .digests
+                .first()
+                .copied()
+                .filter(|root| self.replaced.is_some_and(|old| old != *root));
             let progress = RotationProgress::of(&status, new_root.or(self.target));
             let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
             let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
             let excluded: Vec<_> = excluded.cloned().collect();
             // A fleet gets a line for each tenth.
-            let step =
-                |it: &RotationProgress| (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1));
+            let step = |it: &RotationProgress| {
+                (it.phase, it.target, it.blocked, 10 * it.ready() / it.nodes.max(1))
+            };
             let is_minor = progress.pending.len() > SHOWN_NAMES
                 && self.shown.as_ref().map(step) == Some(step(&progress));
             if self.shown.as_ref() != Some(&progress) && !is_minor {
@@ -240,12 +253,14 @@ impl<'a> RotationFollower<'a> {
                 return Err(Failure::new(Kind::NotDone, blocked_error(&progress)));
             }
             if status.rotation_requested && started.elapsed() >= DATA_KEY_TIMEOUT {
-                let why = "the new root has not been created yet; `raft-kv autolock status` shows which members it waits \
-                           for, and `raft-kv status` what fails on the leader";
+                let why = "the new root has not been created yet; `raft-kv autolock status` shows \
+                           which members it waits for, and `raft-kv status` what fails on the \
+                           leader";
                 return Err(Failure::new(Kind::NotDone, why));
             }
             if status.rotation.is_none() && progress.phase == "aborted" && !aborting {
-                let why = "another command aborted the rotation; `raft-kv ca status` shows the trusted roots";
+                let why = "another command aborted the rotation; `raft-kv ca status` shows the \
+                           trusted roots";
                 return Err(Failure::rejected(why));
             }
             if !excluded.is_empty() && !status.rotation_requested {
@@ -288,15 +303,17 @@ impl<'a> RotationFollower<'a> {
 /// The beginning of a list that may have a whole fleet.
 fn first_names(names: &[String]) -> String {
     match names.split_at_checked(SHOWN_NAMES) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
         _ => names.join(", "),
     }
 }
 
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
-        "deadline exceeded, and the old root is still trusted: too few members are ready (after a theft, a \
-         witness does not count); pending: {}; start these members, remove them with \
+        "deadline exceeded, and the old root is still trusted: too few members are ready (after a \
+         theft, a witness does not count); pending: {}; start these members, remove them with \
          `raft-kv member rm`, or run `raft-kv ca abort`",
         first_names(&progress.pending)
     )
@@ -304,9 +321,10 @@ fn blocked_error(progress: &RotationProgress) -> String {
 
 fn excluded_error(excluded: &[String]) -> String {
     format!(
-        "the root was replaced without {}; allow them to return with `raft-kv node readmit NODE` or `raft-kv node readmit --workers`, or remove \
-         them with `raft-kv node rm`. `raft-kv ca status` shows if one may have received a new \
-         certificate at the last moment, with which it can still connect",
+        "the root was replaced without {}; allow them to return with `raft-kv node readmit NODE` \
+         or `raft-kv node readmit --workers`, or remove them with `raft-kv node rm`. `raft-kv ca \
+         status` shows if one may have received a new certificate at the last moment, with which \
+         it can still connect",
         first_names(excluded)
     )
 }
@@ -320,7 +338,8 @@ fn node_label(node: &CertifiedNode) -> String {
 }
 
 fn pending_names(status: &CaStatus) -> Vec<String> {
-    let name = |id| status.nodes.iter().find(|node| node.id == id).map_or(id.to_string(), node_label);
+    let name =
+        |id| status.nodes.iter().find(|node| node.id == id).map_or(id.to_string(), node_label);
     status.pending.iter().map(|id| name(*id)).collect()
 }
 
@@ -355,19 +374,39 @@ pub(super) fn status_json(status: &CaStatus) -> StatusJson<'_> {
         let CaRotation { id, phase, target, stolen, aborting, .. } = *rotation;
         let started = to_seconds(rotation.started);
         let deadline = to_seconds(rotation.deadline);
-        RotationJson { id, phase: phase.as_str(), target, started, deadline, stolen, aborting, blocked }
+        RotationJson {
+            id,
+            phase: phase.as_str(),
+            target,
+            started,
+            deadline,
+            stolen,
+            aborting,
+            blocked,
+        }
     });
     let CaStatus { trust_revision, external, digests: ref roots, ref replaced, .. } = *status;
     let nodes = status.nodes.iter().map(|node| certificate_json(status, node)).collect();
     let expires = to_seconds(status.expires);
-    StatusJson { trust_revision, phase, external, expires, roots, replaced, rotation, pending, nodes }
+    StatusJson {
+        trust_revision,
+        phase,
+        external,
+        expires,
+        roots,
+        replaced,
+        rotation,
+        pending,
+        nodes,
+    }
 }
 
 pub(super) fn status_text(status: &CaStatus) -> String {
     let mut text = RotationProgress::of(status, None).text();
     for (at, digest) in status.digests.iter().enumerate() {
         match at {
-            0 => text.push_str(&format!("root       {digest} active, until {}\n", date(status.expires))),
+            0 => text
+                .push_str(&format!("root       {digest} active, until {}\n", date(status.expires))),
             _ => text.push_str(&format!("root       {digest} introduced\n")),
         }
     }
@@ -385,7 +424,8 @@ pub(super) fn status_text(status: &CaStatus) -> String {
             false if status.is_excluded(node) => {
                 let may_connect =
                     status.digests.contains(&node.issuer) || status.replaced.contains(&node.issuer);
-                let unless = if may_connect { " unless it has received this certificate" } else { "" };
+                let unless =
+                    if may_connect { " unless it has received this certificate" } else { "" };
                 format!(
                     "  EXCLUDED{unless}: run `raft-kv node readmit {}`, then rejoin with a token",
                     node.id
@@ -464,7 +504,10 @@ mod tests {
         let json = to_json(status_json(&status()));
         assert_eq!(json["nodes"][1]["pending"], true);
         assert_eq!(json["nodes"][0]["expires"], Value::Null);
-        assert_eq!((&json["phase"], &json["rotation"]["blocked"]), (&json!("reissue"), &json!(false)));
+        assert_eq!(
+            (&json["phase"], &json["rotation"]["blocked"]),
+            (&json!("reissue"), &json!(false))
+        );
     }
 
     #[test]
@@ -489,7 +532,9 @@ mod tests {
         let text = |stolen| unattended.text(stolen);
         assert!(text(false).contains("until their certificates expire"), "{}", text(false));
         assert!(text(true).contains("readmitted"), "{}", text(true));
-        assert!(text(true).ends_with("  build (client 0000000000000002), valid until 2026-01-01\n"));
+        assert!(
+            text(true).ends_with("  build (client 0000000000000002), valid until 2026-01-01\n")
+        );
         assert_eq!(to_json(&unattended)[0]["expires"], json!(1_767_225_600));
         // An expired certificate, and one that is no longer accepted.
         status.nodes[0].expires = Some(status.now);

@@ -1,7 +1,7 @@
 //! `cert issue` creates a private key on this machine, has the cluster issue a certificate for it,
-//! and writes three PEM files that only their owner can read. It can also print them as a tar archive,
-//! for machines from which files can't be copied. `cert renew` replaces these files, once or
-//! continuously.
+//! and writes three PEM files that only their owner can read. It can also print them as a tar
+//! archive, for machines from which files can't be copied. `cert renew` replaces these files, once
+//! or continuously.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -119,7 +119,10 @@ async fn renew(
         match &now.failed {
             None => output.print(|| &now, || renewals_text(&now))?,
             // The first waits for an operator. The second can be the work of a stranger.
-            Some((Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }), _)) => {}
+            Some((
+                Error::Rejected(Rejection::WorkerExcluded | Rejection::HandshakeFailed { .. }),
+                _,
+            )) => {}
             // The member that rejected the renewal may not have applied a recent change yet.
             Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
                 return Err(error.clone().into());
@@ -137,8 +140,11 @@ async fn renew(
 fn renewals_text(renewals: &RenewalStatus) -> String {
     let root = renewals.root.map_or("unknown".into(), |root| root.to_string());
     let until = date(renewals.expires);
-    let trusted =
-        if renewals.roots > 1 { format!(", {} trusted roots", renewals.roots) } else { String::new() };
+    let trusted = if renewals.roots > 1 {
+        format!(", {} trusted roots", renewals.roots)
+    } else {
+        String::new()
+    };
     format!("certificate valid until {until}, root {root}{trusted}\n")
 }
 
@@ -147,7 +153,9 @@ fn renewals_text(renewals: &RenewalStatus) -> String {
 pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
     let unusable = |error| {
         let out = out.display();
-        Failure::rejected(format!("cannot use the directory {out}: {error}; choose another one with --out"))
+        Failure::rejected(format!(
+            "cannot use the directory {out}: {error}; choose another one with --out"
+        ))
     };
     fs::create_dir_all(out).map_err(unusable)?;
     fs::canonicalize(out).map_err(unusable)
@@ -164,8 +172,11 @@ pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
     let mut single_files = ["RAFT_KV_CACERT", "RAFT_KV_CERT", "RAFT_KV_KEY"].to_vec();
     single_files.retain(|name| std::env::var_os(name).is_some());
     // They would take precedence over the directory.
-    let unset =
-        if single_files.is_empty() { String::new() } else { format!("unset {}\n", single_files.join(" ")) };
+    let unset = if single_files.is_empty() {
+        String::new()
+    } else {
+        format!("unset {}\n", single_files.join(" "))
+    };
     format!(
         "{unset}export RAFT_KV_CERT_DIR={}\nexport RAFT_KV_ENDPOINTS={}\n",
         shell_word(&folder.to_string_lossy()),
@@ -199,7 +210,8 @@ mod tests {
         let failure = create_directory(&file).unwrap_err();
         assert_eq!(failure.kind, Kind::Rejected);
         assert!(
-            failure.message.contains("cannot use the directory") && failure.message.contains("--out"),
+            failure.message.contains("cannot use the directory")
+                && failure.message.contains("--out"),
             "{failure}"
         );
         assert!(create_directory(&folder.path().join("a/b")).unwrap().ends_with("a/b"));

@@ -20,15 +20,19 @@ pub async fn run(args: &CheckArgs, output: &mut Output) -> Result<(), Failure> {
     let checked = progress.during("check", Measure::reading(&args.data_dir), check).await;
     let report = checked.expect("the check does not panic")?;
     output.print(|| as_json(&report), || as_text(&report))?;
-    let damaged = report.problems.iter().filter(|problem| problem.severity > Severity::Note).count();
+    let damaged =
+        report.problems.iter().filter(|problem| problem.severity > Severity::Note).count();
     if damaged == 0 {
         return Ok(());
     }
     let action = match report.problems.iter().map(|problem| problem.severity).max() {
         Some(Severity::Damage) => {
-            "start the member to fetch its data from the other members; if there are none, restore a backup"
+            "start the member to fetch its data from the other members; if there are none, restore \
+             a backup"
         }
-        Some(Severity::Unseen) => "some files could not be read: run the check again as their owner",
+        Some(Severity::Unseen) => {
+            "some files could not be read: run the check again as their owner"
+        }
         _ => "start the member to repair the files that have a second copy",
     };
     Err(Failure::new(
@@ -57,7 +61,13 @@ struct ProblemJson<'a> {
 
 fn problem_json(problem: &Problem) -> ProblemJson<'_> {
     let Problem { ref file, offset, ref description, severity: harm, .. } = *problem;
-    ProblemJson { file, offset, problem: description, severity: severity(harm), action: action(harm) }
+    ProblemJson {
+        file,
+        offset,
+        problem: description,
+        severity: severity(harm),
+        action: action(harm),
+    }
 }
 
 /// The recommended action.
@@ -104,7 +114,15 @@ fn as_json(report: &CheckReport) -> ReportJson<'_> {
     let log = report.log.map(|LogSummary { identity, boundary, end, term, whole, .. }| {
         let cluster = identity.cluster;
         let member = identity.node;
-        LogJson { cluster, member, boundary, last_term: end.term, last_index: end.index, term, whole }
+        LogJson {
+            cluster,
+            member,
+            boundary,
+            last_term: end.term,
+            last_index: end.index,
+            term,
+            whole,
+        }
     });
     let state = report.state.as_ref().map(|state| StateJson {
         cluster: state.cluster,

@@ -21,7 +21,9 @@ pub async fn status(args: &StatusArgs, output: &mut Output) -> Result<(), Failur
     let ask = async || client.info().await.map(|(_, info)| info);
     let info = match info_after_election(args.connect.timeout, ask).await {
         Ok(info) => info,
-        Err(Error::Rejected(Rejection::NotAllowed { role })) if role == Role::Worker.to_string() => {
+        Err(Error::Rejected(Rejection::NotAllowed { role }))
+            if role == Role::Worker.to_string() =>
+        {
             return overview::worker_info(&client, output).await;
         }
         Err(error) => return Err(error.into()),
@@ -55,13 +57,25 @@ struct SnapshotsJson {
 
 pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
     let list = |all: &[TransferStatus]| all.iter().map(|one| transfer_json(one, true)).collect();
-    let TransferCounts { made, sent: sent_bytes, received: received_bytes, reused: reused_bytes, .. } =
-        info.snapshots;
+    let TransferCounts {
+        made,
+        sent: sent_bytes,
+        received: received_bytes,
+        reused: reused_bytes,
+        ..
+    } = info.snapshots;
     let sending = list(&info.snapshots.sending);
     let receiving = list(&info.snapshots.receiving);
     InfoJson {
         info,
-        snapshots: SnapshotsJson { made, sent_bytes, received_bytes, reused_bytes, sending, receiving },
+        snapshots: SnapshotsJson {
+            made,
+            sent_bytes,
+            received_bytes,
+            reused_bytes,
+            sending,
+            receiving,
+        },
     }
 }
 
@@ -77,8 +91,11 @@ fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
         None => "not completed since the start".to_owned(),
         ended => format!("{}, {}, no errors", timestamp(ended), size(info.scrub.bytes)),
     };
-    let compacted =
-        if info.compacted > 0 { format!(", oldest readable {}", info.compacted) } else { String::new() };
+    let compacted = if info.compacted > 0 {
+        format!(", oldest readable {}", info.compacted)
+    } else {
+        String::new()
+    };
     let renewal = if info.certificate_expires_soon {
         ", EXPIRES SOON: not renewed yet; check that the cluster has a quorum"
     } else {
@@ -109,7 +126,8 @@ fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
 
 /// The size of all live keys and values, and the quota.
 pub(super) fn usage_text(usage: &Usage) -> String {
-    let quota = usage.quota.map_or_else(|| "no quota".to_owned(), |quota| format!("quota {}", size(quota)));
+    let quota =
+        usage.quota.map_or_else(|| "no quota".to_owned(), |quota| format!("quota {}", size(quota)));
     format!("{} in {} keys, {quota}", size(usage.bytes), usage.keys)
 }
 
@@ -118,13 +136,18 @@ fn low_disk_text(info: &Info) -> String {
     if info.disk_low.is_empty() {
         return String::new();
     }
-    let label = |id: &NodeId| if *id == info.member { format!("{id} (this member)") } else { id.to_string() };
+    let label = |id: &NodeId| {
+        if *id == info.member { format!("{id} (this member)") } else { id.to_string() }
+    };
     let members: Vec<String> = info.disk_low.iter().map(label).collect();
-    format!(", LOW at {}: writes that need space are rejected until space is freed", members.join(", "))
+    format!(
+        ", LOW at {}: writes that need space are rejected until space is freed",
+        members.join(", ")
+    )
 }
 
-/// Shows the version of this program. Those of the member and the cluster are only shown if a member
-/// responds soon.
+/// Shows the version of this program. Those of the member and the cluster are only shown if a
+/// member responds soon.
 pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Failure> {
     let limit = args.connect.timeout.unwrap_or(LEADER_TIMEOUT);
     let connection = ConnectArgs { timeout: None, ..args.connect.clone() };
@@ -138,7 +161,8 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
     if let Err(failure) = &response
         && failure.kind != Kind::Usage
     {
-        output.advise(&format!("The versions of the member and the cluster are unknown: {failure}"));
+        output
+            .advise(&format!("The versions of the member and the cluster are unknown: {failure}"));
     }
     let client = env!("CARGO_PKG_VERSION");
     let (member, cluster) = response.ok().unzip();
@@ -218,7 +242,12 @@ mod tests {
             snapshots: report!(TransferCounts {
                 made: 1,
                 sent: 9,
-                sending: vec![report!(TransferStatus { member: NodeId(0xb), bytes: 8, done: 2, rate: 1 })]
+                sending: vec![report!(TransferStatus {
+                    member: NodeId(0xb),
+                    bytes: 8,
+                    done: 2,
+                    rate: 1
+                })]
             }),
             scrub: report!(ScrubStatus {
                 rounds: 1,
@@ -257,6 +286,9 @@ mod tests {
         let short = report!(Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info });
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));
-        assert_eq!(to_json(info_json(&short))["disk_low"], json!(["000000000000000a", "000000000000000b"]));
+        assert_eq!(
+            to_json(info_json(&short))["disk_low"],
+            json!(["000000000000000a", "000000000000000b"])
+        );
     }
 }

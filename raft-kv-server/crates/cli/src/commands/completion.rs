@@ -1,5 +1,5 @@
-//! `completion` and `man`: what shells and `man` know about the command line. Both are generated from
-//! its definition.
+//! `completion` and `man`: what shells and `man` know about the command line. Both are generated
+//! from its definition.
 
 use clap::CommandFactory;
 

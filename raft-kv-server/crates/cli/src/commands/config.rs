@@ -46,7 +46,8 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
         ("advertise-etcd-addr", advertised.filter(|_| etcd_addr.is_none())),
     ];
     for (name, value) in remembered {
-        let unset = |setting: &&mut SettingValue| setting.name == name && setting.source == Source::Default;
+        let unset =
+            |setting: &&mut SettingValue| setting.name == name && setting.source == Source::Default;
         if value.as_ref().is_some_and(|value| !value.is_empty())
             && let Some(setting) = values.iter_mut().find(unset)
         {

@@ -26,18 +26,22 @@ pub async fn run(
     let unhealthy = match command {
         StatusCommand::Health => {
             let limit = connection.timeout.unwrap_or(LEADER_TIMEOUT);
-            let checks = join_all(responses.into_iter().map(|response| check(response, limit))).await;
+            let checks =
+                join_all(responses.into_iter().map(|response| check(response, limit))).await;
             let all: Vec<_> = endpoints.into_iter().zip(checks).collect();
             output.print(|| health_json(&all), || health_text(&all))?;
             all.iter().filter(|(_, check)| check.is_err()).count()
         }
         StatusCommand::Members => {
             let members = match responses.iter().flatten().next() {
-                Some((_, client)) => client.local_members().await.map(|(_, all)| all).unwrap_or_default(),
+                Some((_, client)) => {
+                    client.local_members().await.map(|(_, all)| all).unwrap_or_default()
+                }
                 None => Vec::new(),
             };
-            let infos =
-                responses.into_iter().map(|response| response.map(|(info, _)| info).map_err(error_text));
+            let infos = responses
+                .into_iter()
+                .map(|response| response.map(|(info, _)| info).map_err(error_text));
             let all: Vec<_> = endpoints.into_iter().zip(infos).collect();
             output.print(|| status_json(&all), || status_text(&all, &members))?;
             all.iter().filter(|(_, status)| problem(status).is_some()).count()
@@ -86,14 +90,28 @@ fn error_text(error: Error) -> String {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum EndpointJson<'a> {
-    Health { endpoint: &'a str, healthy: bool, took_seconds: Option<f64>, error: Option<&'a String> },
-    Status { endpoint: &'a str, error: Option<&'a str>, info: Option<InfoJson<'a>> },
+    Health {
+        endpoint: &'a str,
+        healthy: bool,
+        took_seconds: Option<f64>,
+        error: Option<&'a String>,
+    },
+    Status {
+        endpoint: &'a str,
+        error: Option<&'a str>,
+        info: Option<InfoJson<'a>>,
+    },
 }
 
 fn health_json(all: &[(String, HealthCheck)]) -> impl Serialize {
     let endpoints = all.iter().map(|(endpoint, check)| {
         let took_seconds = check.as_ref().ok().map(Duration::as_secs_f64);
-        EndpointJson::Health { endpoint, healthy: check.is_ok(), took_seconds, error: check.as_ref().err() }
+        EndpointJson::Health {
+            endpoint,
+            healthy: check.is_ok(),
+            took_seconds,
+            error: check.as_ref().err(),
+        }
     });
     json::list("endpoints", endpoints)
 }
@@ -101,7 +119,9 @@ fn health_json(all: &[(String, HealthCheck)]) -> impl Serialize {
 fn health_text(all: &[(String, HealthCheck)]) -> Text {
     let row = |(endpoint, check): &(String, HealthCheck)| {
         let (status, took, error) = match check {
-            Ok(took) => ("healthy", format!("{:.1} ms", took.as_secs_f64() * 1000.0), String::new()),
+            Ok(took) => {
+                ("healthy", format!("{:.1} ms", took.as_secs_f64() * 1000.0), String::new())
+            }
             Err(why) => ("unhealthy", "-".to_owned(), why.clone()),
         };
         [endpoint.clone(), status.to_owned(), took, error]
@@ -135,7 +155,17 @@ fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
         let Ok(info) = status else {
             let none = || "-".to_owned();
             let status = "not responding".to_owned();
-            return [endpoint.clone(), none(), none(), none(), status, none(), none(), none(), error];
+            return [
+                endpoint.clone(),
+                none(),
+                none(),
+                none(),
+                status,
+                none(),
+                none(),
+                none(),
+                error,
+            ];
         };
         let role = match members.iter().find(|member| member.record.id == info.member) {
             _ if info.leader == Some(info.member) => "leader",
@@ -155,7 +185,8 @@ fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
             error,
         ]
     };
-    let header = ["ENDPOINT", "ID", "VERSION", "SIZE", "STATUS", "TERM", "COMMITTED", "APPLIED", "ERROR"];
+    let header =
+        ["ENDPOINT", "ID", "VERSION", "SIZE", "STATUS", "TERM", "COMMITTED", "APPLIED", "ERROR"];
     table(header, all.iter().map(row))
 }
 
@@ -179,9 +210,13 @@ mod tests {
             committed: 9,
             applied: 8
         });
-        let alone = report!(Info { member: NodeId(2), leader: None, learner: true, ..leader.clone() });
-        let all =
-            [("a:1".to_owned(), Ok(leader)), ("b:1".into(), Ok(alone)), ("c:1".into(), Err("gone".into()))];
+        let alone =
+            report!(Info { member: NodeId(2), leader: None, learner: true, ..leader.clone() });
+        let all = [
+            ("a:1".to_owned(), Ok(leader)),
+            ("b:1".into(), Ok(alone)),
+            ("c:1".into(), Err("gone".into())),
+        ];
         assert_eq!(
             status_text(&all, &[]).render(false),
             "\

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use raft_kv::backups::KeptCounts;
 use raft_kv::history::{
-    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange, UndoPreview,
-    UndoRequest,
+    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange,
+    UndoPreview, UndoRequest,
 };
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{KeyRange, KeyValue, NodeId, Revision};
@@ -36,7 +36,8 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key)?),
         prefix => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
-    let page = args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
+    let page =
+        args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
     let client = connect(&args.connect).await?;
     // A time may be earlier than the history that is left.
     let (since, after) = match &args.since {
@@ -60,12 +61,15 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
             page.compacted = 0;
         }
         let is_text = !output.json();
-        for change in
-            page.changes.iter().filter(|change| !(is_text && is_hidden(&change.key, &request.range)))
+        for change in page
+            .changes
+            .iter()
+            .filter(|change| !(is_text && is_hidden(&change.key, &request.range)))
         {
             let is_first = std::mem::replace(&mut last, change.revision) != change.revision;
-            let heading =
-                || if is_first { heading(change.revision, change.by.as_ref()) } else { String::new() };
+            let heading = || {
+                if is_first { heading(change.revision, change.by.as_ref()) } else { String::new() }
+            };
             output.print(|| change_json(change), || heading() + &change_text(change, "  "))?;
             listed += 1;
         }
@@ -75,15 +79,19 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         }
     };
     let next = request.page.map(|page| to_hex(&page));
-    output
-        .print(|| Summary::History { changes: listed, compacted, next_page: next.as_deref() }, String::new)?;
+    output.print(
+        || Summary::History { changes: listed, compacted, next_page: next.as_deref() },
+        String::new,
+    )?;
     if let Some(next) = next {
         output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"));
         return Ok(());
     }
     if listed == 0 {
         output.advise(match (&args.by, &args.key) {
-            (Some(_), _) => "# no changes; --by takes a name such as `deploy`, or a complete node ID",
+            (Some(_), _) => {
+                "# no changes; --by takes a name such as `deploy`, or a complete node ID"
+            }
             (None, Some(_)) if !args.prefix => {
                 "# no changes of this key; add --prefix for keys that start with it"
             }
@@ -92,8 +100,8 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     }
     if compacted > 0 {
         output.advise(&format!(
-            "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still shows the \
-             changes since a rollback point"
+            "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still \
+             shows the changes since a rollback point"
         ));
     }
     Ok(())
@@ -109,8 +117,13 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let mut hidden = 0;
     let (from, to) = loop {
         let (_, page) = client.diff(request.clone()).await?;
-        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
-        bytes += page.changes.iter().map(|it| size_of_val(it) + size(&it.old) + size(&it.new)).sum::<usize>();
+        let size =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        bytes += page
+            .changes
+            .iter()
+            .map(|it| size_of_val(it) + size(&it.old) + size(&it.new))
+            .sum::<usize>();
         unsorted.extend(page.changes);
         counts = counts.plus(page.counts);
         request.page = page.next;
@@ -121,7 +134,10 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
                     hidden += 1;
                     continue;
                 }
-                output.print(|| change_json(&change), || change_text(&change, "") + &last_change(&change))?;
+                output.print(
+                    || change_json(&change),
+                    || change_text(&change, "") + &last_change(&change),
+                )?;
             }
             bytes = 0;
         }
@@ -135,7 +151,8 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
         || {
             hidden_note(hidden)
                 + &format!(
-                    "{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"
+                    "{created} created, {changed} changed, {deleted} deleted from revision {from} \
+                     to {to}\n"
                 )
         },
     )
@@ -145,14 +162,18 @@ fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
     let word = args.change.as_bytes();
     let at = word.iter().rposition(|byte| *byte == b'@');
     let number = &word[at.map_or(0, |at| at + 1)..];
-    let revision = str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(|| {
-        Failure::usage(
-            "expected a revision such as 1207, or KEY@1207; `raft-kv history KEY` lists the revisions",
-        )
-    })?;
+    let revision =
+        str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(|| {
+            Failure::usage(
+                "expected a revision such as 1207, or KEY@1207; `raft-kv history KEY` lists the \
+             revisions",
+            )
+        })?;
     let range = match (at, &args.prefix) {
         (Some(_), Some(_)) => return Err(Failure::usage("use either KEY@REVISION or --prefix")),
-        (Some(at), None) => KeyRange::key(args.encoding.parse("KEY", OsStr::from_bytes(&word[..at]))?),
+        (Some(at), None) => {
+            KeyRange::key(args.encoding.parse("KEY", OsStr::from_bytes(&word[..at]))?)
+        }
         (None, prefix) => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
     Ok(UndoRequest::new(revision).range(range))
@@ -166,18 +187,25 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?.with_reason(reason);
     let (_, preview) = client.undo_preview(request.clone()).await?;
     if args.dry_run {
-        let force =
-            if preview.conflicting_keys > 0 && !args.force { " if you confirm or add --force" } else { "" };
-        let end = format!("would change {}{force}; nothing was changed\n", count(preview.keys, "key"));
-        return output.print(|| preview_json(revision, &preview), || preview_text(revision, &preview) + &end);
+        let force = if preview.conflicting_keys > 0 && !args.force {
+            " if you confirm or add --force"
+        } else {
+            ""
+        };
+        let end =
+            format!("would change {}{force}; nothing was changed\n", count(preview.keys, "key"));
+        return output.print(
+            || preview_json(revision, &preview),
+            || preview_text(revision, &preview) + &end,
+        );
     }
     if preview.conflicting_keys > 0 {
         output.advise(escape_hidden(&preview_text(revision, &preview)).trim_end());
         if !args.force && (output.json() || !confirm("overwrite the later changes?")) {
             let keys = count(preview.conflicting_keys, "key");
             let why = format!(
-                "{keys} of revision {revision} changed again, so nothing was changed; undo the later changes \
-                 first, or overwrite them with --force"
+                "{keys} of revision {revision} changed again, so nothing was changed; undo the \
+                 later changes first, or overwrite them with --force"
             );
             return Err(Failure::rejected(why));
         }
@@ -191,7 +219,9 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
         || {
             kept_summary("kept", preview.kept_keys)
                 + &match keys {
-                    0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
+                    0 => format!(
+                        "the keys are already as before revision {revision}; nothing was changed\n"
+                    ),
                     _ => format!(
                         "revision {made} has restored {}; undo with `raft-kv undo {made}`\n",
                         count(keys, "key")
@@ -245,7 +275,10 @@ fn conflicts_text(preview: &UndoPreview) -> String {
     }
     let mut text = "conflicts with later changes:\n".to_owned();
     text.extend(
-        preview.conflicts.iter().map(|change| change_text(change, "  ") + "  " + &last_change(change)),
+        preview
+            .conflicts
+            .iter()
+            .map(|change| change_text(change, "  ") + "  " + &last_change(change)),
     );
     text + &rest(preview.conflicting_keys, &preview.conflicts)
 }
@@ -262,10 +295,14 @@ fn heading(revision: Revision, by: Option<&Attribution>) -> String {
     let Some(Attribution { author, time }) = by else {
         return format!("revision {revision}, author unknown\n");
     };
-    let reason = if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
+    let reason =
+        if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
     let at = timestamp(*time);
     let ago = relative_time(*time, SystemTime::now());
-    format!("revision {revision}, {at} ({ago}), by {}{reason}\n", escape(author.to_string().as_bytes()))
+    format!(
+        "revision {revision}, {at} ({ago}), by {}{reason}\n",
+        escape(author.to_string().as_bytes())
+    )
 }
 
 fn last_change(change: &KeyChange) -> String {

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use raft_kv::kv::SortOrder;
 use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{
-    DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection, Revision,
+    DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection,
+    Revision,
 };
 use serde::Serialize;
 
@@ -78,12 +79,19 @@ pub fn range_request(args: &GetArgs, encoding: BytesEncoding) -> Result<RangeReq
     })
 }
 
-pub fn delete_request(args: &DeleteArgs, encoding: BytesEncoding) -> Result<DeleteRequest, Failure> {
+pub fn delete_request(
+    args: &DeleteArgs,
+    encoding: BytesEncoding,
+) -> Result<DeleteRequest, Failure> {
     Ok(DeleteRequest { range: key_range(&args.range, encoding)?, prev_kv: args.prev_kv })
 }
 
 /// The request that puts `value`.
-pub fn put_request(args: &PutArgs, encoding: BytesEncoding, value: Bytes) -> Result<PutRequest, Failure> {
+pub fn put_request(
+    args: &PutArgs,
+    encoding: BytesEncoding,
+    value: Bytes,
+) -> Result<PutRequest, Failure> {
     Ok(PutRequest {
         key: encoding.parse("KEY", &args.key)?,
         value,
@@ -108,7 +116,8 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
         Some(word) => args.encoding.parse("VALUE", word)?,
     };
     let request = put_request(&args.put, args.encoding, value)?;
-    let (header, response) = args.reason.of(connect(&args.connect).await?).put_with(request).await?;
+    let (header, response) =
+        args.reason.of(connect(&args.connect).await?).put_with(request).await?;
     output.print(
         || PutJson {
             revision: header.revision,
@@ -126,7 +135,8 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
 
 /// Reads a value of limited length from `source`.
 fn read_value(mut source: impl Read, encoding: BytesEncoding) -> Result<Bytes, Failure> {
-    let broken = |error| Failure::usage(format!("failed to read the value from standard input: {error}"));
+    let broken =
+        |error| Failure::usage(format!("failed to read the value from standard input: {error}"));
     let mut text = Vec::new();
     source.by_ref().take(MAX_VALUE_TEXT as u64 + 1).read_to_end(&mut text).map_err(broken)?;
     if text.len() > MAX_VALUE_TEXT {
@@ -155,7 +165,8 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
     };
     request.revision =
         given_revision(&client, args.get.rev.as_ref(), request.range.clone()).await?.unwrap_or(0);
-    let is_missing_key = |response: &RangeResponse| request.range.is_single() && response.count == 0;
+    let is_missing_key =
+        |response: &RangeResponse| request.range.is_single() && response.count == 0;
     let (header, response) =
         client.range(request.clone()).await.map_err(|error| range_failure(error, &request))?;
     if args.raw {
@@ -185,7 +196,9 @@ fn range_failure(error: Error, request: &RangeRequest) -> Failure {
     let has_no_leader = error == Error::NotDone(NotDone::NoLeader);
     let mut failure = Failure::from(error);
     if has_no_leader && !request.serializable {
-        failure.message.push_str("; --serializable reads the state of one member, which may be outdated");
+        failure
+            .message
+            .push_str("; --serializable reads the state of one member, which may be outdated");
     }
     failure
 }
@@ -196,9 +209,14 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
     }
     let shown: Vec<_> =
         response.kvs.iter().filter(|kv| !is_hidden(&kv.key, &request.range)).cloned().collect();
-    let mut text = kvs_text(&shown, !request.keys_only) + &hidden_note(response.kvs.len() - shown.len());
+    let mut text =
+        kvs_text(&shown, !request.keys_only) + &hidden_note(response.kvs.len() - shown.len());
     if response.more {
-        text.push_str(&format!("# {} of {} keys, limited by --limit\n", response.kvs.len(), response.count));
+        text.push_str(&format!(
+            "# {} of {} keys, limited by --limit\n",
+            response.kvs.len(),
+            response.count
+        ));
     }
     text
 }
@@ -214,7 +232,8 @@ struct DeleteJson {
 /// `raft-kv del`. Deleting nothing is not an error.
 pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Failure> {
     let request = delete_request(&args.delete, args.encoding)?;
-    let (header, response) = args.reason.of(connect(&args.connect).await?).delete_with(request).await?;
+    let (header, response) =
+        args.reason.of(connect(&args.connect).await?).delete_with(request).await?;
     output.print(
         || DeleteJson {
             revision: header.revision,
@@ -246,7 +265,9 @@ mod tests {
         };
         match (got, expect) {
             (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{line:?}"),
-            (Err(message), Err(part)) => assert!(message.contains(part), "{message:?} lacks {part:?}"),
+            (Err(message), Err(part)) => {
+                assert!(message.contains(part), "{message:?} lacks {part:?}")
+            }
             (got, expected) => panic!("{line:?}: got {got:?}, expected {expected:?}"),
         }
     }
@@ -278,7 +299,8 @@ mod tests {
 
     #[test]
     fn all_options_of_get() {
-        let line = ["a", "--limit", "-1", "--rev=-2", "--keys-only", "--count-only", "--serializable"];
+        let line =
+            ["a", "--limit", "-1", "--rev=-2", "--keys-only", "--count-only", "--serializable"];
         check_get(
             &line,
             Ok(RangeRequest {
@@ -305,10 +327,12 @@ mod tests {
 
     #[test]
     fn put_requires_a_value_or_ignore_value() {
-        let parse = |line: &[&str]| match Cli::try_parse_from(["raft-kv", "put"].iter().chain(line)) {
-            Ok(Cli { command: Command::Put(args), .. }) => {
-                Ok((args.put.value.as_deref().map(|word| word.as_encoded_bytes().to_vec()), args.put.lease))
-            }
+        let parse = |line: &[&str]| match Cli::try_parse_from(["raft-kv", "put"].iter().chain(line))
+        {
+            Ok(Cli { command: Command::Put(args), .. }) => Ok((
+                args.put.value.as_deref().map(|word| word.as_encoded_bytes().to_vec()),
+                args.put.lease,
+            )),
             Ok(other) => panic!("{other:?}"),
             Err(error) => Err(error.to_string()),
         };
@@ -320,7 +344,9 @@ mod tests {
         assert!(parse(&["k"]).unwrap_err().contains("required"));
         assert!(parse(&["k", "v", "--ignore-value"]).unwrap_err().contains("cannot be used with"));
         assert!(parse(&["k", "v", "--lease", "-1"]).is_err());
-        assert!(parse(&["k", "v", "--lease", "1ffffffffffffffff"]).unwrap_err().contains("hexadecimal"));
+        assert!(
+            parse(&["k", "v", "--lease", "1ffffffffffffffff"]).unwrap_err().contains("hexadecimal")
+        );
     }
 
     #[test]

@@ -51,8 +51,16 @@ pub async fn run(args: &LeaseArgs, output: &mut Output) -> Result<(), Failure> {
                 granted_ttl: ttl.as_secs(),
             };
             output.print(
-                || Summary::Leases { leases: leases.iter().map(one).collect(), revision: header.revision },
-                || table(["ID", "GRANTED"], leases.iter().map(|(id, ttl)| [lease_text(*id), exact(*ttl)])),
+                || Summary::Leases {
+                    leases: leases.iter().map(one).collect(),
+                    revision: header.revision,
+                },
+                || {
+                    table(
+                        ["ID", "GRANTED"],
+                        leases.iter().map(|(id, ttl)| [lease_text(*id), exact(*ttl)]),
+                    )
+                },
             )
         }
     }
@@ -60,7 +68,12 @@ pub async fn run(args: &LeaseArgs, output: &mut Output) -> Result<(), Failure> {
 
 /// Renews the lease each third of its time to live, until interrupted or once. A renewal that was
 /// not done is retried while the lease can still exist.
-async fn keep_alive(client: &Client, id: LeaseId, once: bool, output: &mut Output) -> Result<(), Failure> {
+async fn keep_alive(
+    client: &Client,
+    id: LeaseId,
+    once: bool,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let mut granted = Duration::ZERO;
     let mut missed = 0;
     loop {
@@ -98,7 +111,11 @@ fn renewal_pause(granted: Duration) -> Duration {
 }
 
 fn existing(status: LeaseStatus, id: LeaseId) -> Result<LeaseStatus, Failure> {
-    if status.remaining.is_none() { Err(Rejection::LeaseNotFound { id }.into()) } else { Ok(status) }
+    if status.remaining.is_none() {
+        Err(Rejection::LeaseNotFound { id }.into())
+    } else {
+        Ok(status)
+    }
 }
 
 fn status_text(status: &LeaseStatus) -> String {
@@ -135,6 +152,9 @@ mod tests {
             granted: Duration::from_secs(5),
             keys: vec![Bytes::from_static(b"\x01")],
         });
-        assert_eq!(status_text(&existing(status, 31).unwrap()), "lease 1f: 1s of 5s remaining\n  \\x01\n");
+        assert_eq!(
+            status_text(&existing(status, 31).unwrap()),
+            "lease 1f: 1s of 5s remaining\n  \\x01\n"
+        );
     }
 }

@@ -10,7 +10,9 @@ use raft_kv::quota::check_room;
 use raft_kv::{Client, NodeId, Rejection};
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
-use crate::connect::{LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election};
+use crate::connect::{
+    LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election,
+};
 use crate::failure::{Failure, Kind};
 use crate::output::json::Summary;
 use crate::output::printed_commands::{connection_options, join_command, steps_to_add};
@@ -36,7 +38,8 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
             let (_, members) = client.members().await?;
             let id = find(&members, member)?;
             let addr = parse_endpoint(addr)?;
-            let known = members.into_iter().map(|member| member.record).find(|record| record.id == id);
+            let known =
+                members.into_iter().map(|member| member.record).find(|record| record.id == id);
             let record = known.ok_or(Rejection::MemberNotFound { id })?;
             let what = format!("now has the address {addr}");
             let (_, members) = client.member_update(MemberRecord { addr, ..record }).await?;
@@ -61,10 +64,14 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
                 print_change(&client, id, what, &remaining, output).await?;
             }
             // The member may have removed itself.
-            if client.tokens().await.is_ok_and(|tokens| tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID)) {
+            if client
+                .tokens()
+                .await
+                .is_ok_and(|tokens| tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID))
+            {
                 output.advise(
-                    "The cluster token stays valid, and the machine may have a copy of it. If you do not trust the \
-                     machine, run `raft-kv ca rotate --stolen`.",
+                    "The cluster token stays valid, and the machine may have a copy of it. If you \
+                     do not trust the machine, run `raft-kv ca rotate --stolen`.",
                 );
             }
             Ok(())
@@ -102,8 +109,11 @@ async fn print_change(
     members: &[Member],
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let leader =
-        if output.json() { client.info().await.ok().and_then(|(_, info)| info.leader) } else { None };
+    let leader = if output.json() {
+        client.info().await.ok().and_then(|(_, info)| info.leader)
+    } else {
+        None
+    };
     let status = MembersStatus { leader, ..MembersStatus::default() };
     output.print(|| members_json(members, &status), || format!("member {id} {what}"))
 }
@@ -130,8 +140,11 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
     check_name(name)?;
     check_addr(addr)?;
     for Member { record, .. } in members {
-        let taken =
-            |field, value: &str| Rejection::MemberConflict { field, value: value.into(), owner: record.id };
+        let taken = |field, value: &str| Rejection::MemberConflict {
+            field,
+            value: value.into(),
+            owner: record.id,
+        };
         if record.name == name {
             return Err(taken(MemberField::Name, name));
         }
@@ -156,8 +169,10 @@ pub async fn resolve(client: &Client, given: &str) -> Result<NodeId, Failure> {
 
 fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
     let id = given.parse::<NodeId>().ok();
-    let mut found =
-        members.iter().map(|member| &member.record).filter(|it| it.name == given || Some(it.id) == id);
+    let mut found = members
+        .iter()
+        .map(|member| &member.record)
+        .filter(|it| it.name == given || Some(it.id) == id);
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one.id),
         (Some(one), Some(other)) => Err(Failure::usage(format!(
@@ -218,7 +233,8 @@ mod tests {
     #[test]
     fn duplicates_and_full_clusters_are_rejected() {
         let check = |name: &str, addr: &str, part: &str| {
-            let got = check_available(&members(), name, addr).map_err(|rejection| rejection.to_string());
+            let got =
+                check_available(&members(), name, addr).map_err(|rejection| rejection.to_string());
             match part {
                 "" => assert_eq!(got, Ok(())),
                 part => assert!(got.clone().unwrap_err().contains(part), "{got:?} lacks {part:?}"),
@@ -233,7 +249,10 @@ mod tests {
         let full: Vec<Member> = (1..=MAX_MEMBERS as u64)
             .map(|id| member(id, &format!("n{id}"), &format!("h{id}:1"), MemberRole::Voter))
             .collect();
-        assert!(matches!(check_available(&full, "more", "more:1"), Err(Rejection::TooManyMembers { .. })));
+        assert!(matches!(
+            check_available(&full, "more", "more:1"),
+            Err(Rejection::TooManyMembers { .. })
+        ));
     }
 
     #[test]

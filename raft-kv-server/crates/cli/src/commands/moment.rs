@@ -6,7 +6,11 @@ use raft_kv::{Client, KeyRange, Revision};
 use crate::failure::Failure;
 
 /// The revision of a moment. `range` is one that the caller may read.
-pub async fn revision_of(client: &Client, moment: &Moment, range: KeyRange) -> Result<Revision, Failure> {
+pub async fn revision_of(
+    client: &Client,
+    moment: &Moment,
+    range: KeyRange,
+) -> Result<Revision, Failure> {
     // The request that uses it checks it.
     if let Moment::Revision(revision) = moment {
         return Ok(*revision);

@@ -11,7 +11,9 @@ use crate::bytes_arg::to_hex;
 use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, Summary};
-use crate::output::text::{Text, both_times, fields, relative_time, short_digest, table, text_or, timestamp};
+use crate::output::text::{
+    Text, both_times, fields, relative_time, short_digest, table, text_or, timestamp,
+};
 use crate::output::{Output, role_word};
 
 pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
@@ -33,13 +35,18 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
                 || format!("node {id} ({name}) is removed and its certificate is revoked"),
             )
         }
-        NodeCommand::Readmit { node: Some(node), .. } => readmit(&client, nodes.find(node)?, output).await,
+        NodeCommand::Readmit { node: Some(node), .. } => {
+            readmit(&client, nodes.find(node)?, output).await
+        }
         NodeCommand::Readmit { node: None, .. } => {
-            let is_late =
-                |node: &&NodeView| node.role() == Role::Worker && nodes.status.is_excluded(&node.record);
+            let is_late = |node: &&NodeView| {
+                node.role() == Role::Worker && nodes.status.is_excluded(&node.record)
+            };
             let late = Vec::from_iter(nodes.nodes.iter().filter(is_late));
             if late.is_empty() {
-                return Err(Failure::not_found("no worker is excluded; `raft-kv node ls` lists all nodes"));
+                return Err(Failure::not_found(
+                    "no worker is excluded; `raft-kv node ls` lists all nodes",
+                ));
             }
             for node in late {
                 readmit(&client, node, output).await?;
@@ -55,7 +62,9 @@ async fn readmit(client: &Client, node: &NodeView, output: &mut Output) -> Resul
     let name = node.name();
     let what = match node.role() {
         Role::Worker => "rejoins by itself, if it runs within one day".into(),
-        role => format!("can rejoin within one day, with its data and a join token for the role {role}"),
+        role => {
+            format!("can rejoin within one day, with its data and a join token for the role {role}")
+        }
     };
     output.print(
         || Summary::NodeReadmitted { id, name, readmitted: true },
@@ -78,7 +87,10 @@ pub(super) struct CertificateJson<'a> {
     excluded: bool,
 }
 
-pub(super) fn certificate_json<'a>(status: &CaStatus, node: &'a CertifiedNode) -> CertificateJson<'a> {
+pub(super) fn certificate_json<'a>(
+    status: &CaStatus,
+    node: &'a CertifiedNode,
+) -> CertificateJson<'a> {
     let CertifiedNode { id, ref name, role, issuer, verified, ref error, .. } = *node;
     let issued = to_seconds(node.issued);
     let expires = node.expires.map(to_seconds);
@@ -159,8 +171,8 @@ impl NodeList {
         match found[..] {
             [one] => Ok(one),
             [one, other, ..] => Err(Failure::usage(format!(
-                "{given:?} is ambiguous: it matches {} nodes, including {} ({}) and {} ({}); use the full \
-                 id",
+                "{given:?} is ambiguous: it matches {} nodes, including {} ({}) and {} ({}); use \
+                 the full id",
                 found.len(),
                 one.id(),
                 one.name(),
@@ -238,7 +250,8 @@ impl NodeList {
     fn node_text(&self, node: &NodeView) -> Text {
         let record = &node.record;
         let now = self.status.now;
-        let seen = record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
+        let seen =
+            record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
         let mut rows = vec![
             ("id", node.id().to_string()),
             ("name", node.name().to_owned()),
@@ -287,13 +300,18 @@ mod tests {
             expires: Some(from_seconds(1000 + 3 * 24 * 3600)),
             ..CertifiedNode::new(NodeId(id), role, name, RootDigest([0xab; 32]))
         };
-        let pending =
-            CertifiedNode { expires: Some(from_seconds(400)), ..record(0xb200, Role::Worker, "rack7") };
+        let pending = CertifiedNode {
+            expires: Some(from_seconds(400)),
+            ..record(0xb200, Role::Worker, "rack7")
+        };
         let issued_for = IssuedFor::User { name: "alice".into(), created: 2 };
         let status = report!(CaStatus {
             nodes: vec![
                 record(0xa100_0000_0000_0000, Role::Manager, "old name"),
-                CertifiedNode { issued_for, ..record(0xa200_0000_0000_0000, Role::Client, "deploy") },
+                CertifiedNode {
+                    issued_for,
+                    ..record(0xa200_0000_0000_0000, Role::Client, "deploy")
+                },
                 pending,
             ],
             pending: vec![NodeId(0xb200)],
@@ -319,7 +337,11 @@ mod tests {
         let nodes = nodes();
         let check = |given: &str, expect: Result<&str, Kind>| {
             let found = nodes.find(given);
-            assert_eq!(found.map(NodeView::name).map_err(|failure| failure.kind), expect, "{given:?}");
+            assert_eq!(
+                found.map(NodeView::name).map_err(|failure| failure.kind),
+                expect,
+                "{given:?}"
+            );
         };
         check("a10000", Ok("one"));
         check("A1000000", Ok("one"));
@@ -347,7 +369,10 @@ mod tests {
         assert_eq!(json["nodes"][0]["member"], "voter");
         assert_eq!(json["nodes"][0]["leader"], true);
         assert_eq!(json["nodes"][1]["member"], Value::Null);
-        assert_eq!((&json["nodes"][1]["admin"], &json["nodes"][1]["user"]), (&json!(false), &json!("alice")));
+        assert_eq!(
+            (&json["nodes"][1]["admin"], &json["nodes"][1]["user"]),
+            (&json!(false), &json!("alice"))
+        );
         assert_eq!(json["nodes"][2]["pending"], true);
         for none in ["verified", "readmit", "user"] {
             assert_eq!(json["nodes"][2][none], Value::Null, "{none}");

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
-    Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
-    SystemClock, Task, TaskBy, Unreadable, Worker,
+    Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator,
+    Page, SystemClock, Task, TaskBy, Unreadable, Worker,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, KeyRange, NodeId, Revision};
@@ -19,14 +19,14 @@ use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{
-    AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest, DeleteTaskRequest,
-    EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
+    AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest,
+    DeleteTaskRequest, EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
 use serde::Serialize;
 
 use crate::args::{
-    AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand,
-    TaskFilterArgs, WorkerArgs, WorkerCommand,
+    AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs,
+    TaskCommand, TaskFilterArgs, WorkerArgs, WorkerCommand,
 };
 use crate::bytes_arg::escape;
 use crate::commands::moment::given_revision;
@@ -44,7 +44,8 @@ const SERVICE: &str = "service";
 pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services = async || Ok::<_, Failure>(StateClient::new(grpc_channel(&args.connect, &client).await?));
+    let services =
+        async || Ok::<_, Failure>(StateClient::new(grpc_channel(&args.connect, &client).await?));
     let update = |object| update_object(&args.connect, &client, object);
     match &args.command {
         StateCommand::Ls { kind, label } => {
@@ -54,10 +55,14 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             };
             let objects = orchestrator.objects(kind, by, Page::all()).await?.items;
             if objects.is_empty() && label.is_none() {
-                output
-                    .advise(&format!("# no object has the kind {kind:?}; `raft-kv status` lists the kinds"));
+                output.advise(&format!(
+                    "# no object has the kind {kind:?}; `raft-kv status` lists the kinds"
+                ));
             }
-            output.print(|| json::list("objects", objects.iter().map(object_json)), || objects_text(&objects))
+            output.print(
+                || json::list("objects", objects.iter().map(object_json)),
+                || objects_text(&objects),
+            )
         }
         StateCommand::Show { kind, name } => {
             let object = find(&orchestrator, kind, name).await?;
@@ -68,8 +73,10 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let spec = spec_of(content)?.unwrap_or_default();
             let mut object = Object::new(ObjectKey::new(kind, id), name, spec);
             object.labels.clone_from(&content.label);
-            let request =
-                CreateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+            let request = CreateObjectRequest {
+                object: Some(messages::object(object)),
+                ..Default::default()
+            };
             let made = services().await?.create(request).await.map_err(service_error)?.into_inner();
             print_object(made.object, "created", output)
         }
@@ -86,7 +93,8 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
         StateCommand::Rollback { kind, name, to } => {
             let current = find(&orchestrator, kind, name).await?;
             let key = KeyRange::key(current.key.stored_key());
-            let revision = given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
+            let revision =
+                given_revision(&client, to.as_ref(), key).await?.unwrap_or(current.version - 1);
             let object = rolled_back(&orchestrator, current, revision).await?;
             print_object(update(object).await?, "rolled back", output)
         }
@@ -104,7 +112,11 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let request = DeleteObjectRequest { key, version, ..Default::default() };
             services().await?.delete(request).await.map_err(service_error)?;
             output.print(
-                || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
+                || Summary::ObjectRemoved {
+                    kind: &object.key.kind,
+                    id: &object.key.id,
+                    removed: true,
+                },
                 || format!("{} {} removed\n", object.key.kind, object.name),
             )
         }
@@ -117,7 +129,8 @@ pub async fn update_object(
     client: &Client,
     object: Object,
 ) -> Result<Option<raft_kv_grpc::raftkv::StateObject>, Failure> {
-    let request = UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
+    let request =
+        UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
     let mut services = StateClient::new(grpc_channel(connect, client).await?);
     Ok(services.update(request).await.map_err(service_error)?.into_inner().object)
 }
@@ -137,11 +150,13 @@ pub async fn rolled_back(
     // An update without content keeps the current secret.
     if current.key.is_secret() && spec.is_empty() {
         return Err(Failure::not_found(format!(
-            "the content of {what} at revision {revision} can't be read; set it with `raft-kv state update`"
+            "the content of {what} at revision {revision} can't be read; set it with `raft-kv \
+             state update`"
         )));
     }
     if current.key.is_secret() && orchestrator.has_newer_key(&current.key, revision).await? {
-        let why = "is from before a theft or a restore; if it is safe, set it with `raft-kv state update`";
+        let why = "is from before a theft or a restore; if it is safe, set it with `raft-kv state \
+                   update`";
         return Err(Failure::new(
             Kind::Rejected,
             format!("the content of {what} at revision {revision} {why}"),
@@ -166,12 +181,19 @@ fn service_error(status: tonic::Status) -> Failure {
     Failure::new(kind, format!("{word}{}", status.message()))
 }
 
-async fn find(orchestrator: &ClusterOrchestrator, kind: &str, name: &str) -> Result<Object, Failure> {
+async fn find(
+    orchestrator: &ClusterOrchestrator,
+    kind: &str,
+    name: &str,
+) -> Result<Object, Failure> {
     let found = match orchestrator.object_named(kind, name).await? {
-        None => orchestrator.object(&ObjectKey { kind: kind.to_owned(), id: name.to_owned() }).await?,
+        None => {
+            orchestrator.object(&ObjectKey { kind: kind.to_owned(), id: name.to_owned() }).await?
+        }
         found => found,
     };
-    let what = || format!("no {kind} has the name or ID {name:?}; `raft-kv state ls {kind}` lists them");
+    let what =
+        || format!("no {kind} has the name or ID {name:?}; `raft-kv state ls {kind}` lists them");
     found.ok_or_else(|| Failure::not_found(what()))
 }
 
@@ -263,19 +285,27 @@ fn object_text(object: &Object) -> String {
         _ if object.key.is_secret() => "(hidden)".into(),
         _ => spec,
     };
-    format!("{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n")
+    format!(
+        "{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n"
+    )
 }
 
 pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services = async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
+    let services =
+        async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
     match &args.command {
         TaskCommand::Ls { filter } => {
-            let tasks =
-                orchestrator.tasks(task_filter(&orchestrator, filter).await?, Page::all()).await?.items;
+            let tasks = orchestrator
+                .tasks(task_filter(&orchestrator, filter).await?, Page::all())
+                .await?
+                .items;
             let names = Names::read(&orchestrator).await?;
-            output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks, &names))
+            output.print(
+                || json::list("tasks", tasks.iter().map(task_json)),
+                || tasks_text(&tasks, &names),
+            )
         }
         TaskCommand::Show { id } => {
             let found = orchestrator.task(id).await?;
@@ -287,9 +317,18 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
             output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task), &names))
         }
         TaskCommand::Desired { id, state } => {
-            let request =
-                SetDesiredRequest { id: id.clone(), desired: messages::state(*state), ..Default::default() };
-            let task = services().await?.set_desired(request).await.map_err(service_error)?.into_inner().task;
+            let request = SetDesiredRequest {
+                id: id.clone(),
+                desired: messages::state(*state),
+                ..Default::default()
+            };
+            let task = services()
+                .await?
+                .set_desired(request)
+                .await
+                .map_err(service_error)?
+                .into_inner()
+                .task;
             let task = messages::to_task(task)?;
             output.print(
                 || task_json(&task),
@@ -298,20 +337,26 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
         }
         TaskCommand::Assign { id, worker } => {
             let node = find_worker(&orchestrator, worker).await?.id;
-            let request = AssignTaskRequest { id: id.clone(), node: node.to_string(), ..Default::default() };
-            let task = services().await?.assign(request).await.map_err(service_error)?.into_inner().task;
+            let request =
+                AssignTaskRequest { id: id.clone(), node: node.to_string(), ..Default::default() };
+            let task =
+                services().await?.assign(request).await.map_err(service_error)?.into_inner().task;
             let task = messages::to_task(task)?;
             output.print(|| task_json(&task), || format!("task {id} assigned to worker {worker}\n"))
         }
         TaskCommand::Rm { id } => {
             let request = DeleteTaskRequest { id: id.clone(), ..Default::default() };
             services().await?.delete(request).await.map_err(service_error)?;
-            output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
+            output
+                .print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
         }
     }
 }
 
-async fn task_filter(orchestrator: &ClusterOrchestrator, filter: &TaskFilterArgs) -> Result<TaskBy, Failure> {
+async fn task_filter(
+    orchestrator: &ClusterOrchestrator,
+    filter: &TaskFilterArgs,
+) -> Result<TaskBy, Failure> {
     Ok(match filter.clone() {
         TaskFilterArgs { worker: Some(worker), .. } => {
             TaskBy::Worker(find_worker(orchestrator, &worker).await?.id)
@@ -346,7 +391,11 @@ impl Names {
         let services = orchestrator.objects(SERVICE, ObjectBy::All, Page::all());
         match tokio::try_join!(services, orchestrator.workers(Page::all())) {
             Ok((services, workers)) => Ok(Self {
-                services: services.items.into_iter().map(|service| (service.key.id, service.name)).collect(),
+                services: services
+                    .items
+                    .into_iter()
+                    .map(|service| (service.key.id, service.name))
+                    .collect(),
                 workers: workers.items.into_iter().map(|worker| (worker.id, worker.name)).collect(),
             }),
             // A user who can read only tasks sees IDs.
@@ -360,14 +409,19 @@ impl Names {
     }
 
     fn worker(&self, id: NodeId) -> String {
-        self.workers.get(&id).filter(|name| !name.is_empty()).cloned().unwrap_or_else(|| id.to_string())
+        self.workers
+            .get(&id)
+            .filter(|name| !name.is_empty())
+            .cloned()
+            .unwrap_or_else(|| id.to_string())
     }
 
     /// The subject of one of `alerts` that has the name `given`; otherwise `given` itself.
     fn id_of(&self, given: &str, alerts: &[Alert]) -> String {
         let services = self.services.iter().map(|(id, name)| (id.clone(), name));
         let mut all = services.chain(self.workers.iter().map(|(id, name)| (id.to_string(), name)));
-        let found = all.find(|(id, name)| *name == given && alerts.iter().any(|alert| alert.subject == *id));
+        let found = all
+            .find(|(id, name)| *name == given && alerts.iter().any(|alert| alert.subject == *id));
         found.map_or_else(|| given.to_owned(), |(id, _)| id)
     }
 }
@@ -428,11 +482,13 @@ fn tasks_text(tasks: &[Task], names: &Names) -> Text {
 pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let orchestrator = Orchestrator::new(client.clone(), SystemClock);
-    let services = async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
+    let services =
+        async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
     match &args.command {
         WorkerCommand::Ls => {
             let nodes = orchestrator.workers(Page::all()).await?.items;
-            output.print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
+            output
+                .print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
         WorkerCommand::Show { worker } => {
             let record = find_worker(&orchestrator, worker).await?;
@@ -444,8 +500,10 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             if !label.is_empty() {
                 record.labels.clone_from(label);
             }
-            let request =
-                UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
+            let request = UpdateNodeRequest {
+                node: Some(messages::node(record.clone())),
+                ..Default::default()
+            };
             services().await?.update_node(request).await.map_err(service_error)?;
             output.print(|| node_json(&record), || format!("worker {worker} updated\n"))
         }
@@ -454,7 +512,10 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             let request = DeleteNodeRequest { id: node.to_string(), ..Default::default() };
             services().await?.delete_node(request).await.map_err(service_error)?;
             let id = &node.to_string();
-            output.print(|| Summary::Removed { id, removed: true }, || format!("worker {worker} removed\n"))
+            output.print(
+                || Summary::Removed { id, removed: true },
+                || format!("worker {worker} removed\n"),
+            )
         }
     }
 }
@@ -476,7 +537,9 @@ async fn find_worker(orchestrator: &ClusterOrchestrator, given: &str) -> Result<
         )));
     }
     let none = || {
-        Failure::not_found(format!("no worker has the name or ID {given:?}; `raft-kv worker ls` lists them"))
+        Failure::not_found(format!(
+            "no worker has the name or ID {given:?}; `raft-kv worker ls` lists them"
+        ))
     };
     named.pop().ok_or_else(none)
 }
@@ -500,7 +563,16 @@ fn node_json(node: &Worker) -> WorkerJson<'_> {
     let availability = node.availability.as_str();
     let labels = labels_json(&node.labels);
     let description = json::bytes("description", &node.description);
-    WorkerJson { id, name, state, since: to_millis(since), availability, labels, description, version }
+    WorkerJson {
+        id,
+        name,
+        state,
+        since: to_millis(since),
+        availability,
+        labels,
+        description,
+        version,
+    }
 }
 
 fn nodes_text(nodes: &[Worker]) -> Text {
@@ -555,12 +627,13 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
         AlertCommand::End { cause, subject } => {
             let word = AlertKind::as_str(*cause);
             let known = Alerts::new(client.clone(), SystemClock).all().await?;
-            let subject =
-                &Names::read(&Orchestrator::new(client.clone(), SystemClock)).await?.id_of(subject, &known);
+            let subject = &Names::read(&Orchestrator::new(client.clone(), SystemClock))
+                .await?
+                .id_of(subject, &known);
             if !known.iter().any(|alert| alert.kind == *cause && alert.subject == *subject) {
                 let why = format!(
-                    "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all alerts, and those \
-                     about members and certificates end with their cause"
+                    "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all \
+                     alerts, and those about members and certificates end with their cause"
                 );
                 return Err(Failure::not_found(why));
             }
@@ -603,7 +676,9 @@ fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
         [
             alert.kind.as_str().to_owned(),
             alert.subject.clone(),
-            alert.ended.map_or("active".to_owned(), |ended| format!("ended {}", relative_time(ended, now))),
+            alert.ended.map_or("active".to_owned(), |ended| {
+                format!("ended {}", relative_time(ended, now))
+            }),
             relative_time(alert.first, now),
             alert.count.to_string(),
             alert.text.clone(),

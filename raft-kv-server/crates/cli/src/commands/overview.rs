@@ -2,7 +2,8 @@
 //! rollback points, and the number of objects, tasks and nodes. A worker gets only information
 //! about itself.
 //!
-//! A part is omitted if the caller may not read it. One without a response in time is shown as unknown.
+//! A part is omitted if the caller may not read it. One without a response in time is shown as
+//! unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,8 +41,8 @@ pub struct Overview {
     alerts: Option<usize>,
     /// The texts of the active alerts about objects.
     failing_objects: Vec<String>,
-    /// The parts that can't be read, although there is a leader and the caller may read them. Each has its name,
-    /// and the command that reads it alone.
+    /// The parts that can't be read, although there is a leader and the caller may read them. Each
+    /// has its name, and the command that reads it alone.
     unknown: Vec<(&'static str, &'static str)>,
     /// The name and the failing background tasks of each member that has responded.
     failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
@@ -109,7 +110,8 @@ impl Overview {
     /// The role of the contacted member.
     pub fn role(&self, info: &Info) -> &'static str {
         let listed = self.members.iter().find(|member| member.record.id == info.member);
-        listed.map_or(if info.learner { "learner" } else { "voter" }, |member| role_word(member.role))
+        listed
+            .map_or(if info.learner { "learner" } else { "voter" }, |member| role_word(member.role))
     }
 
     /// Requests all parts at the same time. Without a leader, only some of them are possible.
@@ -142,9 +144,11 @@ impl Overview {
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
-        let failures = |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
+        let failures =
+            |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
         let is_about_object = |alert: &&Alert| {
-            alert.ended.is_none() && matches!(alert.kind, AlertKind::ControllerFailing | AlertKind::CrashLoop)
+            alert.ended.is_none()
+                && matches!(alert.kind, AlertKind::ControllerFailing | AlertKind::CrashLoop)
         };
         Self {
             failing_objects: alerts
@@ -170,7 +174,8 @@ impl Overview {
         self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
     }
 
-    /// The committed entries that a member has, and has not applied yet. `None` if it has not responded.
+    /// The committed entries that a member has, and has not applied yet. `None` if it has not
+    /// responded.
     fn apply_backlog(&self, member: NodeId) -> Option<u64> {
         let info = self.status.responses.as_ref()?.iter().find(|info| info.member == member)?;
         Some(info.committed.saturating_sub(info.applied))
@@ -192,7 +197,10 @@ impl Overview {
                     .node(member.record.id)
                     .and_then(|node| node.expires)
                     .map(to_seconds),
-                background_failures: self.failures.get(&member.record.id).map(|(_, all)| all.as_slice()),
+                background_failures: self
+                    .failures
+                    .get(&member.record.id)
+                    .map(|(_, all)| all.as_slice()),
             }
         };
         OverviewJson {
@@ -235,11 +243,16 @@ impl Overview {
         }
         rows.extend(self.failing_objects.iter().map(|text| ("objects", text.clone())));
         rows.extend(
-            self.unknown.iter().map(|(name, command)| (*name, format!("unknown; try `raft-kv {command}`"))),
+            self.unknown
+                .iter()
+                .map(|(name, command)| (*name, format!("unknown; try `raft-kv {command}`"))),
         );
         for (member, failures) in self.failures.values() {
             rows.extend(failures.iter().map(|BackgroundFailure { task, why, since, .. }| {
-                ("background", format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)))
+                (
+                    "background",
+                    format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)),
+                )
             }));
         }
         rows.extend(self.counts.iter().flat_map(count_rows));
@@ -251,8 +264,9 @@ impl Overview {
         if self.members.is_empty() {
             return Text::default();
         }
-        let entries =
-            |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| format!("{count} entries"));
+        let entries = |count: Option<u64>| {
+            count.map_or_else(|| "-".to_owned(), |count| format!("{count} entries"))
+        };
         let row = |member: &Member| {
             let id = member.record.id;
             let follower = self.followers.get(&id).filter(|_| Some(id) != self.status.leader);
@@ -260,7 +274,14 @@ impl Overview {
             let backlog = entries(self.apply_backlog(id));
             let expires = self.node(id).and_then(|node| node.expires);
             let certificate = expires.map_or_else(|| "-".to_owned(), date);
-            [id.to_string(), member.record.name.clone(), self.status.text(member), lag, backlog, certificate]
+            [
+                id.to_string(),
+                member.record.name.clone(),
+                self.status.text(member),
+                lag,
+                backlog,
+                certificate,
+            ]
         };
         let members = table(
             ["ID", "NAME", "STATUS", "LAG", "APPLY BACKLOG", "CERTIFICATE UNTIL"],
@@ -282,7 +303,8 @@ fn version_text(cluster: ClusterVersion, supported: ClusterVersion) -> String {
 /// The numbers of objects, tasks and workers, without those that are zero.
 fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
     fn list<'a>(all: impl Iterator<Item = (&'a str, u64)>) -> String {
-        let known = all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
+        let known =
+            all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
         known.collect::<Vec<_>>().join(", ")
     }
     let [ready, down, unknown] = counts.nodes;
@@ -310,7 +332,9 @@ struct WorkerInfoJson<'a> {
 pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let status = client.ca_status().await?;
     let Some(own) = status.nodes.first() else {
-        return Err(Failure::not_found("the cluster has no record of this node; it must join again"));
+        return Err(Failure::not_found(
+            "the cluster has no record of this node; it must join again",
+        ));
     };
     let soon = own.expires.is_some_and(|expires| {
         let valid = expires.duration_since(own.issued).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `passwd`: sets the password of a user. Unlike `etcdctl`, it needs no login, and so works when nobody can log in.
+//! `passwd`: sets the password of a user. Unlike `etcdctl`, it needs no login, and so works when
+//! nobody can log in.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -24,7 +25,9 @@ pub async fn run(args: &PasswdArgs, output: &mut Output) -> Result<(), Failure> 
     }
     let client = connect(&args.connect).await?;
     let hash = hash_password(&password)?.into();
-    client.auth_change(AuthChange::UserPassword { name: name.clone(), password: Some(hash) }).await?;
+    client
+        .auth_change(AuthChange::UserPassword { name: name.clone(), password: Some(hash) })
+        .await?;
     // As in etcd, the change has no effect on such a user.
     if let Err(Error::Rejected(Rejection::Auth(AuthRejection::Failed))) =
         client.authenticate(name, &password).await

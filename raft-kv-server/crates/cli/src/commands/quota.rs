@@ -1,5 +1,5 @@
-//! `quota`: shows the size of all live keys and values, and shows or sets the quota for them and the
-//! limits on their history.
+//! `quota`: shows the size of all live keys and values, and shows or sets the quota for them and
+//! the limits on their history.
 
 use std::time::Duration;
 
@@ -26,7 +26,11 @@ pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 /// Sets the given limits, and shows all.
-async fn history(client: &Client, limits: &HistoryLimitArgs, output: &mut Output) -> Result<(), Failure> {
+async fn history(
+    client: &Client,
+    limits: &HistoryLimitArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let (_, mut usage) = client.retention().await?;
     if limits.age.is_some() || limits.revisions.is_some() || limits.bytes.is_some() {
         let before = usage.retention;

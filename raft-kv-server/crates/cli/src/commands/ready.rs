@@ -18,7 +18,8 @@ const TIMEOUT: Duration = Duration::from_millis(800);
 const REQUEST: &[u8] = b"GET /readyz?verbose HTTP/1.1\r\nHost: raft-kv\r\n\r\n";
 
 pub async fn run(args: &ReadyArgs, output: &mut Output) -> Result<(), Failure> {
-    let not_ready = |why: &str| Failure::new(Kind::NotDone, format!("the member is not ready: {why}"));
+    let not_ready =
+        |why: &str| Failure::new(Kind::NotDone, format!("the member is not ready: {why}"));
     let response = match tokio::time::timeout(TIMEOUT, ask(&args.data_dir)).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Err(not_ready(&why_silent(&args.data_dir, &error))),
@@ -28,7 +29,10 @@ pub async fn run(args: &ReadyArgs, output: &mut Output) -> Result<(), Failure> {
         return output.print(|| json::field("ready", true), || "ready".to_owned());
     }
     let failed: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
-    Err(not_ready(&format!("{}; `raft-kv member ls` shows which members respond", failed.join("; "))))
+    Err(not_ready(&format!(
+        "{}; `raft-kv member ls` shows which members respond",
+        failed.join("; ")
+    )))
 }
 
 /// Requests the page for readiness from the member in `data_dir`.
@@ -45,11 +49,17 @@ fn why_silent(data_dir: &Path, error: &io::Error) -> String {
     let dir = data_dir.display();
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            format!("this user has no access to {dir}; run the command as the owner of the directory")
+            format!(
+                "this user has no access to {dir}; run the command as the owner of the directory"
+            )
         }
         _ if is_locked(data_dir).unwrap_or(false) => {
-            format!("no member serves requests with the data in {dir}; it needs its unlock key to start")
+            format!(
+                "no member serves requests with the data in {dir}; it needs its unlock key to start"
+            )
         }
-        _ => format!("no member serves requests with the data in {dir}; if it is starting, its log says why"),
+        _ => format!(
+            "no member serves requests with the data in {dir}; if it is starting, its log says why"
+        ),
     }
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 
 use raft_kv::certificates::PurgeReport;
 use raft_kv::cluster::{Index, Member, MemberRole};
-use raft_kv::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery};
+use raft_kv::repair::{
+    RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery,
+};
 use raft_kv::{ClusterId, NodeId, Revision, Term};
 use serde::Serialize;
 
@@ -49,16 +51,19 @@ fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
     let report = match (status, &parts(status).1.purged) {
         (RecoverStatus::Done(_), Some(report)) => report,
         (RecoverStatus::Possible(_), plan) if args.stolen => {
-            let known = plan.as_ref().map_or(String::new(), |plan| theft::removed_text(plan, "to remove"));
+            let known =
+                plan.as_ref().map_or(String::new(), |plan| theft::removed_text(plan, "to remove"));
             return known
-                + "The rules of --stolen also apply to the latest changes, which only the log has.\n";
+                + "The rules of --stolen also apply to the latest changes, which only the log \
+                   has.\n";
         }
         _ => return String::new(),
     };
     let unlock_key = if report.autolock { " Then run `raft-kv autolock rotate-key`." } else { "" };
     format!(
-        "When it starts, the member replaces the data key and the root; `raft-kv ca status --watch` waits for \
-         that.{unlock_key}\n{}{}",
+        "When it starts, the member replaces the data key and the root; `raft-kv ca status \
+         --watch` waits for that.{unlock_key}\n\
+         {}{}",
         theft::removed_text(report, "removed"),
         theft::advice_text(report, args.since)
     )
@@ -141,8 +146,13 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
     let id = recovery.new_id;
     let revision = recovery.new_revision;
     let set_aside = data_dir.join(&recovery.set_aside).display().to_string();
-    let new =
-        (id.0 != 0).then_some(NewEpochJson { epoch: epoch + 1, id, kept_revision, revision, set_aside });
+    let new = (id.0 != 0).then_some(NewEpochJson {
+        epoch: epoch + 1,
+        id,
+        kept_revision,
+        revision,
+        set_aside,
+    });
     RecoveryJson {
         status,
         cluster,
@@ -164,13 +174,14 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
     let mut text = match status {
         RecoverStatus::Alone(_) => {
             return format!(
-                "member {old_id} ({name}) of cluster {cluster} has a quorum by itself in epoch {epoch}: \
-                 there is nothing to recover; run `raft-kv start{option}`"
+                "member {old_id} ({name}) of cluster {cluster} has a quorum by itself in epoch \
+                 {epoch}: there is nothing to recover; run `raft-kv start{option}`"
             );
         }
         RecoverStatus::Possible(_) => {
             format!(
-                "would start epoch {next} of cluster {cluster} with {name} ({old_id}) as its only member\n"
+                "would start epoch {next} of cluster {cluster} with {name} ({old_id}) as its only \
+                 member\n"
             )
         }
         RecoverStatus::Unfinished(_) => {
@@ -181,8 +192,8 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
         }
         RecoverStatus::Done(_) => {
             format!(
-                "started epoch {next} of cluster {cluster} with {name} as its only member, now with \
-                 the id {new_id}\n"
+                "started epoch {next} of cluster {cluster} with {name} as its only member, now \
+                 with the id {new_id}\n"
             )
         }
     };
@@ -190,7 +201,9 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
     let others: Vec<String> = recovery
         .others
         .iter()
-        .map(|member| format!("{} ({}, {})", member.record.name, member.record.id, member.record.addr))
+        .map(|member| {
+            format!("{} ({}, {})", member.record.name, member.record.id, member.record.addr)
+        })
         .collect();
     let verb = if matches!(status, RecoverStatus::Done(_)) { "are" } else { "would be" };
     if !others.is_empty() {
@@ -208,9 +221,12 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
         )),
         RecoverStatus::Possible(_) => text.push_str(&format!(
             "  the revision would increase {}\n\
-             Make sure that the other members are stopped and never start again: writes that only they \
-             have are lost, and if a majority of them runs, two diverging clusters serve clients.\n",
-            margin.map_or("to a number that is taken from the clock".into(), |margin| format!("by {margin}")),
+             Make sure that the other members are stopped and never start again: writes that only \
+             they have are lost, and if a majority of them runs, two diverging clusters serve \
+             clients.\n",
+            margin.map_or("to a number that is taken from the clock".into(), |margin| format!(
+                "by {margin}"
+            )),
         )),
         _ => {}
     }
@@ -220,32 +236,39 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
 /// What is known about the state of this member, and which losses cannot be determined from it.
 fn known_state(recovery: &Recovery) -> String {
     let mut text = format!(
-        "  last durable entry: {} (term {})\n  last known committed: {}\n  last applied: {} (revision {})\n",
-        recovery.last_index, recovery.last_term, recovery.committed, recovery.applied, recovery.revision,
+        "  last durable entry: {} (term {})\n  \
+         last known committed: {}\n  \
+         last applied: {} (revision {})\n",
+        recovery.last_index,
+        recovery.last_term,
+        recovery.committed,
+        recovery.applied,
+        recovery.revision,
     );
     match recovery.uncertain() {
         0 if recovery.without_log => text.push_str(
-            "  the log cannot be read: entries that only the log contains are LOST, including acknowledged \
-             writes\n",
+            "  the log cannot be read: entries that only the log contains are LOST, including \
+             acknowledged writes\n",
         ),
         0 => text.push_str("  every entry here is known to be committed\n"),
         entries => text.push_str(&format!(
-            "  {entries} entries are not known to be committed; they are kept, because they may have been \
-             acknowledged\n",
+            "  {entries} entries are not known to be committed; they are kept, because they may \
+             have been acknowledged\n",
         )),
     }
     match recovery.role {
         Some(MemberRole::Voter | MemberRole::Witness) => text.push_str(
-            "  lost: writes that the other members acknowledged while this member was behind, if there are \
-             any\n",
+            "  lost: writes that the other members acknowledged while this member was behind, if \
+             there are any\n",
         ),
         Some(MemberRole::Learner | MemberRole::Replica) => text.push_str(
-            "  lost: everything that this learner had not received; writes are acknowledged without \
-             waiting for learners. Recover another member instead if it has a later entry\n",
+            "  lost: everything that this learner had not received; writes are acknowledged \
+             without waiting for learners. Recover another member instead if it has a later \
+             entry\n",
         ),
         None => text.push_str(
-            "  this member had been REMOVED from the cluster: everything since then is lost. Recover \
-             another member instead if one survives\n",
+            "  this member had been REMOVED from the cluster: everything since then is lost. \
+             Recover another member instead if one survives\n",
         ),
     }
     text
@@ -262,8 +285,12 @@ mod tests {
     use crate::output::json::value as to_json;
 
     fn sample() -> Recovery {
-        let record =
-            MemberRecord { id: NodeId(2), name: "b".into(), addr: "b:1".into(), ..MemberRecord::default() };
+        let record = MemberRecord {
+            id: NodeId(2),
+            name: "b".into(),
+            addr: "b:1".into(),
+            ..MemberRecord::default()
+        };
         report!(Recovery {
             purged: None,
             cluster: ClusterId(7),
@@ -315,17 +342,23 @@ mod tests {
         });
         let status = RecoverStatus::Done(done);
         let text = as_text(&status, Path::new("/d"), None);
-        for part in ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"] {
+        for part in
+            ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"]
+        {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
         let new = &to_json(as_json(&status, Path::new("/d")))["new"];
         assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
-        let learner =
-            RecoverStatus::Possible(report!(Recovery { role: Some(MemberRole::Learner), ..sample() }));
+        let learner = RecoverStatus::Possible(report!(Recovery {
+            role: Some(MemberRole::Learner),
+            ..sample()
+        }));
         assert!(as_text(&learner, Path::new("/d"), None).contains("this learner"));
-        let damaged = report!(Recovery { without_log: true, committed: 20, applied: 20, ..sample() });
+        let damaged =
+            report!(Recovery { without_log: true, committed: 20, applied: 20, ..sample() });
         assert!(
-            as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), None).contains("log cannot be read")
+            as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), None)
+                .contains("log cannot be read")
         );
         let gone = RecoverStatus::Possible(report!(Recovery { role: None, ..sample() }));
         assert!(as_text(&gone, Path::new("/d"), None).contains("REMOVED"));

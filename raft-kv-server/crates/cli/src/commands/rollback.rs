@@ -1,12 +1,12 @@
-//! `rollback point` and `rollback`: named revisions, and the return to one. The preview of a rollback
-//! comes from the cluster, like the rollback itself.
+//! `rollback point` and `rollback`: named revisions, and the return to one. The preview of a
+//! rollback comes from the cluster, like the rollback itself.
 
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_kv::history::{
-    DiffCounts, DiffPage, DiffRequest, KeyChange, NewPoint, PointOrigin, PointSchedule, RollbackPoint,
-    RollbackResult, ScheduleStatus, SecretRollback,
+    DiffCounts, DiffPage, DiffRequest, KeyChange, NewPoint, PointOrigin, PointSchedule,
+    RollbackPoint, RollbackResult, ScheduleStatus, SecretRollback,
 };
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{Client, KeyValue};
@@ -40,17 +40,27 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     }
 }
 
-async fn points(client: Client, command: &RollbackPointCommand, output: &mut Output) -> Result<(), Failure> {
+async fn points(
+    client: Client,
+    command: &RollbackPointCommand,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let now = SystemTime::now();
     match command {
         RollbackPointCommand::Create { name, rev, expires, comment } => {
             let expires = expires.map(time_from_now);
-            let at = super::moment::given_revision(&client, rev.as_ref(), raft_kv::KeyRange::all()).await?;
+            let at = super::moment::given_revision(&client, rev.as_ref(), raft_kv::KeyRange::all())
+                .await?;
             let new = NewPoint::default().at(at).expires(expires).comment(comment);
             let (_, point) = client.point_create(name, new).await?;
             output.print(
                 || point_json(&point),
-                || format!("created rollback point {} at revision {}\n", point.name, point.revision),
+                || {
+                    format!(
+                        "created rollback point {} at revision {}\n",
+                        point.name, point.revision
+                    )
+                },
             )
         }
         RollbackPointCommand::Ls => {
@@ -78,11 +88,12 @@ async fn points(client: Client, command: &RollbackPointCommand, output: &mut Out
             )
         }
         RollbackPointCommand::Schedule { name, every, keep } => {
-            let named = NAMED_INTERVALS.iter().find(|(known, _)| known == name).map(|(_, every)| *every);
+            let named =
+                NAMED_INTERVALS.iter().find(|(known, _)| known == name).map(|(_, every)| *every);
             let Some(every) = every.or(named) else {
                 return Err(Failure::usage(format!(
-                    "the schedule {name:?} has no interval; set --every, as in `--every 6h`, or name it \
-                     hourly, daily or weekly"
+                    "the schedule {name:?} has no interval; set --every, as in `--every 6h`, or \
+                     name it hourly, daily or weekly"
                 )));
             };
             client.point_schedule(PointSchedule { name: name.clone(), every, keep: *keep }).await?;
@@ -90,7 +101,9 @@ async fn points(client: Client, command: &RollbackPointCommand, output: &mut Out
                 || Summary::Scheduled { name, every: every.as_secs(), keep: *keep },
                 || {
                     let every = exact(every);
-                    format!("schedule {name} creates a rollback point every {every} and keeps {keep}\n")
+                    format!(
+                        "schedule {name} creates a rollback point every {every} and keeps {keep}\n"
+                    )
                 },
             )
         }
@@ -115,15 +128,21 @@ struct RollbackJson<'a> {
     done: &'a RollbackResult,
 }
 
-async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -> Result<(), Failure> {
-    let prefix = Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
+async fn roll_back(
+    client: Client,
+    args: &RollbackToArgs,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let prefix =
+        Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
     let secrets = match args {
         RollbackToArgs { keep_secrets: true, .. } => SecretRollback::Keep,
         RollbackToArgs { revert_secrets: true, .. } => SecretRollback::Revert,
         _ => SecretRollback::Check,
     };
     if prefix.is_none()
-        && let Some(point) = client.points().await?.1.points.iter().find(|point| point.name == args.point)
+        && let Some(point) =
+            client.points().await?.1.points.iter().find(|point| point.name == args.point)
         && !point.prefix().is_empty()
     {
         output.advise(&format!(
@@ -141,20 +160,25 @@ async fn roll_back(client: Client, args: &RollbackToArgs, output: &mut Output) -
     });
     let client = args.reason.of(client);
     let rollback = client.rollback_with(&args.point, prefix, secrets);
-    let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
+    let (_, done) =
+        Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(
         || RollbackJson { point: &args.point, done: &done },
         || {
             kept_summary("kept", done.kept)
                 + &match &done.undo {
                     Some(undo) => format!(
-                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback to {}{scope}`\n",
+                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv \
+                         rollback to {}{scope}`\n",
                         count(done.events, "key"),
                         done.to,
                         done.revision,
                         shell_word(undo)
                     ),
-                    None => format!("nothing to roll back to revision {}; nothing was changed\n", done.to),
+                    None => format!(
+                        "nothing to roll back to revision {}; nothing was changed\n",
+                        done.to
+                    ),
                 }
         },
     )
@@ -193,7 +217,8 @@ impl<'a> DiffPages<'a> {
     }
 }
 
-/// Shows what a rollback would change and keep. All changes have its direction, from now to the rollback point.
+/// Shows what a rollback would change and keep. All changes have its direction, from now to the
+/// rollback point.
 async fn preview(
     client: &Client,
     point: &str,
@@ -230,16 +255,15 @@ async fn preview(
     counts.created = deleted;
     counts.deleted = created;
     output.print(
-        || PreviewJson {
-            counts,
-            from,
-            to,
-        },
+        || PreviewJson { counts, from, to },
         || {
-            hidden_note(hidden) + &kept_summary("would keep", kept) + &pause_warning(created + changed + deleted) + &format!(
-                "would create {deleted}, change {changed} and delete {created} to return to revision {to}; \
-                 nothing was changed\n"
-            )
+            hidden_note(hidden)
+                + &kept_summary("would keep", kept)
+                + &pause_warning(created + changed + deleted)
+                + &format!(
+                    "would create {deleted}, change {changed} and delete {created} to return to \
+                 revision {to}; nothing was changed\n"
+                )
         },
     )
 }
@@ -250,8 +274,8 @@ fn pause_warning(keys: u64) -> String {
         return String::new();
     }
     format!(
-        "would pause all writes and linearizable reads until {keys} keys are written; leases are renewed as \
-         usual. Smaller rollbacks with --prefix make shorter pauses\n"
+        "would pause all writes and linearizable reads until {keys} keys are written; leases are \
+         renewed as usual. Smaller rollbacks with --prefix make shorter pauses\n"
     )
 }
 
@@ -298,7 +322,8 @@ fn difference_json(difference: &KeyChange) -> DifferenceJson {
 }
 
 fn difference_text(difference: &KeyChange) -> String {
-    let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
+    let value =
+        |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&shown_value(kv))).unwrap_or_default();
     let old = value(&difference.new);
     let new = value(&difference.old);
     let key = escape(&difference.key);
@@ -326,7 +351,11 @@ fn origin(point: &RollbackPoint) -> String {
         PointOrigin::Request => point.author.clone(),
         PointOrigin::Schedule { name } => format!("schedule {name}"),
         PointOrigin::Rollback { to, prefix, .. } if !prefix.is_empty() => {
-            format!("{}, before a rollback to {to}; has only the prefix {}", point.author, escape(prefix))
+            format!(
+                "{}, before a rollback to {to}; has only the prefix {}",
+                point.author,
+                escape(prefix)
+            )
         }
         PointOrigin::Rollback { to, .. } => format!("{}, before a rollback to {to}", point.author),
     }
@@ -413,7 +442,8 @@ fn schedules_text(schedules: &[ScheduleStatus], now: SystemTime) -> Text {
             status.last.map_or("-".to_owned(), |last| relative_time(last, now)),
         ]
     };
-    Text::from("\n".to_owned()) + table(["SCHEDULE", "EVERY", "KEEP", "LAST"], schedules.iter().map(row))
+    Text::from("\n".to_owned())
+        + table(["SCHEDULE", "EVERY", "KEEP", "LAST"], schedules.iter().map(row))
 }
 
 fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Text {
@@ -478,8 +508,10 @@ mod tests {
     fn schedules_have_readable_times() {
         let now = SystemTime::now();
         assert_eq!(schedules_text(&[], now), Text::default());
-        let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
-        let status = report!(ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) });
+        let schedule =
+            PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
+        let status =
+            report!(ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) });
         assert_eq!(
             schedules_text(&[status], now).render(false),
             "\nSCHEDULE  EVERY  KEEP  LAST\nhourly    1h     24    2 minutes ago\n"

@@ -1,7 +1,7 @@
 //! `ca rotate --stolen`: takes the cluster back from a thief, and reports what is left to do.
 //!
-//! After the purge, the cluster replaces its data key and its root by itself. Only a custom root and the unlock key
-//! need this command. All steps can be repeated.
+//! After the purge, the cluster replaces its data key and its root by itself. Only a custom root
+//! and the unlock key need this command. All steps can be repeated.
 
 use std::time::{Instant, SystemTime};
 
@@ -41,7 +41,8 @@ pub(super) fn purge_of(args: &TheftArgs) -> Result<Option<Purge>, Failure> {
     if args.since.is_some_and(|since| since > SystemTime::now()) {
         return Err(Failure::usage("--since is in the future; a time without a zone is UTC"));
     }
-    let purge = Purge::default().since(args.since).remove(args.remove.clone()).keep(args.keep.clone());
+    let purge =
+        Purge::default().since(args.since).remove(args.remove.clone()).keep(args.keep.clone());
     Ok(args.stolen.then(|| purge.keep_users(args.keep_user.clone())))
 }
 
@@ -57,15 +58,18 @@ pub(super) async fn run(
     let purge = purge.has_custom_root(root.is_some()).deadline_seconds(seconds);
     let before = client.ca_status().await?;
     if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
-        let why = "rejected: the cluster knows this root already, so its key counts as stolen; give another one. If \
-                   an earlier run has introduced it, that rotation completes by itself: wait with `raft-kv ca status \
-                   --watch`, and with autolock then run `raft-kv autolock rotate-key`";
+        let why = "rejected: the cluster knows this root already, so its key counts as stolen; \
+                   give another one. If an earlier run has introduced it, that rotation completes \
+                   by itself: wait with `raft-kv ca status --watch`, and with autolock then run \
+                   `raft-kv autolock rotate-key`";
         return Err(Failure::rejected(why));
     }
     let plan = client.purge_plan(purge.clone(), root.clone()).await?;
     let unattended = match args.yes {
         true => None,
-        false => Some(UnattendedNodes::find(connect, &client, &before).await?.without(|id| plan.removes(id))),
+        false => Some(
+            UnattendedNodes::find(connect, &client, &before).await?.without(|id| plan.removes(id)),
+        ),
     };
     let key_output = if plan.autolock && args.yes {
         SecretOutput::open(args.out.as_deref())?
@@ -74,7 +78,10 @@ pub(super) async fn run(
     };
     output.print(
         || ReportJson { phase: "planned", report: &plan, unattended: unattended.as_ref() },
-        || plan_text(&plan, since) + &unattended.as_ref().map_or(String::new(), |nodes| nodes.text(true)),
+        || {
+            plan_text(&plan, since)
+                + &unattended.as_ref().map_or(String::new(), |nodes| nodes.text(true))
+        },
     )?;
     if !args.yes {
         return Err(Failure::rejected("nothing was changed; add --yes to take the cluster back"));
@@ -83,14 +90,16 @@ pub(super) async fn run(
     let report = client.purge(purge).await.map_err(|error| {
         let mut failure = Failure::from(error);
         if matches!(failure.kind, Kind::NotDone | Kind::Unknown) {
-            failure.message += "; run the command again. If the thief controls the leader or the majority, use \
-                                `raft-kv recover --stolen`";
+            failure.message += "; run the command again. If the thief controls the leader or the \
+                                majority, use `raft-kv recover --stolen`";
         }
         failure
     })?;
     if root.is_some() {
         wait_for_data_key(&client).await?;
-        client.ca_rotate(NewRotation::default().root(root).deadline(args.deadline).stolen(true)).await?;
+        client
+            .ca_rotate(NewRotation::default().root(root).deadline(args.deadline).stolen(true))
+            .await?;
     }
     let rotated = match RotationFollower::after(connect, client, &before).run(true, output).await {
         // The root is replaced, although nodes are excluded.
@@ -105,7 +114,9 @@ pub(super) async fn run(
         || {
             let unlock_key = if report.autolock { ", the unlock key" } else { "" };
             format!(
-                "\nreplaced: the root, the certificates, the data key, the login key, the object key{unlock_key}\n{}{}",
+                "\nreplaced: the root, the certificates, the data key, the login key, the object \
+                 key{unlock_key}\n\
+                 {}{}",
                 removed_text(&report, "removed"),
                 advice_text(&report, since)
             )
@@ -114,7 +125,8 @@ pub(super) async fn run(
     rotated
 }
 
-/// The key reaches the operator before it reaches the cluster. Otherwise a crash could lock everyone out.
+/// The key reaches the operator before it reaches the cluster. Otherwise a crash could lock
+/// everyone out.
 async fn replace_unlock_key(
     connect: &ConnectArgs,
     to: SecretOutput,
@@ -126,13 +138,18 @@ async fn replace_unlock_key(
     if !to.write(&text)? {
         output.print(
             || UnlockKeyJson { phase: "unlock_key", unlock_key: &text },
-            || format!("\nThe new unlock key follows. Store it outside the cluster:\n\n    {text}\n"),
+            || {
+                format!(
+                    "\nThe new unlock key follows. Store it outside the cluster:\n\n    {text}\n"
+                )
+            },
         )?;
     }
     client.set_unlock_key(&key).await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message +=
-            "; keep both unlock keys, and run `raft-kv autolock rotate-key` with the one that works";
+            "; keep both unlock keys, and run `raft-kv autolock rotate-key` with the one that \
+             works";
         failure
     })?;
     wait_for_data_key(&client).await
@@ -142,8 +159,8 @@ async fn wait_for_data_key(client: &Client) -> Result<(), Failure> {
     let until = Instant::now() + DATA_KEY_TIMEOUT;
     while !client.lock_status().await?.settled {
         if Instant::now() >= until {
-            let why = "the data key has not been replaced yet; `raft-kv autolock status` shows which members it waits \
-                       for. Start or remove them, and run the command again";
+            let why = "the data key has not been replaced yet; `raft-kv autolock status` shows \
+                       which members it waits for. Start or remove them, and run the command again";
             return Err(Failure::new(Kind::NotDone, why));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -179,21 +196,25 @@ pub(super) fn removed_text(report: &PurgeReport, heading: &str) -> String {
 }
 
 fn plan_text(plan: &PurgeReport, since: Option<SystemTime>) -> String {
-    let mut text = format!("{}to keep:\n{}", removed_text(plan, "to remove"), node_lines(&plan.kept));
+    let mut text =
+        format!("{}to keep:\n{}", removed_text(plan, "to remove"), node_lines(&plan.kept));
     if plan.other_nodes > 0 {
         text += &format!("  {}\n", count(plan.other_nodes, "other node"));
     }
     text += &suspects_text(plan);
     text += match plan.kept.iter().filter(|node| node.role == Role::Manager).count() {
         1 => {
-            "The kept member gets the new secrets. If its disk was copied, only `raft-kv recover --stolen` is safe.\n"
+            "The kept member gets the new secrets. If its disk was copied, only `raft-kv recover \
+             --stolen` is safe.\n"
         }
         _ => {
-            "Every kept member but a witness gets the new secrets. If its disk was copied, name it with --remove.\n"
+            "Every kept member but a witness gets the new secrets. If its disk was copied, name it \
+             with --remove.\n"
         }
     };
     if since.is_none() {
-        text += "Without --since, the members, clients and users that the thief has added are kept, too.\n";
+        text += "Without --since, the members, clients and users that the thief has added are \
+                 kept, too.\n";
     }
     text
 }
@@ -205,7 +226,10 @@ fn suspects_text(report: &PurgeReport) -> String {
         tasks.push(format!("and {} more, see --json", report.task_count - tasks.len() as u64));
     }
     names_line("orchestrators, which read all secrets (`raft-kv node rm`)", &report.orchestrators)
-        + &names_line("tasks since the theft, which get the new secrets (`raft-kv task rm`)", &tasks)
+        + &names_line(
+            "tasks since the theft, which get the new secrets (`raft-kv task rm`)",
+            &tasks,
+        )
         + &names_line("fences since the theft (`raft-kv state reset-fence`)", &report.fences)
 }
 
@@ -222,12 +246,15 @@ pub(super) fn advice_text(report: &PurgeReport, since: Option<SystemTime>) -> St
             _ => format!("  {}: {how}\n", secret.name()),
         };
     }
-    text += "  cluster token, if you use one: `raft-kv token rotate cluster --out FILE`, and copy the file to all members\n";
+    text += "  cluster token, if you use one: `raft-kv token rotate cluster --out FILE`, and copy \
+             the file to all members\n";
     let switch = |is_on| if is_on { "on" } else { "off" };
     let since = since.map_or("TIME".into(), timestamp);
     format!(
-        "first check what the thief may have changed:\n{}{}{}  authentication is {}, autolock is {}\n  \
-         keys: raft-kv history --since {since} --limit 0\n{text}",
+        "first check what the thief may have changed:\n\
+         {}{}{}  authentication is {}, autolock is {}\n  \
+         keys: raft-kv history --since {since} --limit 0\n\
+         {text}",
         suspects_text(report),
         names_line("users", &report.changed_users),
         names_line("roles", &report.changed_roles),

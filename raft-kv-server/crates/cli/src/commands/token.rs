@@ -41,20 +41,28 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
         }
         TokenCommand::Add { token_file, connection } => {
             let token = JOIN_TOKEN.read(token_file.as_deref())?.ok_or_else(|| {
-                Failure::usage("--token-file is missing; `raft-kv token generate --out FILE` creates a token")
+                Failure::usage(
+                    "--token-file is missing; `raft-kv token generate --out FILE` creates a token",
+                )
             })?;
             let token = token.parse::<ClusterToken>()?;
             connect(connection).await?.token_add(&token).await?;
             output.print(
                 || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
-                || "members can join with the cluster token; an earlier one no longer works".to_owned(),
+                || {
+                    "members can join with the cluster token; an earlier one no longer works"
+                        .to_owned()
+                },
             )
         }
         TokenCommand::Rotate { token, to, connection } => {
             let secret_output = SecretOutput::open(to.out.as_deref())?;
             let client = connect(connection).await?;
-            let role =
-                if token == CLUSTER_TOKEN_ID { Role::Manager } else { role_of_token(&client, token).await? };
+            let role = if token == CLUSTER_TOKEN_ID {
+                Role::Manager
+            } else {
+                role_of_token(&client, token).await?
+            };
             let (id, text) = client.token_rotate(token).await?;
             print_token(&client, &id, role, &text, secret_output, output).await
         }
@@ -76,8 +84,8 @@ fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Fail
     let printed = (!secret_output.write(&text)?).then_some(text);
     output.print(|| json::field("token", &printed), || printed.clone().unwrap_or_default())?;
     output.advise(
-        "created a cluster token; copy it to each machine as the file `token`, and start every member with \
-         the same list of addresses:\n  \
+        "created a cluster token; copy it to each machine as the file `token`, and start every \
+         member with the same list of addresses:\n  \
          raft-kv start --token-file token --join HOST:PORT,HOST:PORT,HOST:PORT",
     );
     Ok(())
@@ -86,7 +94,9 @@ fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Fail
 pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> {
     let endpoints = given_endpoints(args.endpoints.as_deref(), |name| std::env::var_os(name))?;
     let endpoints = endpoints.ok_or_else(|| {
-        Failure::usage("--endpoints (or RAFT_KV_ENDPOINTS) is missing: it lists the members to contact")
+        Failure::usage(
+            "--endpoints (or RAFT_KV_ENDPOINTS) is missing: it lists the members to contact",
+        )
     })?;
     let token = read_join_token(args.token_file.as_deref())?;
     let unlock = crate::secret::read_unlock_key(args.unlock_key_file.as_deref())?;
@@ -153,7 +163,8 @@ async fn print_token(
         || printed.unwrap_or_default().to_owned(),
     )?;
     output.advise(&format!(
-        "created the join token {id}; copy it to the new machine as the file `token`, and run:\n  {command}"
+        "created the join token {id}; copy it to the new machine as the file `token`, and run:\n  \
+         {command}"
     ));
     Ok(())
 }
@@ -172,8 +183,8 @@ struct TokenJson<'a> {
 }
 
 fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
-    let tokens =
-        tokens.iter().map(|(id, TokenRecord { role, issued_for, label, created, expires, uses, .. })| {
+    let tokens = tokens.iter().map(
+        |(id, TokenRecord { role, issued_for, label, created, expires, uses, .. })| {
             let created = to_seconds(*created);
             let expires = expires.map(to_seconds);
             let admin = *issued_for == IssuedFor::Administrator;
@@ -190,7 +201,8 @@ fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
                 orchestrator,
                 user,
             }
-        });
+        },
+    );
     json::list("tokens", tokens)
 }
 
@@ -217,7 +229,8 @@ mod tests {
     fn record(role: Role, label: &str, expires: Option<i64>, uses: Option<u64>) -> TokenRecord {
         let secret = SealedSecret(b"never-shown".as_slice().into());
         let (created, expires) = (from_seconds(1_767_225_600), expires.map(from_seconds));
-        let issued_for = if role == Role::Client { IssuedFor::Administrator } else { IssuedFor::Anyone };
+        let issued_for =
+            if role == Role::Client { IssuedFor::Administrator } else { IssuedFor::Anyone };
         TokenRecord { role, issued_for, secret, label: label.into(), created, expires, uses }
     }
 

@@ -2,7 +2,8 @@
 //! twice: after a broken connection, the library resumes the watch on any member.
 
 use raft_kv::{
-    Client, Error, KeyRange, NotDone, RangeRequest, Rejection, Revision, Watch, WatchBatch, WatchRequest,
+    Client, Error, KeyRange, NotDone, RangeRequest, Rejection, Revision, Watch, WatchBatch,
+    WatchRequest,
 };
 
 use crate::args::WatchCommand;
@@ -21,7 +22,8 @@ pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure
         Some(Moment::Revision(first)) => *first,
         Some(moment) => super::moment::revision_of(&client, moment, range.clone()).await? + 1,
     };
-    let request = WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
+    let request =
+        WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
     let watch = client.watch(request).await?;
     print_events(watch, start_revision, args.events.unwrap_or(u64::MAX), output).await
 }
@@ -29,13 +31,18 @@ pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure
 /// The current revision of the store. A watch for new changes starts at a known revision, so that
 /// it can resume on another member. Without a leader, this is the revision of one member.
 async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision, Failure> {
-    let request =
-        RangeRequest { range: range.clone(), limit: 1, count_only: true, ..RangeRequest::default() };
+    let request = RangeRequest {
+        range: range.clone(),
+        limit: 1,
+        count_only: true,
+        ..RangeRequest::default()
+    };
     match client.range(request.clone()).await {
         Err(Error::NotDone(NotDone::NoLeader)) => {
             let (header, _) = client.range(RangeRequest { serializable: true, ..request }).await?;
             tracing::warn!(
-                "the cluster has no leader; watching changes after revision {}, the last one of this member",
+                "the cluster has no leader; watching changes after revision {}, the last one of \
+                 this member",
                 header.revision
             );
             Ok(header.revision)
@@ -52,19 +59,25 @@ async fn print_events(
     output: &mut Output,
 ) -> Result<(), Failure> {
     loop {
-        let (changes, is_part) = match watch.next().await.map_err(|error| interrupted(error, next))? {
-            Some(WatchBatch::Changes(changes)) => (changes, false),
-            Some(WatchBatch::Part(change)) => (vec![change], true),
-            Some(WatchBatch::Progress(revision)) => {
-                next = next.max(revision + 1);
-                continue;
-            }
-            Some(WatchBatch::Compacted(revision)) => {
-                output.print(|| Summary::WatchCompacted { r#type: "compacted", revision }, String::new)?;
-                return Err(Rejection::Compacted { requested: next, compacted: revision }.into());
-            }
-            None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
-        };
+        let (changes, is_part) =
+            match watch.next().await.map_err(|error| interrupted(error, next))? {
+                Some(WatchBatch::Changes(changes)) => (changes, false),
+                Some(WatchBatch::Part(change)) => (vec![change], true),
+                Some(WatchBatch::Progress(revision)) => {
+                    next = next.max(revision + 1);
+                    continue;
+                }
+                Some(WatchBatch::Compacted(revision)) => {
+                    output.print(
+                        || Summary::WatchCompacted { r#type: "compacted", revision },
+                        String::new,
+                    )?;
+                    return Err(
+                        Rejection::Compacted { requested: next, compacted: revision }.into()
+                    );
+                }
+                None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
+            };
         for change in changes {
             let revision = change.revision;
             for event in &change.events {

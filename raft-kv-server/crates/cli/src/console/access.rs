@@ -1,8 +1,9 @@
-//! Access control for the console. Every user of the machine can reach its port, and so can every site in
-//! their browsers. They must not be able to read a page or send a form.
+//! Access control for the console. Every user of the machine can reach its port, and so can every
+//! site in their browsers. They must not be able to read a page or send a form.
 //!
-//! The printed address has a secret that works once, and is exchanged for a cookie. Browsers send cookies
-//! to all ports of a host, so the cookie is limited to a random path, below which all pages are.
+//! The printed address has a secret that works once, and is exchanged for a cookie. Browsers send
+//! cookies to all ports of a host, so the cookie is limited to a random path, below which all pages
+//! are.
 
 use std::sync::Arc;
 
@@ -26,8 +27,8 @@ const NOT_LOGGED_IN: &str =
 const HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src data:; \
-         form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; img-src \
+         data:; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
     ),
     (header::REFERRER_POLICY, "same-origin"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -90,13 +91,21 @@ async fn log_in(State(access): State<Arc<Access>>, fields: Fields) -> Response {
         return forbidden(NOT_LOGGED_IN);
     }
     // With `Strict`, the cookie would be missing after a click on the address in a web terminal.
-    let cookie = format!("{COOKIE}={}; Path={}; HttpOnly; SameSite=Lax", access.session, access.path);
-    ([(header::SET_COOKIE, cookie)], Redirect::to(&format!("{}/cluster", access.path))).into_response()
+    let cookie =
+        format!("{COOKIE}={}; Path={}; HttpOnly; SameSite=Lax", access.session, access.path);
+    ([(header::SET_COOKIE, cookie)], Redirect::to(&format!("{}/cluster", access.path)))
+        .into_response()
 }
 
-async fn check_session(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
-    let cookies = request.headers().get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
-    let mut cookies = cookies.flat_map(|line| line.split("; ")).filter_map(|cookie| cookie.split_once('='));
+async fn check_session(
+    State(access): State<Arc<Access>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let cookies =
+        request.headers().get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
+    let mut cookies =
+        cookies.flat_map(|line| line.split("; ")).filter_map(|cookie| cookie.split_once('='));
     if !cookies.any(|(name, value)| name == COOKIE && is_same(value, &access.session)) {
         return forbidden(NOT_LOGGED_IN);
     }
@@ -106,13 +115,15 @@ async fn check_session(State(access): State<Arc<Access>>, request: Request, next
     next.run(request).await
 }
 
-/// Whether the request is for this machine, and comes from a page of the console if it has an origin. A
-/// form must have one. The port is not checked, because a tunnel may have another one.
+/// Whether the request is for this machine, and comes from a page of the console if it has an
+/// origin. A form must have one. The port is not checked, because a tunnel may have another one.
 fn is_from_console(method: &Method, headers: &HeaderMap) -> bool {
-    let text = |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or_default());
+    let text =
+        |name| headers.get(name).map(|value: &HeaderValue| value.to_str().unwrap_or_default());
     let Some(Ok(host)) = text(header::HOST).map(str::parse::<Authority>) else { return false };
     ["127.0.0.1", "localhost", "[::1]"].contains(&host.host())
-        && text(header::ORIGIN).map_or(method == Method::GET, |origin| origin == format!("http://{host}"))
+        && text(header::ORIGIN)
+            .map_or(method == Method::GET, |origin| origin == format!("http://{host}"))
 }
 
 async fn check_site(request: Request, next: Next) -> Response {
@@ -120,7 +131,9 @@ async fn check_site(request: Request, next: Next) -> Response {
         true => next.run(request).await,
         false => forbidden("the console only serves its own pages, at 127.0.0.1 or localhost\n"),
     };
-    response.headers_mut().extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    response
+        .headers_mut()
+        .extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
     response
 }
 
@@ -136,7 +149,8 @@ mod tests {
 
     async fn send(console: &Router, method: &str, uri: &str, headers: &[(&str, &str)]) -> Response {
         let request = Request::builder().method(method).uri(uri);
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         console.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()
     }
 
@@ -144,13 +158,20 @@ mod tests {
     async fn logged_in(read_only: bool) -> (Router, String, String) {
         let access = Access::new(read_only);
         let login = format!("/?secret={}", *access.secrets().borrow());
-        let console = access.protect(Router::new().route("/cluster", get(async || ()).post(async || ())));
-        for (uri, host) in [("/", HOST), ("/?secret=0", HOST), (&login, ("host", "example.com:7"))] {
+        let console =
+            access.protect(Router::new().route("/cluster", get(async || ()).post(async || ())));
+        for (uri, host) in [("/", HOST), ("/?secret=0", HOST), (&login, ("host", "example.com:7"))]
+        {
             assert_eq!(send(&console, "GET", uri, &[host]).await.status(), 403, "{uri}");
         }
         let response = send(&console, "GET", &login, &[HOST]).await;
-        assert_eq!(send(&console, "GET", &login, &[HOST]).await.status(), 403, "the secret works once");
-        let text = |name| response.headers()[name].to_str().unwrap().split(';').next().unwrap().to_owned();
+        assert_eq!(
+            send(&console, "GET", &login, &[HOST]).await.status(),
+            403,
+            "the secret works once"
+        );
+        let text =
+            |name| response.headers()[name].to_str().unwrap().split(';').next().unwrap().to_owned();
         (console, text("location"), text("set-cookie"))
     }
 
@@ -170,7 +191,11 @@ mod tests {
             ("POST", &[HOST, cookie, ("origin", "http://127.0.0.1:8")], 403),
             ("POST", &[HOST, cookie, ("origin", "null")], 403),
         ] {
-            assert_eq!(send(&console, method, &page, headers).await.status(), expect, "{method} {headers:?}");
+            assert_eq!(
+                send(&console, method, &page, headers).await.status(),
+                expect,
+                "{method} {headers:?}"
+            );
         }
     }
 

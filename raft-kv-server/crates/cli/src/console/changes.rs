@@ -23,7 +23,8 @@ pub fn author(by: Option<&Attribution>) -> Markup {
     }
 }
 
-/// A revision with its author. The link shows its change of `key`, or all its changes if that is empty.
+/// A revision with its author. The link shows its change of `key`, or all its changes if that is
+/// empty.
 pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -> Markup {
     let address = link("change", &[("revision", &revision.to_string()), ("key", &escape(key))]);
     html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
@@ -35,7 +36,8 @@ pub fn summary(change: &KeyChange) -> Markup {
     html! { span class={ "status " (kind) } { (kind) } " " (key_link(&change.key)) }
 }
 
-/// The differences of the first changes. `all` is the number of changes, including those not in the list.
+/// The differences of the first changes. `all` is the number of changes, including those not in the
+/// list.
 pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
     let shown = &changes[..changes.len().min(MAX_CHANGES)];
     let has_only_index = shown.iter().all(|change| is_index_key(&change.key));

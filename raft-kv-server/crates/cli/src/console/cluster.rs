@@ -47,7 +47,8 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
         h1 { "Cluster " span.dim { (info.cluster.to_string()) } }
         #cluster data-live="2" {
             @if leader.is_none() {
-                p.notice.bad { "There is no leader, so writes fail. The list of members may be outdated." }
+                p.notice.bad { "There is no leader, so writes fail. The list of members may be \
+                                outdated." }
             }
             (facts([
                 ("Leader", leader.map_or("none".into(), |leader| leader.record.name.clone())),
@@ -68,12 +69,14 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
 fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
     let responses = || states.responses.iter().flatten();
     // Only the leader knows the progress of the others.
-    let followers =
-        responses().find(|info| info.leader == Some(info.member)).map_or(&[][..], |info| &info.followers);
+    let followers = responses()
+        .find(|info| info.leader == Some(info.member))
+        .map_or(&[][..], |info| &info.followers);
     let row = |member: &Member| {
         let id = member.record.id;
-        let reported =
-            |show: fn(&Info) -> Markup| responses().find(|info| info.member == id).map_or(text("-"), show);
+        let reported = |show: fn(&Info) -> Markup| {
+            responses().find(|info| info.member == id).map_or(text("-"), show)
+        };
         let lag = followers.iter().find(|follower| follower.member == id);
         [
             text(&member.record.name),
@@ -90,7 +93,8 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
             text(&member.record.addr),
         ]
     };
-    let header = ["Name", "Status", "Lag", "On disk", "Disk free", "Certificate ends", "Version", "Address"];
+    let header =
+        ["Name", "Status", "Lag", "On disk", "Disk free", "Certificate ends", "Version", "Address"];
     table(header, members.iter().map(row), "")
 }
 
@@ -106,8 +110,10 @@ fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
     match alerts {
         None => html! { p.dim { "The alerts can't be read at the moment." } },
         Some(Err(failed)) => error(&failed.into()),
-        Some(Ok(alerts)) => {
-            table(["Cause", "Subject", "Since", "Details"], alerts.iter().map(row), "No active alerts.")
-        }
+        Some(Ok(alerts)) => table(
+            ["Cause", "Subject", "Since", "Details"],
+            alerts.iter().map(row),
+            "No active alerts.",
+        ),
     }
 }

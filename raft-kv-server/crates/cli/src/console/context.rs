@@ -38,14 +38,17 @@ impl Fields {
 
     /// Bytes in the form of [`escape`](crate::bytes_arg::escape).
     pub fn bytes(&self, name: &str) -> Result<Bytes, Failure> {
-        unescape(self.text(name).as_bytes()).map_err(|why| Failure::usage(format!("invalid {name}: {why}")))
+        unescape(self.text(name).as_bytes())
+            .map_err(|why| Failure::usage(format!("invalid {name}: {why}")))
     }
 
     /// A revision; 0 if it is missing.
     pub fn revision(&self, name: &str) -> Result<Revision, Failure> {
         match self.text(name) {
             "" => Ok(0),
-            text => text.parse().map_err(|_| Failure::usage(format!("invalid {name}: expected a number"))),
+            text => text
+                .parse()
+                .map_err(|_| Failure::usage(format!("invalid {name}: expected a number"))),
         }
     }
 }

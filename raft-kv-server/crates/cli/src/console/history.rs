@@ -1,5 +1,5 @@
-//! The page *History*: the timeline of changes, one revision, and reverting it or everything since. Both
-//! show a preview first.
+//! The page *History*: the timeline of changes, one revision, and reverting it or everything since.
+//! Both show a preview first.
 
 use std::time::{Duration, SystemTime};
 
@@ -46,7 +46,10 @@ impl<'a> Scope<'a> {
 
     /// The address of a page about a revision and the same keys.
     fn link(&self, page: &str, revision: Revision) -> String {
-        link(page, &[("revision", &revision.to_string()), ("key", self.key), ("prefix", self.prefix)])
+        link(
+            page,
+            &[("revision", &revision.to_string()), ("key", self.key), ("prefix", self.prefix)],
+        )
     }
 
     fn name(&self) -> Markup {
@@ -66,7 +69,8 @@ async fn read(
 ) -> Result<HistoryPage, Failure> {
     let mut all = console.client.history(request.clone().limit(MAX_CHANGES as u64)).await?.1;
     for _ in 1..MAX_REQUESTS {
-        let Some(next) = all.next.clone().filter(|_| all.changes.len() < MAX_CHANGES && !is_complete(&all))
+        let Some(next) =
+            all.next.clone().filter(|_| all.changes.len() < MAX_CHANGES && !is_complete(&all))
         else {
             break;
         };
@@ -98,20 +102,33 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let scope = Scope::of(fields)?;
     let by = fields.text("by");
     let since = fields.text("since");
-    let after =
-        Some(since).filter(|since| !since.is_empty()).map(parse_past).transpose().map_err(Failure::usage)?;
-    let start = PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
+    let after = Some(since)
+        .filter(|since| !since.is_empty())
+        .map(parse_past)
+        .transpose()
+        .map_err(Failure::usage)?;
+    let start =
+        PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
     let start = Some(Bytes::from(start)).filter(|start| !start.is_empty());
     let without_tasks = scope.key.is_empty() && scope.prefix.is_empty();
-    let request =
-        HistoryRequest::new(scope.range.clone()).by(by).since(after).page(start).without_tasks(without_tasks);
+    let request = HistoryRequest::new(scope.range.clone())
+        .by(by)
+        .since(after)
+        .page(start)
+        .without_tasks(without_tasks);
     let range = request.range.clone();
     let page = read(console, request, |page| page.changes.len() >= MAX_CHANGES / 5).await?;
     let older = page.next.map(|next| {
         let next = PAGE_ENCODING.encode(next);
         link(
             "history",
-            &[("key", scope.key), ("prefix", scope.prefix), ("by", by), ("since", since), ("page", &next)],
+            &[
+                ("key", scope.key),
+                ("prefix", scope.prefix),
+                ("by", by),
+                ("since", since),
+                ("page", &next),
+            ],
         )
     });
     Ok(html! {
@@ -147,12 +164,15 @@ pub async fn change(console: Shared, fields: Fields) -> Response {
 async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let scope = Scope::of(fields)?;
     let revision = fields.revision("revision")?;
-    let has_ended = |page: &HistoryPage| page.changes.last().is_some_and(|last| last.revision != revision);
+    let has_ended =
+        |page: &HistoryPage| page.changes.last().is_some_and(|last| last.revision != revision);
     let mut page =
-        read(console, HistoryRequest::new(scope.range.clone()).revision(revision), has_ended).await?;
+        read(console, HistoryRequest::new(scope.range.clone()).revision(revision), has_ended)
+            .await?;
     page.changes.retain(|change| change.revision == revision);
     let Some(first) = page.changes.first() else {
-        let why = if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
+        let why =
+            if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
         return Err(Failure::not_found(format!("revision {revision} {why}")));
     };
     Ok(html! {
@@ -214,7 +234,8 @@ pub async fn undo(console: Shared, body: Bytes) -> Response {
         let scope = Scope::of(&form)?;
         let request = UndoRequest::new(form.revision("revision")?).range(scope.range.clone());
         let client = console.client.clone().with_reason(form.text("reason"));
-        let (header, keys) = client.undo(request.clone().overwrite_until(form.revision("seen")?)).await?;
+        let (header, keys) =
+            client.undo(request.clone().overwrite_until(form.revision("seen")?)).await?;
         Ok(if keys > 0 {
             scope.link("change", header.revision)
         } else {
@@ -231,8 +252,11 @@ pub async fn rollback_preview(console: Shared, fields: Fields) -> Response {
 async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     // A rollback is for a prefix, so a key stands for all that start with it.
     let prefix = if fields.text("key").is_empty() { "prefix" } else { "key" };
-    let scope =
-        Scope { key: "", prefix: fields.text(prefix), range: KeyRange::prefix(fields.bytes(prefix)?) };
+    let scope = Scope {
+        key: "",
+        prefix: fields.text(prefix),
+        range: KeyRange::prefix(fields.bytes(prefix)?),
+    };
     let revision = fields.revision("revision")?;
     let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
         .range(scope.range.clone())
@@ -261,8 +285,8 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
         (kept_notice(kept))
         @if is_changing {
             p.notice.unsettled {
-                "These keys changed after the last preview, so nothing was rolled back. If you confirm again, \
-                 changes after this preview are reverted, too."
+                "These keys changed after the last preview, so nothing was rolled back. If you \
+                 confirm again, changes after this preview are reverted, too."
             }
         }
         // One form, so that the confirmation sees a prefix that was edited but not previewed.
@@ -285,7 +309,11 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
 }
 
 /// Whether the keys may differ from those at the revision `seen`; never for 0.
-async fn has_changed(console: &Console, scope: &Scope<'_>, seen: Revision) -> Result<bool, Failure> {
+async fn has_changed(
+    console: &Console,
+    scope: &Scope<'_>,
+    seen: Revision,
+) -> Result<bool, Failure> {
     if seen == 0 {
         return Ok(false);
     }
@@ -309,8 +337,9 @@ pub async fn rollback(console: Shared, body: Bytes) -> Response {
         let prefix = Some(form.bytes("prefix")?).filter(|prefix| !prefix.is_empty());
         let client = &console.client;
         let point = format!("console-{:08x}", rand::random::<u32>());
-        let new =
-            NewPoint::default().at(revision.saturating_sub(1)).expires(SystemTime::now() + POINT_LIFETIME);
+        let new = NewPoint::default()
+            .at(revision.saturating_sub(1))
+            .expires(SystemTime::now() + POINT_LIFETIME);
         client.point_create(&point, new).await?;
         let done = client.clone().with_reason(form.text("reason")).rollback(&point, prefix).await;
         // Only administrators can remove it.

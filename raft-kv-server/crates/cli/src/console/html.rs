@@ -47,8 +47,13 @@ impl Console {
         match content {
             Ok(content) => self.frame(section, content).into_response(),
             Err(failure) => {
-                let can_recover = matches!(failure.kind, Kind::NotDone | Kind::Unknown | Kind::Stopped);
-                self.error_page(section, &failure, html! { @if can_recover { div #retry data-live="2" {} } })
+                let can_recover =
+                    matches!(failure.kind, Kind::NotDone | Kind::Unknown | Kind::Stopped);
+                self.error_page(
+                    section,
+                    &failure,
+                    html! { @if can_recover { div #retry data-live="2" {} } },
+                )
             }
         }
     }

@@ -25,7 +25,11 @@ use raft_kv::limits::ORCHESTRATION_PREFIX;
 const MAX_SEARCH_REQUESTS: usize = 10;
 
 pub async fn tree(console: Shared, fields: Fields) -> Response {
-    console.page_with_form(KEYS, search_form(&console, &fields), tree_content(&console, &fields).await)
+    console.page_with_form(
+        KEYS,
+        search_form(&console, &fields),
+        tree_content(&console, &fields).await,
+    )
 }
 
 fn search_form(console: &Console, fields: &Fields) -> Markup {
@@ -76,7 +80,10 @@ fn path(path: &[u8]) -> Markup {
     let mut end = 0;
     let parts = path.split_inclusive(|byte| *byte == b'/').map(|part| {
         end += part.len();
-        (escape(part), part.ends_with(b"/").then(|| link("keys", &[("prefix", &escape(&path[..end]))])))
+        (
+            escape(part),
+            part.ends_with(b"/").then(|| link("keys", &[("prefix", &escape(&path[..end]))])),
+        )
     });
     html! {
         a href="keys" { "Keys" } " "
@@ -110,21 +117,24 @@ impl Format {
 
     /// The value in this format; `None` if a browser would change it, or hide some of it.
     fn show(self, value: &[u8]) -> Option<String> {
-        let text =
-            str::from_utf8(value).ok().filter(|text| escape_hidden(text) == *text && !text.contains('\r'));
+        let text = str::from_utf8(value)
+            .ok()
+            .filter(|text| escape_hidden(text) == *text && !text.contains('\r'));
         match self {
             Self::Text => text.map(str::to_owned),
             Self::Json => text.filter(|text| is_json(text)).and_then(indent_json),
             Self::Hex => {
-                let line =
-                    |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
+                let line = |line: &[u8]| {
+                    line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ")
+                };
                 Some(value.chunks(16).map(line).collect::<Vec<_>>().join("\n"))
             }
         }
     }
 
     fn parse(self, edited: &str) -> Result<Bytes, Failure> {
-        let invalid = |why: String| Failure::usage(format!("the value is not {}: {why}", self.name()));
+        let invalid =
+            |why: String| Failure::usage(format!("the value is not {}: {why}", self.name()));
         if self == Self::Hex {
             let digits: String = edited.split_whitespace().collect();
             return BytesEncoding::HEX.parse_bytes(digits.as_bytes()).map_err(invalid);
@@ -139,11 +149,12 @@ impl Format {
 }
 
 fn is_json(text: &str) -> bool {
-    text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<serde_json::Value>(text).is_ok()
+    text.trim_start().starts_with(['{', '['])
+        && serde_json::from_str::<serde_json::Value>(text).is_ok()
 }
 
-/// Indents valid JSON. Unlike a parser and a printer, this keeps the order of fields and all digits of
-/// numbers, so that an edit changes nothing else. `None` if the result is too large to be saved.
+/// Indents valid JSON. Unlike a parser and a printer, this keeps the order of fields and all digits
+/// of numbers, so that an edit changes nothing else. `None` if the result is too large to be saved.
 fn indent_json(json: &str) -> Option<String> {
     let mut out = String::new();
     let mut depth = 0;
@@ -181,7 +192,9 @@ pub async fn key(console: Shared, fields: Fields) -> Response {
 async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let key = fields.bytes("key")?;
     if !fields.text("new").is_empty() {
-        return Ok(html! { h1 { "New key" } (editor(fields.text("key"), 0, Format::Text, "", "")) });
+        return Ok(
+            html! { h1 { "New key" } (editor(fields.text("key"), 0, Format::Text, "", "")) },
+        );
     }
     let history = link("history", &[("key", fields.text("key"))]);
     let Some(kv) = console.client.get(&key).await? else {
@@ -195,10 +208,15 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
     // Only the typed layer can change tasks and state.
     let is_editable = !console.read_only && !key.starts_with(ORCHESTRATION_PREFIX.as_bytes());
     let show = |format: Format| format.show(if format == Format::Hex { &kv.value } else { &shown });
-    let wanted =
-        Format::named(fields.text("format")).into_iter().chain([Format::Json, Format::Text, Format::Hex]);
-    let (format, value) =
-        wanted.filter_map(|format| Some((format, show(format)?))).next().expect("all bytes have a hex form");
+    let wanted = Format::named(fields.text("format")).into_iter().chain([
+        Format::Json,
+        Format::Text,
+        Format::Hex,
+    ]);
+    let (format, value) = wanted
+        .filter_map(|format| Some((format, show(format)?)))
+        .next()
+        .expect("all bytes have a hex form");
     let KeyValue { mod_revision, version, lease, .. } = kv;
     Ok(html! {
         h1 { (path(&key)) }
@@ -237,7 +255,8 @@ async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i6
     let key = form.bytes("key")?;
     let revision = form.revision("revision")?;
     let request = Txn::new().when([Compare::mod_revision(key).equals(revision)]).then([operation]);
-    let (header, response) = console.client.clone().with_reason(form.text("reason")).txn(request).await?;
+    let (header, response) =
+        console.client.clone().with_reason(form.text("reason")).txn(request).await?;
     let why = match revision {
         0 => "the key exists already, so nothing was changed",
         _ => "the key has changed since you opened it, so nothing was changed; open it again",

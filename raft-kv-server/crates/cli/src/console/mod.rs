@@ -1,7 +1,8 @@
 //! `raft-kv console`: web pages about the cluster, served on the loopback interface.
 //!
-//! The console is an ordinary client. It has the permissions of its certificate and no state of its own.
-//! Pages are complete HTML, and changes are forms; `console.js` only reloads the parts that change.
+//! The console is an ordinary client. It has the permissions of its certificate and no state of its
+//! own. Pages are complete HTML, and changes are forms; `console.js` only reloads the parts that
+//! change.
 
 mod access;
 mod changes;
@@ -45,7 +46,8 @@ use crate::signals::Signals;
 const MAX_FORM_BYTES: usize = 7 * MAX_VALUE_BYTES;
 
 fn pages(console: Console) -> Router {
-    let file = |kind: &'static str, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
+    let file =
+        |kind: &'static str, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
     Router::new()
         .route("/cluster", get(cluster::page))
         .route("/keys", get(keys::tree))
@@ -72,8 +74,9 @@ fn pages(console: Console) -> Router {
 pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let client = connect_for_long(&args.connect).await?;
-    let unusable =
-        |error| Failure::usage(format!("port {} can't be used: {error}; choose another --port", args.port));
+    let unusable = |error| {
+        Failure::usage(format!("port {} can't be used: {error}; choose another --port", args.port))
+    };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(unusable)?;
     let address = listener.local_addr().map_err(unusable)?;
     let console = Console {
@@ -84,7 +87,8 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     };
     let access = Access::new(args.read_only);
     let mut secrets = access.secrets();
-    let mut server = std::pin::pin!(axum::serve(listener, access.protect(pages(console))).into_future());
+    let mut server =
+        std::pin::pin!(axum::serve(listener, access.protect(pages(console))).into_future());
     let url_with = |secret: &str| format!("http://{address}/?secret={secret}");
     let url = url_with(&secrets.borrow_and_update());
     output.print(|| json::field("url", &url), || format!("open {url}\n"))?;
@@ -102,18 +106,20 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     }
 }
 
-/// A private file that leads the browser to the address with the secret. All users of the machine could
-/// read the address in a command line. The file is removed on drop.
+/// A private file that leads the browser to the address with the secret. All users of the machine
+/// could read the address in a command line. The file is removed on drop.
 struct LoginFile(PathBuf);
 
 impl LoginFile {
     /// Opens the desktop's browser, if there is one. Otherwise the user has the printed address.
     fn open_in_browser(url: &str) -> Option<Self> {
         ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(std::env::var_os)?;
-        let path = std::env::temp_dir().join(format!("raft-kv-console-{:016x}.html", rand::random::<u64>()));
+        let path = std::env::temp_dir()
+            .join(format!("raft-kv-console-{:016x}.html", rand::random::<u64>()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path).ok()?;
         let login = Self(path);
-        write!(file, r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url={url}">"#).ok()?;
+        write!(file, r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url={url}">"#)
+            .ok()?;
         let mut command = Command::new("xdg-open");
         command.arg(&login.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         std::thread::spawn(move || command.status());

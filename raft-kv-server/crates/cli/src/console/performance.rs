@@ -47,13 +47,21 @@ struct Plot {
 const PLOTS: [Plot; 7] = [
     Plot { title: "gRPC requests per second", value: |it| Some(it.requests), label: number },
     Plot { title: "Revisions per second", value: |it| Some(it.revisions), label: number },
-    Plot { title: "Duration of gRPC requests, median", value: |it| it.request_p50, label: milliseconds },
+    Plot {
+        title: "Duration of gRPC requests, median",
+        value: |it| it.request_p50,
+        label: milliseconds,
+    },
     Plot {
         title: "Duration of gRPC requests, 99th percentile",
         value: |it| it.request_p99,
         label: milliseconds,
     },
-    Plot { title: "Sync of the Raft log, 99th percentile", value: |it| it.sync_p99, label: milliseconds },
+    Plot {
+        title: "Sync of the Raft log, 99th percentile",
+        value: |it| it.sync_p99,
+        label: milliseconds,
+    },
     Plot { title: "State on disk", value: |it| Some(it.disk as f64 / MIB), label: mebibytes },
     Plot { title: "Memory", value: |it| Some(it.memory as f64 / MIB), label: mebibytes },
 ];
@@ -83,7 +91,8 @@ pub async fn page(console: Shared, fields: Fields) -> Response {
 }
 
 async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
-    let (_, period) = *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
+    let (_, period) =
+        *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
     let (_, mut members) = console.client.local_members().await?;
     members.retain(|member| member.role != MemberRole::Witness);
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
@@ -91,10 +100,12 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     for member in &members {
         requests.push(tokio::time::timeout(MEMBER_TIMEOUT, samples(console, member)));
     }
-    let all: Vec<_> = join_all(requests).await.into_iter().map(|samples| samples.ok().flatten()).collect();
+    let all: Vec<_> =
+        join_all(requests).await.into_iter().map(|samples| samples.ok().flatten()).collect();
     let now = to_seconds(SystemTime::now());
     // The plots of a new cluster begin with its first sample.
-    let first = all.iter().flatten().filter_map(|samples| samples.first()).map(|sample| sample.time).min();
+    let first =
+        all.iter().flatten().filter_map(|samples| samples.first()).map(|sample| sample.time).min();
     let start = first.unwrap_or(now).clamp(now - period, now - 300);
     let mut periods = PERIODS;
     periods.sort_by_key(|(_, seconds)| *seconds);
@@ -129,14 +140,18 @@ async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> 
     })
 }
 
-/// The lines through the samples from `start` to `end`. They are interrupted where samples are missing.
+/// The lines through the samples from `start` to `end`. They are interrupted where samples are
+/// missing.
 fn lines(plot: &Plot, samples: &[Sample], start: i64, end: i64) -> Vec<Vec<(i64, f64)>> {
     let step = ((end - start) / MAX_POINTS).max(SAMPLE_INTERVAL.as_secs() as i64);
     let shown = samples.iter().filter(|sample| (start..=end).contains(&sample.time));
-    let points: Vec<_> = shown.filter_map(|sample| Some((sample.time, (plot.value)(sample)?))).collect();
-    let highest =
-        |group: &[(i64, f64)]| (group[0].0, group.iter().map(|(_, value)| *value).fold(0.0, f64::max));
-    let points: Vec<_> = points.chunk_by(|one, next| one.0 / step == next.0 / step).map(highest).collect();
+    let points: Vec<_> =
+        shown.filter_map(|sample| Some((sample.time, (plot.value)(sample)?))).collect();
+    let highest = |group: &[(i64, f64)]| {
+        (group[0].0, group.iter().map(|(_, value)| *value).fold(0.0, f64::max))
+    };
+    let points: Vec<_> =
+        points.chunk_by(|one, next| one.0 / step == next.0 / step).map(highest).collect();
     points.chunk_by(|one, next| next.0 - one.0 < 3 * step).map(<[_]>::to_vec).collect()
 }
 
@@ -161,17 +176,26 @@ fn draw(plot: &Plot, members: &[Option<Vec<Sample>>], start: i64, end: i64) -> O
             )
             .ok()?;
         let clock = |minutes: &f64| {
-            timestamp(from_seconds((minutes * 60.0) as i64)).get(11..16).unwrap_or_default().to_owned()
+            timestamp(from_seconds((minutes * 60.0) as i64))
+                .get(11..16)
+                .unwrap_or_default()
+                .to_owned()
         };
         let mut mesh = chart.configure_mesh();
-        mesh.disable_x_mesh().max_light_lines(0).x_labels(6).y_labels(5).label_style(("sans-serif", 15));
+        mesh.disable_x_mesh()
+            .max_light_lines(0)
+            .x_labels(6)
+            .y_labels(5)
+            .label_style(("sans-serif", 15));
         mesh.x_label_formatter(&clock).y_label_formatter(&plot.label).draw().ok()?;
         for (lines, color) in lines.iter().zip(COLORS.iter().cycle()) {
             for line in lines {
                 let points = line.iter().map(|(time, value)| (minute(*time), *value));
                 let dot = if line.len() == 1 { 2 } else { 0 };
                 chart
-                    .draw_series(LineSeries::new(points, color.filled().stroke_width(2)).point_size(dot))
+                    .draw_series(
+                        LineSeries::new(points, color.filled().stroke_width(2)).point_size(dot),
+                    )
                     .ok()?;
             }
         }
@@ -194,7 +218,8 @@ mod tests {
         let found = lines(&PLOTS[0], &samples, 0, 21_600);
         assert_eq!(found.len(), 2);
         assert!(
-            found.concat().len() <= MAX_POINTS as usize && found[0].iter().any(|(_, value)| *value == 1.0)
+            found.concat().len() <= MAX_POINTS as usize
+                && found[0].iter().any(|(_, value)| *value == 1.0)
         );
     }
 }

@@ -16,7 +16,8 @@ use crate::failure::Failure;
 /// The object as it would be, with its current version.
 async fn reverted(console: &Console, fields: &Fields) -> Result<Object, Failure> {
     let orchestrator = Orchestrator::new(console.client.clone(), SystemClock);
-    let current = orchestrator.object(&ObjectKey::new(fields.text("kind"), fields.text("id"))).await?;
+    let current =
+        orchestrator.object(&ObjectKey::new(fields.text("kind"), fields.text("id"))).await?;
     let current = current.ok_or_else(|| Failure::not_found("the object was deleted"))?;
     rolled_back(&orchestrator, current, fields.revision("revision")?.saturating_sub(1)).await
 }

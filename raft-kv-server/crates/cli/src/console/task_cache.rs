@@ -22,7 +22,8 @@ const MAX_TASKS: u64 = 10_000;
 /// The number of changed objects that are shown.
 const DEPLOYMENTS: usize = 10;
 
-/// The tasks and state that were read last. Reading 10,000 tasks takes long enough to share the result.
+/// The tasks and state that were read last. Reading 10,000 tasks takes long enough to share the
+/// result.
 #[derive(Default)]
 pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
@@ -80,8 +81,9 @@ impl TaskCache {
         objects.sort_by_key(|object| -object.version);
         let mut deployments = Vec::new();
         for object in objects.iter().take(DEPLOYMENTS) {
-            let request =
-                HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX)).revision(object.version).limit(1);
+            let request = HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX))
+                .revision(object.version)
+                .limit(1);
             let change = client.history(request).await?.1.changes.pop();
             deployments.push((object.clone(), change.and_then(|change| change.by)));
         }
@@ -91,7 +93,8 @@ impl TaskCache {
         let objects = objects.into_iter().map(|object| (object.key.id.clone(), object)).collect();
         let mut alerts = all_alerts(client).await?;
         alerts.retain(|alert| alert.ended.is_none());
-        let state = Arc::new(Orchestration { tasks, unread_tasks, workers, objects, alerts, deployments });
+        let state =
+            Arc::new(Orchestration { tasks, unread_tasks, workers, objects, alerts, deployments });
         *cached = Some((Instant::now(), state.clone()));
         Ok(state)
     }

@@ -1,9 +1,12 @@
-//! What the pages about tasks share: how a task's state is shown and counted, and the tables of tasks and alerts.
+//! What the pages about tasks share: how a task's state is shown and counted, and the tables of
+//! tasks and alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
-use raft_kv::orchestration::{Alert, AlertKind, Availability, Task, TaskState, Worker, WorkerState};
+use raft_kv::orchestration::{
+    Alert, AlertKind, Availability, Task, TaskState, Worker, WorkerState,
+};
 
 use super::context::Fields;
 use super::html::{link, status, table, text, time};
@@ -14,7 +17,8 @@ const MAX_ROWS: usize = 100;
 /// The columns by which tasks can be sorted.
 const ORDERS: [&str; 4] = ["service", "worker", "state", "changed"];
 
-/// The state that all pages show and count. What a worker has reported last is outdated once it is gone.
+/// The state that all pages show and count. What a worker has reported last is outdated once it is
+/// gone.
 pub fn shown_state(task: &Task, worker: Option<&Worker>) -> &'static str {
     let is_gone = worker.is_some_and(|worker| worker.state != WorkerState::Ready);
     if is_gone && !task.status.state.is_final() { "lost" } else { task.status.state.as_str() }
@@ -29,9 +33,13 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
             Some(code) => format!("it ended with the exit code {code}"),
             None => "it has ended".into(),
         },
-        (_, Some(worker)) if worker.state != WorkerState::Ready => "its worker is not connected".into(),
+        (_, Some(worker)) if worker.state != WorkerState::Ready => {
+            "its worker is not connected".into()
+        }
         (TaskState::Running, _) => return None,
-        _ if task.desired != TaskState::Running => format!("its desired state is {}", task.desired.as_str()),
+        _ if task.desired != TaskState::Running => {
+            format!("its desired state is {}", task.desired.as_str())
+        }
         _ if task.node.is_none() => "no manager has assigned it to a worker".into(),
         (_, None) => "its worker has never connected".into(),
         (_, Some(worker)) if worker.availability == Availability::Drain => {
@@ -43,7 +51,8 @@ pub fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
     Some(details.map_or(cause.clone(), |details| format!("{cause}: {details}")))
 }
 
-/// How many tasks run, and how many slots should have one. A slot can have several tasks that have ended.
+/// How many tasks run, and how many slots should have one. A slot can have several tasks that have
+/// ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Replicas {
     pub running: usize,
@@ -91,12 +100,15 @@ pub fn worker_link(worker: Option<&Worker>) -> Markup {
 
 /// The alerts whose subject `is_shown` accepts.
 pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup {
-    let subject =
-        |alert: &Alert| match state.workers.values().find(|worker| worker.id.to_string() == alert.subject) {
-            None if state.objects.contains_key(&alert.subject) => service_link(state, &alert.subject),
-            None => text(&alert.subject),
-            worker => worker_link(worker),
-        };
+    let subject = |alert: &Alert| match state
+        .workers
+        .values()
+        .find(|worker| worker.id.to_string() == alert.subject)
+    {
+        None if state.objects.contains_key(&alert.subject) => service_link(state, &alert.subject),
+        None => text(&alert.subject),
+        worker => worker_link(worker),
+    };
     html! {
         @for alert in state.alerts.iter().filter(|alert| is_shown(&alert.subject)) {
             p.notice.bad { strong { (alert.kind.as_str()) } " " (subject(alert)) ": " (text(&alert.text)) " (" (time(alert.first)) ")" }
@@ -104,7 +116,8 @@ pub fn alerts(state: &Orchestration, is_shown: impl Fn(&str) -> bool) -> Markup 
     }
 }
 
-/// Removes the tasks that have ended and have a successor, and returns those that failed, by service and slot.
+/// Removes the tasks that have ended and have a successor, and returns those that failed, by
+/// service and slot.
 fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<&'a Task>> {
     let mut failed = BTreeMap::<_, Vec<&Task>>::new();
     let mut shown = BTreeSet::new();
@@ -120,12 +133,20 @@ fn take_replaced<'a>(tasks: &mut Vec<&'a Task>) -> BTreeMap<(&'a str, u64), Vec<
     failed
 }
 
-/// The table of the slots of `tasks` on `page`, with tabs for their states. `fields` selects a state and the order.
-pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fields: &Fields) -> Markup {
+/// The table of the slots of `tasks` on `page`, with tabs for their states. `fields` selects a
+/// state and the order.
+pub fn task_table(
+    state: &Orchestration,
+    mut tasks: Vec<&Task>,
+    page: &str,
+    fields: &Fields,
+) -> Markup {
     let state_of = |task: &Task| shown_state(task, state.worker_of(task));
     let failed = take_replaced(&mut tasks);
     let restarts = |task: &Task| {
-        failed.get(&(task.service.as_str(), task.slot)).map(|all| (all.len(), all[0].status.summary()))
+        failed
+            .get(&(task.service.as_str(), task.slot))
+            .map(|all| (all.len(), all[0].status.summary()))
     };
     let wanted = fields.text("state");
     let order = fields.text("sort");
@@ -143,14 +164,17 @@ pub fn task_table(state: &Orchestration, mut tasks: Vec<&Task>, page: &str, fiel
     let mut counts = BTreeMap::<_, usize>::new();
     tasks.iter().for_each(|task| *counts.entry(state_of(task)).or_default() += 1);
     tasks.retain(|task| wanted.is_empty() || wanted == state_of(task));
-    tasks.sort_by_key(|task| (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created)));
+    tasks.sort_by_key(|task| {
+        (state.service_name(&task.service), task.slot, std::cmp::Reverse(task.created))
+    });
     match order {
         "service" => {}
         "worker" => tasks.sort_by_key(|task| state.worker_of(task).map(|worker| &worker.name)),
         "state" => tasks.sort_by_key(|task| state_of(task)),
         "changed" => tasks.sort_by_key(|task| std::cmp::Reverse(task.status.at.max(task.updated))),
         _ => tasks.sort_by_key(|task| {
-            (state_of(task) == "running" && restarts(task).is_none()) || task.desired != TaskState::Running
+            (state_of(task) == "running" && restarts(task).is_none())
+                || task.desired != TaskState::Running
         }),
     }
     let row = |task: &&Task| {
@@ -222,7 +246,8 @@ mod tests {
             alerts: Vec::new(),
             deployments: Vec::new(),
         };
-        let shown: Vec<_> = state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
+        let shown: Vec<_> =
+            state.tasks.iter().map(|task| shown_state(task, state.worker_of(task))).collect();
         assert_eq!(shown, ["failed", "running", "lost"]);
         assert_eq!(Replicas::of(&state, &state.tasks), Replicas { running: 1, slots: 2 });
         let mut rows = Vec::from_iter(state.tasks.iter().rev());

@@ -7,14 +7,17 @@ use maud::{Markup, html};
 use raft_kv::KeyRange;
 use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState};
+use raft_kv::orchestration::{
+    Object, Orchestrator, Page, SystemClock, Task, TaskBy, Worker, WorkerState,
+};
 
 use super::changes::{parts, revision_link};
 use super::context::{Console, Fields, Shared};
 use super::html::{TASKS, facts, input, link, status, text, time};
 use super::task_cache::Orchestration;
 use super::task_list::{
-    Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running, worker_link,
+    Replicas, alerts, first_rows, service_link, shown_state, task_table, why_not_running,
+    worker_link,
 };
 use crate::failure::Failure;
 use crate::output::text::labels_text;
@@ -23,8 +26,10 @@ use crate::output::text::labels_text;
 const SERVICE_CHANGES: u64 = 5;
 
 pub async fn overview(console: Shared, fields: Fields) -> Response {
-    console
-        .page(TASKS, console.tasks.get(&console.client).await.map(|state| overview_content(&state, &fields)))
+    console.page(
+        TASKS,
+        console.tasks.get(&console.client).await.map(|state| overview_content(&state, &fields)),
+    )
 }
 
 fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
@@ -47,7 +52,8 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
     services.sort_by_key(|(id, replicas)| {
         (replicas.is_complete() && state.problem_of(id).is_none(), state.service_name(id))
     });
-    let mut workers: Vec<_> = state.workers.values().filter(|worker| matches(&worker.name)).collect();
+    let mut workers: Vec<_> =
+        state.workers.values().filter(|worker| matches(&worker.name)).collect();
     workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
     let is_found = |task: &&Task| {
         matches(&task.id)
@@ -55,7 +61,8 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
             || state.worker_of(task).is_some_and(|worker| matches(&worker.name))
     };
     let service_row = |(id, replicas): &(&str, Replicas)| {
-        let changed = state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
+        let changed =
+            state.objects.get(*id).map_or_else(|| text("deleted"), |object| time(object.updated));
         let running = match (state.unread_tasks, state.problem_of(id)) {
             (None, problem) => replicas.show(problem),
             (Some(_), problem) => text(problem.map_or("-", |kind| kind.as_str())),
@@ -72,8 +79,11 @@ fn overview_content(state: &Orchestration, fields: &Fields) -> Markup {
         ]
     };
     let deployment_row = |(object, by): &(Object, Option<Attribution>)| {
-        let change =
-            if by.is_some() { revision_link(object.version, by.as_ref(), b"") } else { time(object.updated) };
+        let change = if by.is_some() {
+            revision_link(object.version, by.as_ref(), b"")
+        } else {
+            time(object.updated)
+        };
         [text(&object.key.kind), text(&object.name), change]
     };
     let tasks = match state.unread_tasks {
@@ -130,7 +140,12 @@ async fn service_content(console: &Console, fields: &Fields) -> Result<Markup, F
     let mut changes = Vec::new();
     if let Some(object) = object {
         let key = KeyRange::key(object.key.stored_key());
-        changes = console.client.history(HistoryRequest::new(key).limit(SERVICE_CHANGES)).await?.1.changes;
+        changes = console
+            .client
+            .history(HistoryRequest::new(key).limit(SERVICE_CHANGES))
+            .await?
+            .1
+            .changes;
     }
     Ok(html! {
         h1 { "Service " (text(state.service_name(id))) }
@@ -172,8 +187,9 @@ pub async fn task(console: Shared, fields: Fields) -> Response {
 async fn task_content(console: &Console, id: &str) -> Result<Markup, Failure> {
     let state = &console.tasks.get(&console.client).await?;
     let task = store(console).task(id).await?;
-    let task = &task
-        .ok_or_else(|| Failure::not_found(format!("no task has the ID {id:?}; it may have been deleted")))?;
+    let task = &task.ok_or_else(|| {
+        Failure::not_found(format!("no task has the ID {id:?}; it may have been deleted"))
+    })?;
     let worker = state.worker_of(task);
     Ok(html! {
         h1 { "Task " (service_link(state, &task.service)) " #" (task.slot) }
@@ -201,7 +217,8 @@ async fn worker_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
     let state = &console.tasks.get(&console.client).await?;
     let id = fields.text("id");
     let worker = state.workers.values().find(|worker| worker.id.to_string() == id);
-    let worker = worker.ok_or_else(|| Failure::not_found(format!("no worker has the ID {id:?}")))?;
+    let worker =
+        worker.ok_or_else(|| Failure::not_found(format!("no worker has the ID {id:?}")))?;
     let tasks = store(console).tasks(TaskBy::Worker(worker.id), Page::all()).await?.items;
     let tasks = Vec::from_iter(&tasks);
     Ok(html! {

@@ -1,5 +1,5 @@
-//! The page *Trust*: the root certificate and its rotation, the nodes, and the join tokens. It shows no
-//! secrets.
+//! The page *Trust*: the root certificate and its rotation, the nodes, and the join tokens. It
+//! shows no secrets.
 
 use axum::response::Response;
 use maud::{Markup, html};

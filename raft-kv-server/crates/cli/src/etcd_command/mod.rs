@@ -1,6 +1,6 @@
-//! `etcd`: starts a member like etcd, so that it can take the place of etcd in a manifest, a chart or
-//! a service. The options are translated to those of `raft-kv start`, with which the process then
-//! replaces itself.
+//! `etcd`: starts a member like etcd, so that it can take the place of etcd in a manifest, a chart
+//! or a service. The options are translated to those of `raft-kv start`, with which the process
+//! then replaces itself.
 
 mod translate;
 
@@ -73,8 +73,10 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     let has_member = raft_kv::config::holds_member(Path::new(&data_dir))
         || raft_kv::backups::holds_etcd(Path::new(&data_dir));
     let stored = raft_kv::config::stored_config(Path::new(&data_dir)).ok();
-    let last_addr = stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());
-    let machine = Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };
+    let last_addr =
+        stored.as_ref().map(|stored| &*stored.advertise_addr).filter(|addr| !addr.is_empty());
+    let machine =
+        Machine { has_member, last_addr, has_token: JOIN_TOKEN.is_in_environment(), free_port };
     let translated = translate(&options, machine).map_err(|problems| {
         let problems = problems.join("\n  ");
         Failure::usage(format!("can't take the place of etcd with these options:\n  {problems}"))
@@ -82,7 +84,9 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     let ignored = without_effect(&options);
     if !ignored.is_empty() {
         let ignored = ignored.join(", ");
-        tracing::info!("these options of etcd have no effect; `raft-kv etcd --help` says why: {ignored}");
+        tracing::info!(
+            "these options of etcd have no effect; `raft-kv etcd --help` says why: {ignored}"
+        );
     }
     Ok(translated)
 }

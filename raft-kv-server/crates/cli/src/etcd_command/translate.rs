@@ -29,7 +29,9 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
     while let Some(word) = words.next() {
         let option = word.strip_prefix("--").or_else(|| word.strip_prefix('-'));
         let Some(option) = option.filter(|option| !option.is_empty()) else {
-            return Err(format!("{word} is not an option of etcd; clients connect to members directly"));
+            return Err(format!(
+                "{word} is not an option of etcd; clients connect to members directly"
+            ));
         };
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, value.to_owned()),
@@ -48,9 +50,11 @@ pub fn parse_words(words: &[String]) -> Result<EtcdOptions, String> {
     Ok(options)
 }
 
-/// Reads etcd's environment variables. The others that begin like them are returned, too, except those
-/// that Kubernetes sets for a service with the name `etcd`.
-pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> (EtcdOptions, Vec<String>) {
+/// Reads etcd's environment variables. The others that begin like them are returned, too, except
+/// those that Kubernetes sets for a service with the name `etcd`.
+pub fn parse_environment(
+    variables: impl Iterator<Item = (String, String)>,
+) -> (EtcdOptions, Vec<String>) {
     let mut options = EtcdOptions::new();
     let mut unknown = Vec::new();
     for (variable, value) in variables.filter(|(_, value)| !value.is_empty()) {
@@ -68,7 +72,8 @@ pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> (
 
 /// Reads etcd's configuration file. As in etcd, unknown keys and empty values have no effect.
 pub fn parse_file(text: &str) -> Result<EtcdOptions, String> {
-    let values: BTreeMap<String, Value> = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
+    let values: BTreeMap<String, Value> =
+        serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
     let mut options = EtcdOptions::new();
     for (key, value) in values {
         let key = key.strip_prefix("experimental-").unwrap_or(&key).to_owned();
@@ -185,11 +190,16 @@ impl StartCommand<'_> {
 
     /// Passes on an option that is on or off. Returns whether it is given, and on.
     fn add_switch(&mut self, option: &str) -> bool {
-        self.parse(option, parse_switch).inspect(|is_on| self.set_compat(option, is_on)) == Some(true)
+        self.parse(option, parse_switch).inspect(|is_on| self.set_compat(option, is_on))
+            == Some(true)
     }
 
     /// The different URLs of an option, or of its default value.
-    fn urls<U: FromStr<Err = String> + PartialEq>(&mut self, option: &str, default: &str) -> Vec<U> {
+    fn urls<U: FromStr<Err = String> + PartialEq>(
+        &mut self,
+        option: &str,
+        default: &str,
+    ) -> Vec<U> {
         let text = self.options.get(option).map_or(default, String::as_str);
         let mut urls = Vec::new();
         for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
@@ -212,25 +222,35 @@ impl StartCommand<'_> {
         ] {
             let urls: Vec<ListenUrl> = self.urls(option, default);
             if !urls.is_empty() {
-                self.set_compat(option, urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
+                self.set_compat(
+                    option,
+                    urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+                );
             }
             for url in urls {
                 if let Some(other) = all.iter().find(|other| other.addr == url.addr) {
-                    self.problems
-                        .push(format!("--{option}: {url} has the address of {other}; use another port"));
+                    self.problems.push(format!(
+                        "--{option}: {url} has the address of {other}; use another port"
+                    ));
                 }
                 all.push(url);
             }
         }
-        let given = self.options.get("advertise-client-urls").and_then(|urls| urls.split(',').next());
+        let given =
+            self.options.get("advertise-client-urls").and_then(|urls| urls.split(',').next());
         let given = given.map(|url| url.trim().trim_end_matches('/').to_owned());
         if let Some(url) = given.or(all.first().map(ToString::to_string)) {
             self.set_compat("advertise-client-urls", url);
         }
     }
 
-    /// Sets the one address on which the member listens for others. Returns the one that it advertises.
-    fn add_peer_addresses(&mut self, advertised: Option<String>, machine: Machine) -> Option<String> {
+    /// Sets the one address on which the member listens for others. Returns the one that it
+    /// advertises.
+    fn add_peer_addresses(
+        &mut self,
+        advertised: Option<String>,
+        machine: Machine,
+    ) -> Option<String> {
         let urls: Vec<ListenUrl> = self.urls("listen-peer-urls", "http://localhost:2380");
         // etcd needs the options `--initial-…` only once.
         let has_port = |addr: &str, url: &ListenUrl| matches!(url.addr, ListenAddr::Tcp(it) if addr.ends_with(&format!(":{}", it.port())));
@@ -275,8 +295,10 @@ impl StartCommand<'_> {
         }
         let listed = members.remove(name(self.options));
         if listed.is_none() && !members.is_empty() && !machine.has_member {
-            self.problems
-                .push(format!("--initial-cluster: add this member, whose --name is {}", name(self.options)));
+            self.problems.push(format!(
+                "--initial-cluster: add this member, whose --name is {}",
+                name(self.options)
+            ));
         }
         let advertised = self.urls::<PeerUrl>("initial-advertise-peer-urls", "").into_iter().next();
         let own = self.add_peer_addresses(advertised.map(|url| url.addr).or(listed), machine);
@@ -300,7 +322,8 @@ impl StartCommand<'_> {
             }
             if exists && !machine.has_member {
                 self.problems.push(
-                    "--initial-cluster-state=existing: add the other members to --initial-cluster".to_owned(),
+                    "--initial-cluster-state=existing: add the other members to --initial-cluster"
+                        .to_owned(),
                 );
             } else if let Some(addr) = own.filter(|_| machine.has_token) {
                 // The new cluster knows the token, so that others can join it later.
@@ -319,19 +342,23 @@ impl StartCommand<'_> {
         if !options.get("listen-peer-urls").is_some_and(|urls| urls.contains("https://")) {
             return self.set_compat("peer-tls", false);
         }
-        let restrictions = ["peer-trusted-ca-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
-        let is_required =
-            self.parse("peer-client-cert-auth", parse_switch) == Some(true) || restrictions.iter().any(has);
+        let restrictions =
+            ["peer-trusted-ca-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"];
+        let is_required = self.parse("peer-client-cert-auth", parse_switch) == Some(true)
+            || restrictions.iter().any(has);
         if !is_required || machine.has_token {
             return;
         }
-        for option in
-            ["peer-trusted-ca-file", "peer-cert-file", "peer-key-file"].into_iter().filter(|it| !has(it))
+        for option in ["peer-trusted-ca-file", "peer-cert-file", "peer-key-file"]
+            .into_iter()
+            .filter(|it| !has(it))
         {
-            self.problems.push(format!("--{option} is missing: members need it to verify each other"));
+            self.problems
+                .push(format!("--{option} is missing: members need it to verify each other"));
         }
         self.add_switch("peer-skip-client-san-verification");
-        let files = ["peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file"];
+        let files =
+            ["peer-cert-file", "peer-key-file", "peer-client-cert-file", "peer-client-key-file"];
         for option in restrictions.into_iter().chain(files).filter(has) {
             self.set_compat(option, &options[option]);
         }
@@ -366,7 +393,9 @@ impl StartCommand<'_> {
             "max-learners",
         ] {
             // With 0, etcd uses a default.
-            if let Some(number) = self.parse(option, parse_number::<i64>).filter(|number| *number != 0) {
+            if let Some(number) =
+                self.parse(option, parse_number::<i64>).filter(|number| *number != 0)
+            {
                 self.set_compat(option, number);
             }
         }
@@ -376,7 +405,8 @@ impl StartCommand<'_> {
         let keep = self.options.get("auto-compaction-retention").map_or("0", |keep| keep.trim());
         let mode = self.options.get("auto-compaction-mode").map_or("periodic", String::as_str);
         let is_number = keep.bytes().all(|byte| byte.is_ascii_digit());
-        let is_off = keep.trim_matches('0').is_empty() || parse_duration(keep) == Ok(Duration::ZERO);
+        let is_off =
+            keep.trim_matches('0').is_empty() || parse_duration(keep) == Ok(Duration::ZERO);
         let keep = match mode {
             _ if is_off => "off".to_owned(),
             "revision" => format!("{keep} revisions"),
@@ -387,10 +417,11 @@ impl StartCommand<'_> {
         self.set("auto-compaction-retention", keep);
     }
 
-    /// Sets the setting with the name of an option, whose value is a number of `unit`. A smaller number than `least`
-    /// is raised. With 0, etcd uses a default.
+    /// Sets the setting with the name of an option, whose value is a number of `unit`. A smaller
+    /// number than `least` is raised. With 0, etcd uses a default.
     fn add_time(&mut self, option: &str, unit: &str, least: u64) {
-        if let Some(number) = self.parse(option, parse_number::<u64>).filter(|number| *number != 0) {
+        if let Some(number) = self.parse(option, parse_number::<u64>).filter(|number| *number != 0)
+        {
             self.set(option, format!("{}{unit}", number.max(least)));
         }
     }
@@ -446,7 +477,10 @@ impl FromStr for PeerUrl {
 }
 
 /// A member has one socket for the others, which connect only to its advertised address.
-fn peer_listen_addr(urls: &[ListenUrl], advertised: Option<SocketAddr>) -> Result<SocketAddr, &'static str> {
+fn peer_listen_addr(
+    urls: &[ListenUrl],
+    advertised: Option<SocketAddr>,
+) -> Result<SocketAddr, &'static str> {
     let tcp = |url: &ListenUrl| match url.addr {
         ListenAddr::Tcp(addr) => Ok(addr),
         ListenAddr::Unix(_) => Err("members need an IP address; use https://IP:PORT"),
@@ -455,7 +489,8 @@ fn peer_listen_addr(urls: &[ListenUrl], advertised: Option<SocketAddr>) -> Resul
     if let Some(addr) = advertised.filter(|addr| addrs.contains(addr)) {
         return Ok(addr);
     }
-    let outward: Vec<SocketAddr> = addrs.iter().copied().filter(|addr| !addr.ip().is_loopback()).collect();
+    let outward: Vec<SocketAddr> =
+        addrs.iter().copied().filter(|addr| !addr.ip().is_loopback()).collect();
     let (([addr], _) | ([], [addr, ..])) = (&outward[..], &addrs[..]) else {
         return Err("a member listens for others on one address; list only the one that they use");
     };

@@ -1,7 +1,7 @@
 //! The parts of the JSON output that all commands share; `docs/src/reference/json.md` describes it.
 //!
-//! A type of the library is printed as it serializes itself. Every other result is a [`Summary`], or has
-//! a type beside its command.
+//! A type of the library is printed as it serializes itself. Every other result is a [`Summary`],
+//! or has a type beside its command.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,33 +17,133 @@ use crate::bytes_arg::to_base64;
 #[derive(Serialize)]
 #[serde(untagged)]
 pub enum Summary<'a> {
-    Added { id: &'a str, added: bool },
-    AlertEnded { cause: &'a str, subject: &'a str, ended: bool },
-    Compacted { revision: Revision, compacted: Revision },
-    Diff { created: u64, changed: u64, deleted: u64, from: Revision, to: Revision },
-    Files { cacert: PathBuf, cert: PathBuf, key: PathBuf },
-    History { changes: u64, compacted: Revision, next_page: Option<&'a str> },
-    LeaderMoved { to: Option<NodeId>, term: Term, revision: Revision },
-    Lease { id: Option<String>, granted_ttl: u64 },
-    LeaseGranted { id: Option<String>, ttl: u64, revision: Revision },
-    LeaseRevoked { id: Option<String>, revision: Revision },
-    Leases { leases: Vec<Self>, revision: Revision },
-    Locked { event: &'a str, data_dir: String },
-    MemberToAdd { name: &'a str, addr: &'a str, command: &'a str },
-    NodeReadmitted { id: NodeId, name: &'a str, readmitted: bool },
-    NodeRemoved { id: NodeId, name: &'a str, removed: bool },
-    ObjectRemoved { kind: &'a str, id: &'a str, removed: bool },
-    FenceReset { name: &'a str, reset: bool },
-    PointRemoved { name: &'a str, removed: bool },
-    Removed { id: &'a str, removed: bool },
-    Revoked { id: &'a str, revoked: bool },
-    Scheduled { name: &'a str, every: u64, keep: u32 },
-    Setting { name: &'a str, value: Option<&'a str>, source: &'a str },
-    Token { id: &'a str, role: Role, token: Option<&'a str>, command: &'a str },
-    Undone { undone: Revision, keys: u64, revision: Revision, kept_keys: raft_kv::backups::KeptCounts },
-    Unscheduled { name: &'a str, ended: bool },
-    Version { client: &'a str, member: Option<&'a str>, cluster_version: Option<ClusterVersion> },
-    WatchCompacted { r#type: &'a str, revision: Revision },
+    Added {
+        id: &'a str,
+        added: bool,
+    },
+    AlertEnded {
+        cause: &'a str,
+        subject: &'a str,
+        ended: bool,
+    },
+    Compacted {
+        revision: Revision,
+        compacted: Revision,
+    },
+    Diff {
+        created: u64,
+        changed: u64,
+        deleted: u64,
+        from: Revision,
+        to: Revision,
+    },
+    Files {
+        cacert: PathBuf,
+        cert: PathBuf,
+        key: PathBuf,
+    },
+    History {
+        changes: u64,
+        compacted: Revision,
+        next_page: Option<&'a str>,
+    },
+    LeaderMoved {
+        to: Option<NodeId>,
+        term: Term,
+        revision: Revision,
+    },
+    Lease {
+        id: Option<String>,
+        granted_ttl: u64,
+    },
+    LeaseGranted {
+        id: Option<String>,
+        ttl: u64,
+        revision: Revision,
+    },
+    LeaseRevoked {
+        id: Option<String>,
+        revision: Revision,
+    },
+    Leases {
+        leases: Vec<Self>,
+        revision: Revision,
+    },
+    Locked {
+        event: &'a str,
+        data_dir: String,
+    },
+    MemberToAdd {
+        name: &'a str,
+        addr: &'a str,
+        command: &'a str,
+    },
+    NodeReadmitted {
+        id: NodeId,
+        name: &'a str,
+        readmitted: bool,
+    },
+    NodeRemoved {
+        id: NodeId,
+        name: &'a str,
+        removed: bool,
+    },
+    ObjectRemoved {
+        kind: &'a str,
+        id: &'a str,
+        removed: bool,
+    },
+    FenceReset {
+        name: &'a str,
+        reset: bool,
+    },
+    PointRemoved {
+        name: &'a str,
+        removed: bool,
+    },
+    Removed {
+        id: &'a str,
+        removed: bool,
+    },
+    Revoked {
+        id: &'a str,
+        revoked: bool,
+    },
+    Scheduled {
+        name: &'a str,
+        every: u64,
+        keep: u32,
+    },
+    Setting {
+        name: &'a str,
+        value: Option<&'a str>,
+        source: &'a str,
+    },
+    Token {
+        id: &'a str,
+        role: Role,
+        token: Option<&'a str>,
+        command: &'a str,
+    },
+    Undone {
+        undone: Revision,
+        keys: u64,
+        revision: Revision,
+        kept_keys: raft_kv::backups::KeptCounts,
+    },
+    Unscheduled {
+        name: &'a str,
+        ended: bool,
+    },
+    Version {
+        client: &'a str,
+        member: Option<&'a str>,
+        cluster_version: Option<ClusterVersion>,
+    },
+    WatchCompacted {
+        r#type: &'a str,
+        revision: Revision,
+    },
 }
 
 /// The JSON of a result, with its fields in alphabetical order.

@@ -45,8 +45,8 @@ impl Output {
         Self { json, has_colors: AutoStream::choice(&out) != ColorChoice::Never, out: Some(out) }
     }
 
-    /// For a service, whose output only reports on its work: like its log, the output is lost if it can't be
-    /// written.
+    /// For a service, whose output only reports on its work: like its log, the output is lost if it
+    /// can't be written.
     pub fn never_wait(&mut self) {
         self.out = None;
     }
@@ -56,22 +56,26 @@ impl Output {
         self.json
     }
 
-    /// Prints one result, either `value` as JSON or `text`. Control characters in the text, which may
-    /// come from another node, never reach the terminal.
+    /// Prints one result, either `value` as JSON or `text`. Control characters in the text, which
+    /// may come from another node, never reach the terminal.
     pub fn print<J: Serialize, T: Into<Text>>(
         &mut self,
         value: impl FnOnce() -> J,
         text: impl FnOnce() -> T,
     ) -> Result<(), Failure> {
-        let mut line =
-            if self.json { json::value(value()).to_string() } else { text().into().render(self.has_colors) };
+        let mut line = if self.json {
+            json::value(value()).to_string()
+        } else {
+            text().into().render(self.has_colors)
+        };
         if !line.is_empty() && !line.ends_with('\n') {
             line.push('\n');
         }
         self.write_bytes(line.as_bytes())
     }
 
-    /// Like [`print`](Self::print), for a text that another program reads. Only a terminal gets it escaped.
+    /// Like [`print`](Self::print), for a text that another program reads. Only a terminal gets it
+    /// escaped.
     pub fn print_data<J: Serialize>(
         &mut self,
         value: impl FnOnce() -> J,
@@ -109,8 +113,8 @@ impl Output {
             _ => Err(Failure::new(
                 Kind::Unknown,
                 format!(
-                    "the cluster has responded, but the result cannot be written to standard output: \
-                     {error}"
+                    "the cluster has responded, but the result cannot be written to standard \
+                     output: {error}"
                 ),
             )),
         })
@@ -148,7 +152,15 @@ pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
     let key = json::bytes("key", &kv.key);
     let value = with_value.then(|| json::bytes("value", &kv.value));
     let fields = raft_kv::orchestration::describe(kv).and_then(|fields| fields.parse().ok());
-    KvJson { key, value, fields, create_revision, mod_revision, version, lease: lease_json(kv.lease) }
+    KvJson {
+        key,
+        value,
+        fields,
+        create_revision,
+        mod_revision,
+        version,
+        lease: lease_json(kv.lease),
+    }
 }
 
 /// Key-value pairs in JSON.
@@ -195,20 +207,27 @@ enum EventChangeJson {
 pub fn event_json(revision: Revision, Event { kind, kv, prev }: &Event) -> EventJson {
     let change = match kind {
         EventKind::Put => EventChangeJson::Put(kv_json(kv, true)),
-        EventKind::Delete => {
-            EventChangeJson::Delete { key: json::bytes("key", &kv.key), mod_revision: kv.mod_revision }
-        }
+        EventKind::Delete => EventChangeJson::Delete {
+            key: json::bytes("key", &kv.key),
+            mod_revision: kv.mod_revision,
+        },
     };
     EventJson { change, prev: prev.as_ref().map(|prev| kv_json(prev, true)), revision }
 }
 
 /// An event as a line of text: revision, type, key and value.
 pub fn event_text(revision: Revision, event: &Event) -> String {
-    let prev =
-        event.prev.as_ref().map_or(String::new(), |prev| format!("\t(was {})", escape(&shown_value(prev))));
+    let prev = event
+        .prev
+        .as_ref()
+        .map_or(String::new(), |prev| format!("\t(was {})", escape(&shown_value(prev))));
     match event.kind {
         EventKind::Put => {
-            format!("{revision}\tPUT\t{}\t{}{prev}\n", escape(&event.kv.key), escape(&shown_value(&event.kv)))
+            format!(
+                "{revision}\tPUT\t{}\t{}{prev}\n",
+                escape(&event.kv.key),
+                escape(&shown_value(&event.kv))
+            )
         }
         EventKind::Delete => format!("{revision}\tDELETE\t{}{prev}\n", escape(&event.kv.key)),
     }
@@ -265,26 +284,35 @@ impl MembersStatus {
 
     /// The progress of the snapshot for a member, which only the leader knows.
     fn snapshot_for(&self, member: &Member) -> Option<&TransferStatus> {
-        let leader = self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
+        let leader =
+            self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
         leader.snapshots.sending.iter().find(|transfer| transfer.member == member.record.id)
     }
 
     /// What a cluster with a witness can lose.
     pub fn witness_note(&self, members: &[Member]) -> Option<String> {
         members.iter().find(|member| member.role == MemberRole::Witness)?;
-        let mut copies =
-            members.iter().filter(|it| it.role == MemberRole::Voter && self.responds(it) != Some(false));
+        let mut copies = members
+            .iter()
+            .filter(|it| it.role == MemberRole::Voter && self.responds(it) != Some(false));
         Some(match (copies.next(), copies.next()) {
             (Some(only), None) if self.leader.is_some() => format!(
-                "Only {} stores new writes now, because the witness has no keys. If its disk is lost before \
-                 another voter has caught up, these writes are lost.",
+                "Only {} stores new writes now, because the witness has no keys. If its disk is \
+                 lost before another voter has caught up, these writes are lost.",
                 only.record.name
             ),
-            _ if self.leader.is_none() => "The witness votes only for a member that has the newest writes. Start the \
-                voters that do not respond. If they are gone for good, `raft-kv recover` continues without their writes."
-                .to_owned(),
-            _ => "The witness has no keys. While a voter is down or behind, new writes may be on a single disk."
-                .to_owned(),
+            _ if self.leader.is_none() => {
+                "The witness votes only for a member that has the newest \
+                                           writes. Start the voters that do not respond. If they \
+                                           are gone for good, `raft-kv recover` continues without \
+                                           their writes."
+                    .to_owned()
+            }
+            _ => {
+                "The witness has no keys. While a voter is down or behind, new writes may be on a \
+                  single disk."
+                    .to_owned()
+            }
         })
     }
 
@@ -344,11 +372,20 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
     let row = |member: &Member| {
         let version = status.version(member).unwrap_or("-").to_owned();
         let record = &member.record;
-        [record.id.to_string(), record.name.clone(), record.addr.clone(), status.text(member), version]
+        [
+            record.id.to_string(),
+            record.name.clone(),
+            record.addr.clone(),
+            status.text(member),
+            version,
+        ]
     };
     let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION"], members.iter().map(row));
     let text = text
-        + status.witness_note(members).map(|note| format!("\n{}\n", wrap(&note, ""))).unwrap_or_default();
+        + status
+            .witness_note(members)
+            .map(|note| format!("\n{}\n", wrap(&note, "")))
+            .unwrap_or_default();
     if status.stale { text + STALE_LIST.to_owned() } else { text }
 }
 
@@ -365,7 +402,13 @@ pub struct TransferJson {
 /// The progress of a snapshot in JSON.
 pub fn transfer_json(transfer: &TransferStatus, with_member: bool) -> TransferJson {
     let TransferStatus { member, bytes, done, rate, .. } = *transfer;
-    TransferJson { member: with_member.then_some(member), bytes, done, percent: transfer.percent(), rate }
+    TransferJson {
+        member: with_member.then_some(member),
+        bytes,
+        done,
+        percent: transfer.percent(),
+        rate,
+    }
 }
 
 #[cfg(test)]
@@ -424,7 +467,8 @@ mod tests {
             r#"{"type":"put","key":"k","value":"v","create_revision":2,"mod_revision":3,"version":2,"lease":null,"revision":3}"#,
             "3\tPUT\tk\tv\n",
         );
-        let gone = KeyValue { key: Bytes::from_static(b"k"), mod_revision: 4, ..KeyValue::default() };
+        let gone =
+            KeyValue { key: Bytes::from_static(b"k"), mod_revision: 4, ..KeyValue::default() };
         let delete = Event { kind: EventKind::Delete, kv: gone, prev: Some(kv(b"k", b"v", 0)) };
         check(
             event_json(4, &delete),
@@ -438,12 +482,18 @@ mod tests {
     #[test]
     fn member_list_shows_the_leader_and_missing_members() {
         let member = |id, name: &str, role| {
-            let record =
-                MemberRecord { id: NodeId(id), name: name.into(), addr: "h:1".into(), ..Default::default() };
+            let record = MemberRecord {
+                id: NodeId(id),
+                name: name.into(),
+                addr: "h:1".into(),
+                ..Default::default()
+            };
             Member { record, role }
         };
-        let members = [member(1, "one", MemberRole::Voter), member(2, "second", MemberRole::Learner)];
-        let sending = vec![report!(TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 })];
+        let members =
+            [member(1, "one", MemberRole::Voter), member(2, "second", MemberRole::Learner)];
+        let sending =
+            vec![report!(TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 })];
         let info = |id| {
             report!(Info {
                 member: NodeId(id),
@@ -453,7 +503,8 @@ mod tests {
             })
         };
         let responses = Some(vec![info(1), info(2)]);
-        let status = MembersStatus { leader: Some(NodeId(1)), responses, ..MembersStatus::default() };
+        let status =
+            MembersStatus { leader: Some(NodeId(1)), responses, ..MembersStatus::default() };
         check(
             members_json(&members, &status),
             members_text(&members, &status).render(false),
@@ -470,7 +521,10 @@ mod tests {
         let responses = Some(vec![report!(Info { member: NodeId(2) })]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = to_json(members_json(&members, &status));
-        assert_eq!((&list["stale"], &list["members"][0]["responds"]), (&json!(true), &json!(false)));
+        assert_eq!(
+            (&list["stale"], &list["members"][0]["responds"]),
+            (&json!(true), &json!(false))
+        );
         assert_eq!(
             members_text(&members, &status).render(false),
             "ID                NAME    ADDRESS  STATUS                 VERSION\n\
@@ -495,7 +549,10 @@ mod tests {
             keys: vec![Bytes::from_static(b"\xff")],
         });
         let expect = r#"{"id":"1f","ttl":5,"granted_ttl":10,"keys":[{"key_base64":"/w=="}]}"#;
-        assert_eq!(to_json(lease_status_json(&status, true)), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(
+            to_json(lease_status_json(&status, true)),
+            serde_json::from_str::<Value>(expect).unwrap()
+        );
         assert_eq!(
             to_json(lease_status_json(&status, false)),
             serde_json::from_str::<Value>(r#"{"id":"1f","ttl":5,"granted_ttl":10}"#).unwrap()

@@ -26,7 +26,8 @@ pub fn data_dir_option(data_dir: &Path) -> String {
 
 /// The connection options of this command, for one that is run in the same place.
 pub fn connection_options(args: &ConnectArgs) -> String {
-    let path = |file: &Option<PathBuf>| file.as_ref().map(|file| file.to_string_lossy().into_owned());
+    let path =
+        |file: &Option<PathBuf>| file.as_ref().map(|file| file.to_string_lossy().into_owned());
     let options = [
         ("endpoints", args.endpoints.clone()),
         ("cert-dir", path(&args.cert_dir)),
@@ -36,11 +37,13 @@ pub fn connection_options(args: &ConnectArgs) -> String {
         ("key", path(&args.client_key)),
     ];
     let given = options.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    given.fold(String::new(), |text, (name, value)| format!("{text} --{name} {}", shell_word(&value)))
+    given.fold(String::new(), |text, (name, value)| {
+        format!("{text} --{name} {}", shell_word(&value))
+    })
 }
 
-/// How to add a member: with a token, which a command with these `options` creates here, and then with
-/// `join_command` on its machine.
+/// How to add a member: with a token, which a command with these `options` creates here, and then
+/// with `join_command` on its machine.
 pub fn steps_to_add(member: &str, options: &str, join_command: &str) -> String {
     format!(
         "To add {member}, create a join token and copy it to its machine:\n  \
@@ -52,7 +55,8 @@ pub fn steps_to_add(member: &str, options: &str, join_command: &str) -> String {
 /// The command that joins a new member, to be run on its machine. The file `token` there contains
 /// the join token. `name_and_addr` contains the member's name and address if they are known.
 pub fn join_command(name_and_addr: Option<(&str, &str)>, endpoints: &[String]) -> String {
-    let mut command = format!("raft-kv start --join {} --token-file token", shell_word(&endpoints.join(",")));
+    let mut command =
+        format!("raft-kv start --join {} --token-file token", shell_word(&endpoints.join(",")));
     if let Some((name, addr)) = name_and_addr {
         command.push_str(&format!(" --name {}", shell_word(name)));
         if let Some((_, port)) = addr.rsplit_once(':').filter(|(_, port)| *port != "2380") {
@@ -66,7 +70,8 @@ pub fn join_command(name_and_addr: Option<(&str, &str)>, endpoints: &[String]) -
 /// The command that enrolls a client or worker under the hostname of its machine.
 pub fn enroll_command(role: Role, endpoints: &[String]) -> String {
     format!(
-        "raft-kv enroll --token-file token --endpoints {} --name \"{role}-$(hostname)\" --out ./raft-kv-cert",
+        "raft-kv enroll --token-file token --endpoints {} --name \"{role}-$(hostname)\" --out \
+         ./raft-kv-cert",
         shell_word(&endpoints.join(","))
     )
 }
@@ -77,9 +82,13 @@ mod tests {
 
     #[test]
     fn words_are_quoted() {
-        for (word, expect) in
-            [("a-b_c.d:1", "a-b_c.d:1"), ("", "''"), ("a b", "'a b'"), ("it's", "'it'\\''s'"), ("$x", "'$x'")]
-        {
+        for (word, expect) in [
+            ("a-b_c.d:1", "a-b_c.d:1"),
+            ("", "''"),
+            ("a b", "'a b'"),
+            ("it's", "'it'\\''s'"),
+            ("$x", "'$x'"),
+        ] {
             assert_eq!(shell_word(word), expect);
         }
     }
@@ -104,8 +113,8 @@ mod tests {
         }
         assert_eq!(
             enroll_command(Role::Worker, &endpoints),
-            "raft-kv enroll --token-file token --endpoints 'a:1,[::1]:2' --name \"worker-$(hostname)\" --out \
-             ./raft-kv-cert"
+            "raft-kv enroll --token-file token --endpoints 'a:1,[::1]:2' --name \
+             \"worker-$(hostname)\" --out ./raft-kv-cert"
         );
     }
 }

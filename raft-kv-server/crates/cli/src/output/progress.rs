@@ -1,5 +1,5 @@
-//! Shows the progress of commands that can take long: on a terminal one line on standard error, which is
-//! removed at the end. Scripts get nothing.
+//! Shows the progress of commands that can take long: on a terminal one line on standard error,
+//! which is removed at the end. Scripts get nothing.
 
 use std::fs;
 use std::io::IsTerminal;
@@ -40,7 +40,12 @@ impl Progress {
     }
 
     /// Shows on a terminal how `work` proceeds.
-    pub async fn during<T>(mut self, stage: &str, measure: Measure, work: impl Future<Output = T>) -> T {
+    pub async fn during<T>(
+        mut self,
+        stage: &str,
+        measure: Measure,
+        work: impl Future<Output = T>,
+    ) -> T {
         if self.json || !std::io::stderr().is_terminal() {
             return work.await;
         }
@@ -52,7 +57,9 @@ impl Progress {
                 let done = measure.bytes().saturating_sub(before);
                 let template = match (done, measure.total()) {
                     (0, _) => "{msg:8} {elapsed}",
-                    (_, Some(1..)) => "{msg:8} [{bar:30}] {bytes} of {total_bytes}, {percent} %, {elapsed}",
+                    (_, Some(1..)) => {
+                        "{msg:8} [{bar:30}] {bytes} of {total_bytes}, {percent} %, {elapsed}"
+                    }
                     _ => "{msg:8} {bytes}, {elapsed}",
                 };
                 self.draw(template, stage, done, measure.total());
@@ -71,7 +78,9 @@ impl Progress {
             return;
         }
         let bar = self.bar.get_or_insert_with(ProgressBar::no_length);
-        bar.set_style(ProgressStyle::with_template(template).expect("it is a constant").progress_chars("#."));
+        bar.set_style(
+            ProgressStyle::with_template(template).expect("it is a constant").progress_chars("#."),
+        );
         bar.update(|state| {
             state.set_len(total.unwrap_or(u64::MAX));
             state.set_pos(done.min(total.filter(|total| *total > 0).unwrap_or(done)));
@@ -80,7 +89,8 @@ impl Progress {
     }
 }
 
-/// How to measure the progress of a command that does nothing else: by what this process reads or writes.
+/// How to measure the progress of a command that does nothing else: by what this process reads or
+/// writes.
 #[derive(Clone, Copy)]
 pub enum Measure {
     /// Only the time is known.

@@ -41,7 +41,8 @@ pub fn history_text(usage: &HistoryUsage) -> String {
         false => format!("{}, limited to {}", size(bytes), limits.join(" and ")),
     };
     if holding_points > 0 {
-        text += &format!("; older versions are kept for {}", count(holding_points, "rollback point"));
+        text +=
+            &format!("; older versions are kept for {}", count(holding_points, "rollback point"));
     }
     text
 }
@@ -56,11 +57,17 @@ mod tests {
     #[test]
     fn limits_are_shown_with_what_exceeds_them() {
         let retention = Retention::UNLIMITED;
-        let usage = report!(HistoryUsage { bytes: 30, retention, max_bytes: None, holding_points: 0 });
+        let usage =
+            report!(HistoryUsage { bytes: 30, retention, max_bytes: None, holding_points: 0 });
         assert_eq!(history_text(&usage), "30 B, no limit");
         let (retention, max_bytes) = (Retention::default(), Some(100));
         assert_eq!(
-            history_text(&report!(HistoryUsage { retention, max_bytes, holding_points: 2, ..usage })),
+            history_text(&report!(HistoryUsage {
+                retention,
+                max_bytes,
+                holding_points: 2,
+                ..usage
+            })),
             "30 B, limited to 7d and 100 B (auto); older versions are kept for 2 rollback points"
         );
     }

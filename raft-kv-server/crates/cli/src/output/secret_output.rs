@@ -36,7 +36,8 @@ impl SecretOutput {
         let Some(file) = self.0 else { return Ok(false) };
         file.finish(secret).map_err(|error| {
             let path = file.path.display();
-            let why = format!("the secret was created, but it cannot be written to {path}: {error}");
+            let why =
+                format!("the secret was created, but it cannot be written to {path}: {error}");
             Failure::new(Kind::Unknown, why)
         })?;
         Ok(true)
@@ -51,7 +52,9 @@ impl PartialFile {
         };
         // Renaming a file to the name of a device, such as /dev/stdout, would replace the device.
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
-            return Err(fail("it is not a regular file; choose another name with --out FILE".into()));
+            return Err(fail(
+                "it is not a regular file; choose another name with --out FILE".into(),
+            ));
         }
         let mut partial = path.as_os_str().to_owned();
         partial.push(format!(".{}.part", std::process::id()));
@@ -84,13 +87,13 @@ impl Drop for PartialFile {
 /// have opened it already, so it would be too late to change its mode.
 fn check_standard_output() -> Result<(), Failure> {
     let file = io::stdout().as_fd().try_clone_to_owned().map(File::from);
-    let metadata = file
-        .and_then(|file| file.metadata())
-        .map_err(|error| Failure::rejected(format!("rejected: cannot use standard output: {error}")))?;
+    let metadata = file.and_then(|file| file.metadata()).map_err(|error| {
+        Failure::rejected(format!("rejected: cannot use standard output: {error}"))
+    })?;
     if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
         return Err(Failure::usage(
-            "standard output is a file that other users can read, and this command prints a secret; write it \
-             to a private file with --out FILE",
+            "standard output is a file that other users can read, and this command prints a \
+             secret; write it to a private file with --out FILE",
         ));
     }
     Ok(())
@@ -116,12 +119,20 @@ mod tests {
         let output = SecretOutput::open(Some(&path)).unwrap();
         assert_eq!(mode(&output.0.as_ref().unwrap().partial), 0o600);
         drop(output);
-        assert_eq!((fs::read_to_string(&path).unwrap().as_str(), names()), ("old", 1), "nothing was written");
+        assert_eq!(
+            (fs::read_to_string(&path).unwrap().as_str(), names()),
+            ("old", 1),
+            "nothing was written"
+        );
 
         assert!(SecretOutput::open(Some(&path)).unwrap().write("new").unwrap());
         assert_eq!((fs::read_to_string(&path).unwrap().as_str(), names()), ("new\n", 1));
         assert_eq!(mode(&path), 0o600);
-        assert_eq!(io::read_to_string(reader).unwrap(), "old", "a process that had opened the old file");
+        assert_eq!(
+            io::read_to_string(reader).unwrap(),
+            "old",
+            "a process that had opened the old file"
+        );
     }
 
     #[test]
@@ -129,7 +140,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let link = folder.path().join("link");
         std::os::unix::fs::symlink("/dev/null", &link).unwrap();
-        for path in [folder.path(), &link, Path::new("/dev/null"), &folder.path().join("missing/token")] {
+        for path in
+            [folder.path(), &link, Path::new("/dev/null"), &folder.path().join("missing/token")]
+        {
             let failure = SecretOutput::open(Some(path)).err().unwrap();
             assert!(failure.message.contains(path.to_str().unwrap()), "{failure}");
         }

@@ -12,7 +12,8 @@ pub fn shown_value(kv: &KeyValue) -> Cow<'_, [u8]> {
     describe(kv).map_or(Cow::Borrowed(&kv.value), |fields| Cow::Owned(fields.into_bytes()))
 }
 
-/// Whether text leaves out a key of the requested range. It leaves out index keys, unless the range begins with one.
+/// Whether text leaves out a key of the requested range. It leaves out index keys, unless the range
+/// begins with one.
 pub fn is_hidden(key: &[u8], requested: &KeyRange) -> bool {
     is_index_key(key) && !is_index_key(&requested.key)
 }

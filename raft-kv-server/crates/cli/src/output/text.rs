@@ -1,5 +1,5 @@
-//! Text for people: tables, colors on a terminal, and readable sizes and times. Values can come from
-//! other nodes, so their control characters are escaped.
+//! Text for people: tables, colors on a terminal, and readable sizes and times. Values can come
+//! from other nodes, so their control characters are escaped.
 
 use std::ops::{Add, AddAssign};
 use std::time::{Duration, SystemTime};
@@ -19,7 +19,8 @@ const WIDTH: usize = 100;
 const STATUS_TONES: [(Tone, &str); 3] = [
     (
         Tone::Bad,
-        "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, active",
+        "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, lost, \
+         active",
     ),
     (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
     (Tone::Good, "leader, voter, replica, witness, healthy, valid, ready, running, complete"),
@@ -97,7 +98,8 @@ fn align<const COLUMNS: usize>(
 ) -> Text {
     let escaped = |row: [String; COLUMNS]| row.map(|cell| escape(cell.as_bytes()));
     let rows: Vec<[String; COLUMNS]> = rows.into_iter().map(escaped).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width =
+        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; COLUMNS] = std::array::from_fn(width);
     let mut text = String::new();
     for (number, row) in rows.iter().enumerate() {
@@ -116,7 +118,8 @@ fn align<const COLUMNS: usize>(
 }
 
 pub fn tone(status: &str) -> Option<Tone> {
-    let has = |words: &str| status.split(", ").any(|part| words.split(", ").any(|word| word == part));
+    let has =
+        |words: &str| status.split(", ").any(|part| words.split(", ").any(|word| word == part));
     STATUS_TONES.iter().find(|(_, words)| has(words)).map(|(tone, _)| *tone)
 }
 
@@ -188,14 +191,16 @@ pub fn relative_time(at: impl Into<Option<SystemTime>>, now: SystemTime) -> Stri
 
 /// A UTC time, followed by the time until it or since then.
 pub fn both_times(at: impl Into<Option<SystemTime>>, now: SystemTime) -> String {
-    at.into().map_or("never".to_owned(), |at| format!("{} ({})", timestamp(at), relative_time(at, now)))
+    at.into()
+        .map_or("never".to_owned(), |at| format!("{} ({})", timestamp(at), relative_time(at, now)))
 }
 
 /// A duration in the largest unit that fits, rounded down.
 pub fn rounded(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [("day", 24 * 3600), ("hour", 3600), ("minute", 60)];
-    let (unit, size) = units.into_iter().find(|(_, size)| seconds >= *size).unwrap_or(("second", 1));
+    let (unit, size) =
+        units.into_iter().find(|(_, size)| seconds >= *size).unwrap_or(("second", 1));
     count(seconds / size, unit)
 }
 
@@ -233,7 +238,10 @@ mod tests {
     fn values_in_tables_cannot_add_rows_or_control_the_terminal() {
         let rows = [["a\n\u{1b}[2Jb", "down"].map(str::to_owned), ["", "x"].map(str::to_owned)];
         let text = table(["NAME", "STATE"], rows);
-        assert_eq!(text.clone().render(false), "NAME         STATE\na\\n\\x1b[2Jb  down\n             x\n");
+        assert_eq!(
+            text.clone().render(false),
+            "NAME         STATE\na\\n\\x1b[2Jb  down\n             x\n"
+        );
         assert!(!text.render(true).contains("\u{1b}[2J"));
         assert_eq!(Text::from("a\n\u{1b}[2J".to_owned()).render(true), "a\n\\x1b[2J");
     }
@@ -270,7 +278,8 @@ mod tests {
         ] {
             assert_eq!(relative_time(at.map(from_seconds), from_seconds(1000)), expect);
         }
-        for (bytes, expect) in [(1023, "1023 B"), (1024, "1 KiB"), (1_887_437, "1.8 MiB"), (1 << 40, "1 TiB")]
+        for (bytes, expect) in
+            [(1023, "1023 B"), (1024, "1 KiB"), (1_887_437, "1.8 MiB"), (1 << 40, "1 TiB")]
         {
             assert_eq!(size(bytes), expect);
         }

@@ -1,4 +1,5 @@
-//! The difference between two values, for people. JSON is compared field by field and text line by line.
+//! The difference between two values, for people. JSON is compared field by field and text line by
+//! line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,8 +39,9 @@ pub struct Part {
 
 impl Part {
     fn new(place: String, old: Option<String>, new: Option<String>) -> Self {
-        let common =
-            |(old, new): (&String, &String)| old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count();
+        let common = |(old, new): (&String, &String)| {
+            old.chars().zip(new.chars()).take_while(|(a, b)| a == b).count()
+        };
         let common = old.as_ref().zip(new.as_ref()).map_or(0, common);
         let start = if common + CONTEXT_CHARS > MAX_CHARS { common - CONTEXT_CHARS } else { 0 };
         let [old, new] = [old, new].map(|text| text.map(|text| shorten(&text, start)));
@@ -81,8 +83,8 @@ impl ChangeKind {
     }
 }
 
-/// The parts of the value that a change made different, and its lease if that changed. If there are more
-/// than [`MAX_PARTS`], not all of them are returned.
+/// The parts of the value that a change made different, and its lease if that changed. If there are
+/// more than [`MAX_PARTS`], not all of them are returned.
 pub fn parts_of(change: &KeyChange) -> Vec<Part> {
     let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(shown_value));
     let mut parts = parts(old.as_deref(), new.as_deref());
@@ -111,8 +113,8 @@ fn parts(old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<Part> {
     parts
 }
 
-/// Adds the differing fields if both texts are JSON objects, or both arrays. Returns whether they are.
-/// Fields are compared as they are written, because a parsed number may lose digits.
+/// Adds the differing fields if both texts are JSON objects, or both arrays. Returns whether they
+/// are. Fields are compared as they are written, because a parsed number may lose digits.
 fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Vec<Part>) -> bool {
     type Object<'a> = BTreeMap<String, &'a RawValue>;
     let mut add = |step: &dyn Fn() -> String, old: Option<&&RawValue>, new: Option<&&RawValue>| {
@@ -121,7 +123,10 @@ fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Ve
             return;
         }
         let path = shorten(&format!("{path}{}", step()), 0);
-        if !old.zip(new).is_some_and(|both| depth < MAX_DEPTH && add_fields(&path, depth + 1, both, parts)) {
+        if !old
+            .zip(new)
+            .is_some_and(|both| depth < MAX_DEPTH && add_fields(&path, depth + 1, both, parts))
+        {
             // Line breaks in JSON are never part of a string.
             let one_line = |text: &str| text.lines().map(str::trim).collect();
             parts.push(Part::new(path, old.map(one_line), new.map(one_line)));
@@ -129,12 +134,20 @@ fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Ve
     };
     if let (Ok(old), Ok(new)) = (from_str::<Object>(old), from_str::<Object>(new)) {
         for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-            let is_word = !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
-            let step =
-                || if is_word { format!(".{name}") } else { format!(".{}", Value::from(name.as_str())) };
+            let is_word =
+                !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
+            let step = || {
+                if is_word {
+                    format!(".{name}")
+                } else {
+                    format!(".{}", Value::from(name.as_str()))
+                }
+            };
             add(&step, old.get(name), new.get(name));
         }
-    } else if let (Ok(old), Ok(new)) = (from_str::<Vec<&RawValue>>(old), from_str::<Vec<&RawValue>>(new)) {
+    } else if let (Ok(old), Ok(new)) =
+        (from_str::<Vec<&RawValue>>(old), from_str::<Vec<&RawValue>>(new))
+    {
         let start = if path.is_empty() { "." } else { "" };
         for index in 0..old.len().max(new.len()) {
             add(&|| format!("{start}[{index}]"), old.get(index), new.get(index));
@@ -152,11 +165,17 @@ fn add_lines(old: &str, new: &str, parts: &mut Vec<Part>) {
         if tag == DiffTag::Equal {
             continue;
         }
-        for offset in (0..removed.len().max(added.len())).take((MAX_PARTS + 1).saturating_sub(parts.len())) {
+        for offset in
+            (0..removed.len().max(added.len())).take((MAX_PARTS + 1).saturating_sub(parts.len()))
+        {
             let line = |lines: &[&str]| lines.get(offset).map(|line| escape(line.as_bytes()));
-            let number = 1 + offset + if offset < added.len() { added.start } else { removed.start };
-            let part =
-                Part::new(format!("line {number}"), line(&old[removed.clone()]), line(&new[added.clone()]));
+            let number =
+                1 + offset + if offset < added.len() { added.start } else { removed.start };
+            let part = Part::new(
+                format!("line {number}"),
+                line(&old[removed.clone()]),
+                line(&new[added.clone()]),
+            );
             parts.push(Part { is_line: true, ..part });
         }
     }
@@ -170,8 +189,10 @@ mod tests {
     fn check(old: &str, new: &str, expect: &[&str]) {
         let side = |text: &Option<String>| text.clone().unwrap_or("-".into());
         let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
-        let found: Vec<_> =
-            found.iter().map(|it| format!("{}|{}|{}", it.place, side(&it.old), side(&it.new))).collect();
+        let found: Vec<_> = found
+            .iter()
+            .map(|it| format!("{}|{}|{}", it.place, side(&it.old), side(&it.new)))
+            .collect();
         assert_eq!(found, expect);
     }
 
@@ -225,7 +246,11 @@ mod tests {
     fn long_values_are_shown_where_they_differ() {
         let (before, after) = ("x".repeat(1000), "y".repeat(1000));
         let shown = |middle| {
-            format!("…{}{middle}{}…", &before[..CONTEXT_CHARS], &after[..MAX_CHARS - CONTEXT_CHARS - 1])
+            format!(
+                "…{}{middle}{}…",
+                &before[..CONTEXT_CHARS],
+                &after[..MAX_CHARS - CONTEXT_CHARS - 1]
+            )
         };
         check(
             &format!("{before}1{after}"),

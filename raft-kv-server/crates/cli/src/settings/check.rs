@@ -15,8 +15,8 @@ use crate::failure::Failure;
 use crate::secret::{JOIN_TOKEN, missing_join_token};
 
 /// The problem of a new member with a token, but without a list of members.
-pub const MISSING_JOIN: &str = "a token is given, but no member to join: add `--join HOST:PORT,…` to join a \
-    cluster, or start without the token to create one";
+pub const MISSING_JOIN: &str = "a token is given, but no member to join: add `--join HOST:PORT,…` \
+                                to join a cluster, or start without the token to create one";
 
 /// Checks the files, and what has to fit together.
 pub fn problems(settings: &Settings) -> Vec<String> {
@@ -58,10 +58,14 @@ pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
         (false, false) => return Ok(None),
         (true, false) => MemberKind::Replica,
         (false, true) => MemberKind::Witness,
-        (true, true) => return Err("a member is either a replica or a witness; set only one of them".into()),
+        (true, true) => {
+            return Err("a member is either a replica or a witness; set only one of them".into());
+        }
     };
     if settings.join.is_empty() {
-        return Err("a replica or a witness can't create a cluster; add `--join HOST:PORT,…`".into());
+        return Err(
+            "a replica or a witness can't create a cluster; add `--join HOST:PORT,…`".into()
+        );
     }
     Ok(Some(kind))
 }
@@ -76,8 +80,8 @@ pub fn listeners(settings: &Settings) -> Result<(), String> {
     }
 }
 
-/// Why the members in the settings can't be joined with the token. A file that can't be read is another
-/// problem.
+/// Why the members in the settings can't be joined with the token. A file that can't be read is
+/// another problem.
 fn unusable_token(settings: &Settings) -> Option<String> {
     let file = settings.token_file.as_deref();
     let members = &settings.join;
@@ -99,8 +103,10 @@ pub fn member_name(settings: &Settings) -> Result<(), StartError> {
     // A file that can't be read is reported, or repaired, when the directory is opened.
     match (&settings.listen.name, stored_config(&settings.data_dir)) {
         (Some(name), Ok(stored)) if stored.name != *name && !stored.is_provisional => {
-            let why =
-                format!("it holds the member {}, not {name}; correct the name or the directory", stored.name);
+            let why = format!(
+                "it holds the member {}, not {name}; correct the name or the directory",
+                stored.name
+            );
             Err(StartError::DataDir { dir: settings.data_dir.display().to_string(), why })
         }
         _ => Ok(()),
@@ -110,7 +116,8 @@ pub fn member_name(settings: &Settings) -> Result<(), StartError> {
 /// The certificates for etcd clients that do not use those of the cluster.
 pub fn client_tls(settings: &Settings) -> Result<ClientTlsFiles, Failure> {
     let Settings { client_ca, etcd_cert, etcd_key, .. } = settings;
-    ClientTlsFiles::read(client_ca.clone(), etcd_cert.clone(), etcd_key.clone()).map_err(Failure::usage)
+    ClientTlsFiles::read(client_ca.clone(), etcd_cert.clone(), etcd_key.clone())
+        .map_err(Failure::usage)
 }
 
 /// The custom CA of a new cluster.
@@ -156,7 +163,9 @@ mod tests {
 
     #[test]
     fn unspecified_addresses_cannot_be_advertised() {
-        for (addr, is_rejected) in [("0.0.0.0:2380", true), ("[::]:2380", true), ("kv.example:2380", false)] {
+        for (addr, is_rejected) in
+            [("0.0.0.0:2380", true), ("[::]:2380", true), ("kv.example:2380", false)]
+        {
             assert_eq!(unreachable("advertise-addr", Some(addr)).is_some(), is_rejected, "{addr}");
         }
     }
@@ -164,7 +173,11 @@ mod tests {
     #[test]
     fn listeners_need_different_addresses() {
         let check = |one: &str, other: &str, expect: bool| {
-            assert_eq!(is_same(one.parse().unwrap(), other.parse().unwrap()), expect, "{one} {other}");
+            assert_eq!(
+                is_same(one.parse().unwrap(), other.parse().unwrap()),
+                expect,
+                "{one} {other}"
+            );
         };
         check("127.0.0.1:1", "127.0.0.1:1", true);
         check("0.0.0.0:1", "127.0.0.1:1", true);

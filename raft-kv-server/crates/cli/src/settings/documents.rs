@@ -33,8 +33,8 @@ const HEAD: &str = r#"# Settings of the raft-kv member on this machine.
 #   systemctl restart raft-kv                                  # applies changes
 "#;
 
-/// The help text without what it says about the default and the environment, and with the names that
-/// settings have in the file.
+/// The help text without what it says about the default and the environment, and with the names
+/// that settings have in the file.
 fn meaning(arg: &Arg) -> String {
     let help = arg.get_help().expect("every setting has a help text").to_string();
     help.split(" [").next().unwrap_or_default().replace("--", "")

@@ -39,7 +39,8 @@ pub fn read(path: &Path, known: &Command, problems: &mut Vec<String>) -> Values 
         }
     };
     let (values, errors) = parse(&text, known);
-    problems.extend(errors.iter().map(|(line, why)| format!("{}, line {line}: {why}", path.display())));
+    problems
+        .extend(errors.iter().map(|(line, why)| format!("{}, line {line}: {why}", path.display())));
     values
 }
 
@@ -81,14 +82,16 @@ fn with_quotes(line: &str) -> Option<String> {
     };
     let corrected = format!("{} = {value}", name.trim());
     let is_valid = |line: &str| DeTable::parse(line).is_ok();
-    let is_correct = !is_valid(line) && is_valid(&corrected) && !contains_secret(corrected.as_ref());
+    let is_correct =
+        !is_valid(line) && is_valid(&corrected) && !contains_secret(corrected.as_ref());
     is_correct.then_some(corrected)
 }
 
 fn words_of(name: &str, value: &DeValue, known: &Command) -> Result<Vec<OsString>, String> {
     let Some(arg) = known.get_arguments().find(|arg| name_of(arg) == name) else {
         let similar = similar_name(name, known.get_arguments().map(name_of));
-        let advice = similar.map(|similar| format!("; did you mean {similar}?")).unwrap_or_default();
+        let advice =
+            similar.map(|similar| format!("; did you mean {similar}?")).unwrap_or_default();
         return Err(format!("unknown setting {name}{advice}"));
     };
     let words = match value {
@@ -105,8 +108,9 @@ fn words_of(name: &str, value: &DeValue, known: &Command) -> Result<Vec<OsString
 fn word_of(value: &DeValue, arg: &Arg) -> Result<OsString, String> {
     let parsed = arg.get_value_parser().type_id();
     let is_switch = parsed == TypeId::of::<bool>();
-    let is_number =
-        [TypeId::of::<u64>(), TypeId::of::<f64>(), TypeId::of::<Duration>()].iter().any(|id| parsed == *id);
+    let is_number = [TypeId::of::<u64>(), TypeId::of::<f64>(), TypeId::of::<Duration>()]
+        .iter()
+        .any(|id| parsed == *id);
     match value {
         DeValue::String(text) => Ok(text.to_string().into()),
         DeValue::Boolean(on) if is_switch => Ok(on.to_string().into()),
@@ -154,7 +158,11 @@ mod tests {
         check("name = \"a\" # comment\n", &[("name", &["a"])], &[]);
         check("join = \"a:1,b:2\"", &[("join", &["a:1,b:2"])], &[]);
         check("join = [\"a:1\", \"b:2\"]", &[("join", &["a:1", "b:2"])], &[]);
-        check("external-signer-arg = [\"-k\", \"x,y\"]", &[("external-signer-arg", &["-k", "x,y"])], &[]);
+        check(
+            "external-signer-arg = [\"-k\", \"x,y\"]",
+            &[("external-signer-arg", &["-k", "x,y"])],
+            &[],
+        );
         check(
             "worker-heartbeat = 7\nscrub-rate = 0\ntrace-ratio = 0.5\nmetrics-tls = true",
             &[
@@ -185,8 +193,16 @@ mod tests {
             &[],
             &[(1, "advertise-addr: invalid endpoint \"host\": it has no port")],
         );
-        check("snapshot-rate = 9", &[], &[(1, "snapshot-rate: expected 0 for no limit, or at least 64KiB")]);
-        check("join = [\"a:1\", \"b\"]", &[], &[(1, "join: invalid endpoint \"b\": it has no port")]);
+        check(
+            "snapshot-rate = 9",
+            &[],
+            &[(1, "snapshot-rate: expected 0 for no limit, or at least 64KiB")],
+        );
+        check(
+            "join = [\"a:1\", \"b\"]",
+            &[],
+            &[(1, "join: invalid endpoint \"b\": it has no port")],
+        );
         check("log = \"raft_kv=loud\"\nname = \"a\"", name, &[(1, "log: ")]);
         // All errors are reported, in the order of the file.
         check(
@@ -204,7 +220,10 @@ mod tests {
     fn secrets_are_not_repeated() {
         let token = format!("RAFTKV-1-{}-{}", "a".repeat(52), "b".repeat(40));
         let (values, errors) = parse(&format!("token-file = \"{token}\""), &settings_command());
-        assert!(values.is_empty() && errors[0].1.contains("expected the name of a file"), "{errors:?}");
+        assert!(
+            values.is_empty() && errors[0].1.contains("expected the name of a file"),
+            "{errors:?}"
+        );
         assert!(!errors[0].1.contains("aaaa"), "{errors:?}");
         let (_, errors) = parse(&format!("token-file = {token}"), &settings_command());
         assert!(!errors.is_empty() && !format!("{errors:?}").contains("aaaa"), "{errors:?}");

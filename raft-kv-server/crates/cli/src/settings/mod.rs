@@ -69,7 +69,11 @@ pub struct LoadedSettings {
 impl LoadedSettings {
     /// The settings, if all values are valid.
     pub fn valid(self) -> Result<Settings, Failure> {
-        if self.problems.is_empty() { Ok(self.settings) } else { Err(invalid_settings(&self.problems)) }
+        if self.problems.is_empty() {
+            Ok(self.settings)
+        } else {
+            Err(invalid_settings(&self.problems))
+        }
     }
 
     /// All problems that can be found without starting the member.
@@ -86,7 +90,8 @@ pub fn invalid_settings(problems: &[String]) -> Failure {
 /// The values of settings from the environment and the configuration file, by name.
 type GivenValues = BTreeMap<String, (Vec<OsString>, Source)>;
 
-/// The settings for this process, which runs `start` or `config` with the configuration file `file`.
+/// The settings for this process, which runs `start` or `config` with the configuration file
+/// `file`.
 pub fn load(file: Option<&Path>) -> Result<LoadedSettings, Failure> {
     let words: Vec<OsString> = std::env::args_os().collect();
     load_from(&words, file, &|name| std::env::var_os(name))
@@ -118,7 +123,8 @@ fn load_from(
         }
     }
     let invalid = |error: clap::Error| Failure::usage(error.to_string());
-    let matches = with_defaults(Cli::command(), &given).try_get_matches_from(words).map_err(invalid)?;
+    let matches =
+        with_defaults(Cli::command(), &given).try_get_matches_from(words).map_err(invalid)?;
     let mut options = &matches;
     while let Some((_, of_subcommand)) = options.subcommand() {
         options = of_subcommand;
@@ -160,9 +166,15 @@ fn setting_value(
     if source == Source::Default
         && let Some(variable) = variables::secret_for(&name, environment)
     {
-        return SettingValue { name, value: Some(format!("in {variable}")), source: Source::Environment };
+        return SettingValue {
+            name,
+            value: Some(format!("in {variable}")),
+            source: Source::Environment,
+        };
     }
-    let words = options.get_raw(id).map(|words| words.map(|word| word.to_string_lossy()).collect::<Vec<_>>());
+    let words = options
+        .get_raw(id)
+        .map(|words| words.map(|word| word.to_string_lossy()).collect::<Vec<_>>());
     let value = words.map(|words| words.join(",")).or_else(|| default_text(arg));
     SettingValue { name, value, source }
 }

@@ -7,7 +7,8 @@ fn load(words: &[&str], environment: &[(&str, &str)], file: &str) -> LoadedSetti
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("raft-kv.toml");
     std::fs::write(&path, file).unwrap();
-    let words: Vec<OsString> = std::iter::once(&"raft-kv").chain(words).map(OsString::from).collect();
+    let words: Vec<OsString> =
+        std::iter::once(&"raft-kv").chain(words).map(OsString::from).collect();
     let variable = |name: &str| {
         let found = environment.iter().find(|(known, _)| *known == name);
         found.map(|(_, value)| OsString::from(value))
@@ -72,7 +73,9 @@ fn setting_that_is_not_in_the_file_has_its_default_again() {
 
 #[test]
 fn lists_are_replaced_and_not_merged() {
-    let file = "join = [\"a:1\", \"b:1\"]\nexternal-signer = \"s\"\nexternal-signer-arg = [\"-k\", \"x,y\"]";
+    let file = "join = [\"a:1\", \"b:1\"]\n\
+                external-signer = \"s\"\n\
+                external-signer-arg = [\"-k\", \"x,y\"]";
     let loaded = load(&["start"], &[], file);
     assert_eq!(loaded.settings.join, ["a:1", "b:1"]);
     assert_eq!(loaded.settings.signer.external_signer_arg, ["-k", "x,y"]);
@@ -89,7 +92,12 @@ fn secret_in_the_environment_comes_before_the_file_that_the_configuration_names(
     assert_eq!(loaded.settings.token_file, None);
     check(&loaded, "token-file", Some("in RAFT_KV_TOKEN"), Source::Environment);
     check(&load(&["start"], &[], file), "token-file", Some("from-file"), Source::File);
-    check(&load(&["start", "--token-file", "f"], &secret, file), "token-file", Some("f"), Source::Flag);
+    check(
+        &load(&["start", "--token-file", "f"], &secret, file),
+        "token-file",
+        Some("f"),
+        Source::Flag,
+    );
 }
 
 #[test]

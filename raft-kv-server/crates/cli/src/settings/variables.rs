@@ -50,10 +50,12 @@ pub fn log_unknown() {
 fn unknown(names: impl Iterator<Item = String>) -> Vec<String> {
     let known = known();
     let warning = |name: String| {
-        let own =
-            name.strip_prefix(PREFIX).filter(|_| !known.contains(&name) && !is_from_kubernetes(&name))?;
+        let own = name
+            .strip_prefix(PREFIX)
+            .filter(|_| !known.contains(&name) && !is_from_kubernetes(&name))?;
         let similar = similar_name(own, known.iter().filter_map(|name| name.strip_prefix(PREFIX)));
-        let advice = similar.map(|similar| format!("; did you mean {PREFIX}{similar}?")).unwrap_or_default();
+        let advice =
+            similar.map(|similar| format!("; did you mean {PREFIX}{similar}?")).unwrap_or_default();
         Some(format!("unknown environment variable {name}{advice}"))
     };
     names.filter_map(warning).collect()
@@ -92,9 +94,12 @@ mod tests {
     #[test]
     fn variables_are_known_or_reported() {
         let known = known();
-        for name in
-            ["RAFT_KV_LISTEN_ADDR", "RAFT_KV_ENDPOINTS", "RAFT_KV_DATA_DIR", "RAFT_KV_BACKUP_KEY_FILE"]
-        {
+        for name in [
+            "RAFT_KV_LISTEN_ADDR",
+            "RAFT_KV_ENDPOINTS",
+            "RAFT_KV_DATA_DIR",
+            "RAFT_KV_BACKUP_KEY_FILE",
+        ] {
             assert!(known.contains(name), "{name}");
         }
         assert_eq!(known.iter().find(|name| is_from_kubernetes(name)), None);
@@ -110,7 +115,8 @@ mod tests {
             "RAFT_KV_LISTEN_ADRR",
         ];
         let found = unknown(names.into_iter().map(str::to_owned));
-        let expect = "unknown environment variable RAFT_KV_LISTEN_ADRR; did you mean RAFT_KV_LISTEN_ADDR?";
+        let expect =
+            "unknown environment variable RAFT_KV_LISTEN_ADRR; did you mean RAFT_KV_LISTEN_ADDR?";
         assert_eq!(found, [expect]);
     }
 }

@@ -43,7 +43,8 @@ impl tower::Service<http::Request<Body>> for WhoAmI {
 }
 
 async fn call(channel: Channel, path: &str) -> Status {
-    let request = http::Request::post(path).header("content-type", "application/grpc").body(Body::empty());
+    let request =
+        http::Request::post(path).header("content-type", "application/grpc").body(Body::empty());
     Status::from_header_map(channel.oneshot(request.unwrap()).await.unwrap().headers()).unwrap()
 }
 
@@ -103,7 +104,8 @@ async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
 pub async fn work_until(what: &str, agent: &mut Agent, holds: impl Fn(&Agent) -> bool) {
     let work = async {
         while !holds(agent) {
-            if let Ok(changes) = tokio::time::timeout(Duration::from_millis(20), agent.next()).await {
+            if let Ok(changes) = tokio::time::timeout(Duration::from_millis(20), agent.next()).await
+            {
                 changes.unwrap();
             }
         }
@@ -122,11 +124,13 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
 
     let second = add_member_to(&first, "two").await;
     let learned = || std::fs::read_to_string(dir.path().join("managers")).unwrap_or_default();
-    work_until("the new manager is known", &mut agent, |_| learned().contains(second.etcd_addr())).await;
+    work_until("the new manager is known", &mut agent, |_| learned().contains(second.etcd_addr()))
+        .await;
     second.cli(&["member", "rm", "first-member", "--force"]).assert_success();
     let _folder = first.stop();
-    let has_moved =
-        |agent: &Agent| agent.manager() == Some(second.etcd_addr()) && learned().lines().count() == 1;
+    let has_moved = |agent: &Agent| {
+        agent.manager() == Some(second.etcd_addr()) && learned().lines().count() == 1
+    };
     work_until("a session with the new manager", &mut agent, has_moved).await;
 
     // A second worker with the same files finds it, too. One of the two must give up.
@@ -145,10 +149,13 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
 fn after_a_theft_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     let (dir, member) = one_member();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let config = Config::new(dir.path().join("worker"), "one").manager(&member.addr, member.etcd_addr());
-    let mut agent = runtime.block_on(Agent::start(config.token(member.token_for("worker")))).unwrap();
-    let connect =
-        |agent: &mut Agent| runtime.block_on(work_until("a session", agent, |it| it.manager().is_some()));
+    let config =
+        Config::new(dir.path().join("worker"), "one").manager(&member.addr, member.etcd_addr());
+    let mut agent =
+        runtime.block_on(Agent::start(config.token(member.token_for("worker")))).unwrap();
+    let connect = |agent: &mut Agent| {
+        runtime.block_on(work_until("a session", agent, |it| it.manager().is_some()))
+    };
     connect(&mut agent);
 
     let theft = ["ca", "rotate", "--stolen", "--yes", "--deadline"];
@@ -180,6 +187,7 @@ async fn failure(agent: &mut Agent) -> Error {
 #[tokio::test]
 async fn a_service_name_is_used_once() {
     let cluster = testing::cluster(1).await.unwrap();
-    let twice = ClientListener::builder(cluster.node(0)).grpc(WhoAmI, &[]).grpc(WhoAmI, &[Role::Worker]);
+    let twice =
+        ClientListener::builder(cluster.node(0)).grpc(WhoAmI, &[]).grpc(WhoAmI, &[Role::Worker]);
     assert!(twice.open().unwrap_err().to_string().contains("example.WhoAmI is taken"));
 }

@@ -11,14 +11,17 @@ use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, LIMIT, Member, Process, cli_on, command_on, free_address, one_member, path_str, raft_kv,
-    run, spawn, text_field,
+    CommandOutput, LIMIT, Member, Process, cli_on, command_on, free_address, one_member, path_str,
+    raft_kv, run, spawn, text_field,
 };
 use crate::small_disk::with_small_disk;
 
 /// The command `backup archive`, connected through `member`.
 fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
-    command_on(&member.data_dir, &[&["backup", "archive", path_str(folder), "--every", "1s"], more].concat())
+    command_on(
+        &member.data_dir,
+        &[&["backup", "archive", path_str(folder), "--every", "1s"], more].concat(),
+    )
 }
 
 /// Waits for an event of the archiver that matches `look`.
@@ -35,7 +38,10 @@ fn wait_for_event(running: &mut Process, look: impl Fn(&Value) -> bool) -> Value
 
 fn wait_until_archived(running: &mut Process, revision: i64) {
     wait_for_event(running, |event| {
-        event["archived"].as_i64().or(event["backup"]["revision"].as_i64()).is_some_and(|at| at >= revision)
+        event["archived"]
+            .as_i64()
+            .or(event["backup"]["revision"].as_i64())
+            .is_some_and(|at| at >= revision)
     });
 }
 
@@ -119,7 +125,8 @@ fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
 #[test]
 fn a_replaced_root_returns_only_on_request() {
     let (folder, member) = one_member();
-    let [dir, key, new, old] = ["archive", "key", "new", "old"].map(|name| folder.path().join(name));
+    let [dir, key, new, old] =
+        ["archive", "key", "new", "old"].map(|name| folder.path().join(name));
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
     let with_key = ["--key-file", path_str(&key)];
     let mut archiver = spawn(archive(&dir, &member, &with_key));
@@ -183,7 +190,8 @@ fn archive_survives_killed_members_and_archiver() {
     restore(&dir, &folder.path().join("none"), &["--to", "999"])
         .assert_fails(1, &["does not contain revision 999"]);
     let then = ["--then", path_str(&page)];
-    restore(&dir, &folder.path().join("none"), &then).assert_fails(1, &["includes its incremental backups"]);
+    restore(&dir, &folder.path().join("none"), &then)
+        .assert_fails(1, &["includes its incremental backups"]);
     let empty = folder.path().join("empty");
     fs::create_dir(&empty).unwrap();
     raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);
@@ -295,8 +303,11 @@ fn an_archive_that_a_theft_has_ended_is_restored_only_with_a_decision() {
     let restore = |name: &str, decision: &[&str]| {
         let dir = folder.path().join(name);
         raft_kv(
-            &[&["backup", "restore", archive, "--key-file", key, "--data-dir", path_str(&dir)], decision]
-                .concat(),
+            &[
+                &["backup", "restore", archive, "--key-file", key, "--data-dir", path_str(&dir)],
+                decision,
+            ]
+            .concat(),
         )
     };
     restore("undecided", &[]).assert_fails(1, &["--stolen", "--new-secrets", "--undo-revocations"]);

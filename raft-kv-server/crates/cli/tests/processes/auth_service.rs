@@ -16,7 +16,8 @@ use tonic::{Code, Request};
 async fn member(folder: &std::path::Path) -> Node {
     let listen_addr = test_kit::free_addr().unwrap();
     let tuning = Tuning::default().log_segment_bytes(1024 * 1024);
-    let node = Node::create(Config::new(folder.join("a"), "a", listen_addr).tuning(tuning)).await.unwrap();
+    let node =
+        Node::create(Config::new(folder.join("a"), "a", listen_addr).tuning(tuning)).await.unwrap();
     node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
     node
 }
@@ -45,8 +46,13 @@ fn add(name: &str) -> AuthUserAddRequest {
     AuthUserAddRequest { name: name.into(), password: "p".into(), ..Default::default() }
 }
 
-fn grant(name: &str, key: &'static str, kind: authpb::permission::Type) -> AuthRoleGrantPermissionRequest {
-    let perm = Permission { perm_type: kind.into(), key: key.into(), range_end: Default::default() };
+fn grant(
+    name: &str,
+    key: &'static str,
+    kind: authpb::permission::Type,
+) -> AuthRoleGrantPermissionRequest {
+    let perm =
+        Permission { perm_type: kind.into(), key: key.into(), range_end: Default::default() };
     AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(perm) }
 }
 
@@ -71,7 +77,8 @@ async fn users_roles_and_logins() {
     );
     let hashed_password =
         base64::engine::general_purpose::STANDARD.encode(hash_password("prepared").unwrap());
-    let prepared = AuthUserAddRequest { name: "prepared".into(), hashed_password, ..Default::default() };
+    let prepared =
+        AuthUserAddRequest { name: "prepared".into(), hashed_password, ..Default::default() };
     let rubbish = AuthUserAddRequest { hashed_password: "x".into(), ..prepared.clone() };
     assert!(service.user_add(by(&admin, rubbish)).await.is_err());
     let options = Some(UserAddOptions { no_password: true });
@@ -101,7 +108,10 @@ async fn users_roles_and_logins() {
     let login = |name: &str, password: &str| {
         Request::new(AuthenticateRequest { name: name.into(), password: password.into() })
     };
-    assert!(service.authenticate(login("alice", "p")).await.is_err(), "authentication is not enabled");
+    assert!(
+        service.authenticate(login("alice", "p")).await.is_err(),
+        "authentication is not enabled"
+    );
     service.auth_enable(by(&admin, AuthEnableRequest {})).await.unwrap();
     let status = service.auth_status(by(&admin, AuthStatusRequest {})).await.unwrap().into_inner();
     assert!(status.enabled && status.auth_revision > 1);
@@ -120,15 +130,23 @@ async fn users_roles_and_logins() {
     both.extensions_mut().insert(bob);
     assert!(etcd.client_of(&both).is_err(), "a token has priority over the certificate");
 
-    let list = service.user_list(with_token(&root, AuthUserListRequest {})).await.unwrap().into_inner();
+    let list =
+        service.user_list(with_token(&root, AuthUserListRequest {})).await.unwrap().into_inner();
     assert_eq!(list.users, ["alice", "bob", "prepared", "root"]);
-    let list = service.role_list(with_token(&root, AuthRoleListRequest {})).await.unwrap().into_inner();
+    let list =
+        service.role_list(with_token(&root, AuthRoleListRequest {})).await.unwrap().into_inner();
     assert_eq!(list.roles, ["r", "root"]);
     assert!(service.user_list(with_token(&alice, AuthUserListRequest {})).await.is_err());
     let get = |name: &str| AuthUserGetRequest { name: name.into() };
-    assert_eq!(service.user_get(with_token(&alice, get("alice"))).await.unwrap().into_inner().roles, ["r"]);
+    assert_eq!(
+        service.user_get(with_token(&alice, get("alice"))).await.unwrap().into_inner().roles,
+        ["r"]
+    );
     assert!(service.user_get(with_token(&alice, get("bob"))).await.is_err());
-    let held = service.role_get(with_token(&alice, AuthRoleGetRequest { role: "r".into() })).await.unwrap();
+    let held = service
+        .role_get(with_token(&alice, AuthRoleGetRequest { role: "r".into() }))
+        .await
+        .unwrap();
     let held: Vec<_> =
         held.into_inner().perm.into_iter().map(|one| (one.key.clone(), one.perm_type())).collect();
     assert_eq!(held, [("b".into(), Write), ("k".into(), Readwrite)]);
@@ -140,14 +158,20 @@ async fn users_roles_and_logins() {
     };
     service.role_revoke_permission(with_token(&root, by_root("k"))).await.unwrap();
     assert!(service.role_revoke_permission(with_token(&root, by_root("k"))).await.is_err());
-    let other =
-        AuthUserChangePasswordRequest { name: "alice".into(), password: "new".into(), ..Default::default() };
+    let other = AuthUserChangePasswordRequest {
+        name: "alice".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
     service.user_change_password(with_token(&root, other)).await.unwrap();
     assert!(etcd.client_of(&with_token(&alice, ())).is_err(), "the token has expired");
     service.authenticate(login("alice", "new")).await.unwrap();
     let revoke = AuthUserRevokeRoleRequest { name: "bob".into(), role: "r".into() };
     service.user_revoke_role(with_token(&root, revoke)).await.unwrap();
-    service.role_delete(with_token(&root, AuthRoleDeleteRequest { role: "r".into() })).await.unwrap();
+    service
+        .role_delete(with_token(&root, AuthRoleDeleteRequest { role: "r".into() }))
+        .await
+        .unwrap();
     let delete = |name: &str| AuthUserDeleteRequest { name: name.into() };
     service.user_delete(with_token(&root, delete("bob"))).await.unwrap();
     assert!(service.user_delete(with_token(&root, delete("root"))).await.is_err());
@@ -180,11 +204,17 @@ async fn a_watch_of_objects_ends_only_when_its_own_user_loses_access() {
     let create = async |id: &str| {
         let key = Some(StateRef { kind: "service".into(), id: id.into() });
         let object = Some(StateObject { key, name: id.into(), ..Default::default() });
-        etcd.create(with_token(&root, CreateObjectRequest { object, ..Default::default() })).await.unwrap();
+        etcd.create(with_token(&root, CreateObjectRequest { object, ..Default::default() }))
+            .await
+            .unwrap();
     };
     let watch = WatchObjectsRequest { kind: "service".into(), after_revision: 0 };
-    let mut steps =
-        etcd.watch(with_token(&login("alice").await, watch)).await.unwrap().into_inner().into_inner();
+    let mut steps = etcd
+        .watch(with_token(&login("alice").await, watch))
+        .await
+        .unwrap()
+        .into_inner()
+        .into_inner();
     steps.recv().await.unwrap().unwrap();
 
     service.user_add(with_token(&root, add("bob"))).await.unwrap();
@@ -206,5 +236,9 @@ async fn a_name_that_a_manager_claims_is_no_login() {
     let history = crate::process::cli_on(node.data_dir(), &["history", "k"]).success().unwrap();
     let change: serde_json::Value = serde_json::from_str(history.lines().next().unwrap()).unwrap();
     let author = &change["author"];
-    assert_eq!((author["user"].as_str(), author["on_behalf_of"].as_str()), (None, Some("root")), "{history}");
+    assert_eq!(
+        (author["user"].as_str(), author["on_behalf_of"].as_str()),
+        (None, Some("root")),
+        "{history}"
+    );
 }

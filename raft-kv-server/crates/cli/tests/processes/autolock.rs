@@ -18,8 +18,8 @@ use test_kit::run_until_done;
 use crate::network::recorded_cluster::data_keys;
 use crate::network::secret_scanner::private_scalar;
 use crate::process::{
-    CommandOutput, Member, cluster_of, command_on, files_below, one_member, raft_kv_with_input, run, spawn,
-    text_field, wait_for, wait_for_success, wait_until, with_client,
+    CommandOutput, Member, cluster_of, command_on, files_below, one_member, raft_kv_with_input,
+    run, spawn, text_field, wait_for, wait_for_success, wait_until, with_client,
 };
 
 const KEY: &str = "RAFT_KV_UNLOCK_KEY";
@@ -44,7 +44,9 @@ fn start(data_dir: &Path, key: &str) -> Result<Member, CommandOutput> {
 /// Waits until the key of each member's certificate can be opened with `key`.
 fn wait_until_locked(members: &[Member], key: &UnlockKey) {
     for member in members {
-        wait_for("locked with the newest key", || credentials_unlocked(&member.data_dir, Some(key)).ok());
+        wait_for("locked with the newest key", || {
+            credentials_unlocked(&member.data_dir, Some(key)).ok()
+        });
     }
 }
 
@@ -92,7 +94,8 @@ fn state(data_dir: &Path) -> StateDb {
 
 /// All secrets in the state, decrypted, with their names.
 fn decrypted_secrets(view: &dyn StateView, ring: &Keyring) -> Vec<(String, Vec<u8>)> {
-    let open = |what: &str, sealed: &SealedSecret| (what.to_owned(), ring.open(what, sealed).unwrap());
+    let open =
+        |what: &str, sealed: &SealedSecret| (what.to_owned(), ring.open(what, sealed).unwrap());
     let mut all = Vec::new();
     for root in read::trusted(view).unwrap().roots {
         all.push(open("ca key", &root.key.unwrap()));
@@ -111,11 +114,15 @@ fn no_secret_is_stored_unencrypted() {
     let (_folder, members) = cluster_of(3);
     let plain = "this is no secret: it shows that the search finds what is there";
     members[0].cli(&["put", "k", plain]).json();
-    let created = ["manager", "worker"].map(|role| members[1].cli(&["token", "create", role]).json());
+    let created =
+        ["manager", "worker"].map(|role| members[1].cli(&["token", "create", role]).json());
     let first_tokens = created.each_ref().map(|answer| text_field(answer, "token"));
     let hash = hash_password("a password").unwrap();
     with_client(&members[2].data_dir, None, async |client| {
-        let add = |name: &str| AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
+        let add = |name: &str| AuthChange::UserAdd {
+            name: name.into(),
+            password: Some(hash.clone().into()),
+        };
         let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
         let enable = AuthChange::enable();
         for change in [add("root"), add("alice"), grant, enable] {
@@ -131,8 +138,12 @@ fn no_secret_is_stored_unencrypted() {
         (&true.into(), &true.into(), &2.into())
     );
     let first_key = text_field(&locked, "unlock_key");
-    let rotated =
-        wait_for_result("every member is locked", &members[0], &first_key, &["autolock", "rotate-key"]);
+    let rotated = wait_for_result(
+        "every member is locked",
+        &members[0],
+        &first_key,
+        &["autolock", "rotate-key"],
+    );
     assert_eq!((&rotated["settled"], &rotated["data_key"]), (&true.into(), &3.into()));
     let key = text_field(&rotated, "unlock_key");
     assert_ne!(key, first_key);
@@ -152,7 +163,9 @@ fn no_secret_is_stored_unencrypted() {
     assert_eq!(manager_token, first_tokens[0]);
     // No file, log or snapshot contains data sealed with the old keys.
     let all: Vec<PathBuf> = members.iter().map(|member| member.data_dir.clone()).collect();
-    wait_until("no data is sealed with old keys", || all.iter().all(|dir| !has_old_data_key(dir, 3)));
+    wait_until("no data is sealed with old keys", || {
+        all.iter().all(|dir| !has_old_data_key(dir, 3))
+    });
     // Writes the value again, because the log entry of the first write was removed together with
     // the old keys.
     cli(&members[0], &key, &["put", "k", plain]).json();
@@ -160,22 +173,27 @@ fn no_secret_is_stored_unencrypted() {
     assert!(dirs.iter().all(|dir| !has_old_data_key(dir, 3)));
 
     let ring = Keyring::from_keys(after.clone(), 3).unwrap();
-    let mut secrets: Vec<(String, Vec<u8>)> = state(&dirs[0]).view(|view| decrypted_secrets(view, &ring));
+    let mut secrets: Vec<(String, Vec<u8>)> =
+        state(&dirs[0]).view(|view| decrypted_secrets(view, &ring));
     // Two members have joined with a token each.
     assert!(secrets.len() >= 7, "{}", secrets.len());
     let scalar = private_scalar(&secrets[0].1);
     secrets.push(("the root's scalar".into(), scalar));
     secrets.push(("a password's hash".into(), hash.into_bytes()));
     for token in &first_tokens {
-        secrets.push(("a token".into(), token.rsplit('-').next().unwrap().as_bytes()[..32].to_vec()));
+        secrets
+            .push(("a token".into(), token.rsplit('-').next().unwrap().as_bytes()[..32].to_vec()));
     }
     for text in [&first_key, &key] {
         let parsed: UnlockKey = text.parse().unwrap();
         secrets.push(("an unlock key".into(), parsed.as_bytes().to_vec()));
         secrets.push(("an unlock key's text".into(), text.as_bytes()[16..].to_vec()));
     }
-    secrets.extend(before.iter().chain(&after).map(|key| (format!("data key {}", key.id), key.key.to_vec())));
-    secrets.extend(node_keys.into_iter().map(|key| ("a node's key".to_owned(), private_scalar(&key))));
+    secrets.extend(
+        before.iter().chain(&after).map(|key| (format!("data key {}", key.id), key.key.to_vec())),
+    );
+    secrets
+        .extend(node_keys.into_iter().map(|key| ("a node's key".to_owned(), private_scalar(&key))));
 
     let mut found = false;
     for dir in &dirs {
@@ -185,7 +203,11 @@ fn no_secret_is_stored_unencrypted() {
             let bytes = content(file);
             found |= contains(&bytes, plain.as_bytes());
             for (what, secret) in &secrets {
-                assert!(!contains(&bytes, secret), "{what} is stored unencrypted in {}", file.display());
+                assert!(
+                    !contains(&bytes, secret),
+                    "{what} is stored unencrypted in {}",
+                    file.display()
+                );
             }
         }
         state(dir).view(|view| {
@@ -216,7 +238,8 @@ fn unlock_key_is_written_to_a_private_file() {
     assert_eq!((&locked["autolock"], &locked["unlock_key"]), (&true.into(), &Value::Null));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let key = fs::read_to_string(&file).unwrap();
-    let shown = wait_for_result("the key is accepted", &one, key.trim_end(), &["autolock", "show-key"]);
+    let shown =
+        wait_for_result("the key is accepted", &one, key.trim_end(), &["autolock", "show-key"]);
     assert_eq!(shown["unlock_key"], key.trim_end());
     start(&one.stop(), &key).unwrap();
 }
@@ -230,12 +253,18 @@ fn locked_member_waits_for_its_unlock_key() {
     assert_eq!(one.cli(&["autolock", "show-key"]).json()["unlock_key"], Value::Null);
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
     // The certificate can't be used without the unlock key.
-    wait_until("the member is locked", || one.cli(&["autolock", "status"]).stderr.contains("is locked"));
+    wait_until("the member is locked", || {
+        one.cli(&["autolock", "status"]).stderr.contains("is locked")
+    });
     one.cli(&["autolock", "status"]).assert_fails(1, &["is locked", KEY]);
     // The running member tells it the owner of its directory.
     let shown = wait_for_success("the key is shown", || one.cli(&["autolock", "show-key"]));
     assert_eq!(shown.json()["unlock_key"], key);
-    assert_eq!(cli(&one, &key, &["autolock", "on"]).json()["unlock_key"], key, "the key does not change");
+    assert_eq!(
+        cli(&one, &key, &["autolock", "on"]).json()["unlock_key"],
+        key,
+        "the key does not change"
+    );
     assert_eq!(text_field(&cli(&one, &key, &["autolock", "show-key"]).json(), "unlock_key"), key);
     let data_dir = one.stop();
     crate::process::cli_on(&data_dir, &["autolock", "show-key"]).assert_fails(1, &["is locked"]);
@@ -283,7 +312,10 @@ fn offline_member_receives_rotated_keys() {
         !pem.exists() && credentials_unlocked(&away, Some(&unlock)).is_ok()
     });
     let created = cli(&members[0], &first, &["token", "create", "manager"]).json();
-    assert_eq!(token_text(&away, &unlock, &text_field(&created, "id")), text_field(&created, "token"));
+    assert_eq!(
+        token_text(&away, &unlock, &text_field(&created, "id")),
+        text_field(&created, "token")
+    );
     // The unlock key is rotated while the member is offline. Its old key opens the member one last
     // time.
     let away = third.stop();
@@ -292,7 +324,8 @@ fn offline_member_receives_rotated_keys() {
     watch.env(KEY, &first);
     let mut watch = spawn(watch);
     watch.next_json().unwrap();
-    let second = text_field(&cli(&members[1], &first, &["autolock", "rotate-key"]).json(), "unlock_key");
+    let second =
+        text_field(&cli(&members[1], &first, &["autolock", "rotate-key"]).json(), "unlock_key");
     let newest: UnlockKey = second.parse().unwrap();
     wait_until_locked(&members, &newest);
     // A running command with the previous key can't follow the member's renewals, and says so.
@@ -308,7 +341,8 @@ fn offline_member_receives_rotated_keys() {
     assert!(text_field(&token, "token").starts_with("RAFTKV-1-"));
     // A member that joins now is locked from the start.
     let dir = folder.path().join("four");
-    let manager = text_field(&cli(&third, &second, &["token", "create", "manager"]).json(), "token");
+    let manager =
+        text_field(&cli(&third, &second, &["token", "create", "manager"]).json(), "token");
     let first_member = start(&gone, &second).unwrap();
     let mut four = members[0].join_command("four", &manager, &["--etcd-addr", "off"]);
     four.env(KEY, &second);
@@ -341,7 +375,8 @@ fn key_rotation_survives_killed_members() {
     });
     let created = cli(&members[0], "", &["token", "create", "manager"]).json();
     let (id, token) = (text_field(&created, "id"), text_field(&created, "token"));
-    let mut keys = vec![text_field(&cli(&members[0], "", &["autolock", "on"]).json(), "unlock_key")];
+    let mut keys =
+        vec![text_field(&cli(&members[0], "", &["autolock", "on"]).json(), "unlock_key")];
     for round in 0..6 {
         let unlock: UnlockKey = keys.last().unwrap().parse().unwrap();
         wait_until_locked(&members, &unlock);
@@ -401,7 +436,8 @@ fn files_readable_by_other_users_are_made_private() {
     ];
     for (name, good) in modes {
         // As Kubernetes does when it mounts a volume with `fsGroup`.
-        fs::set_permissions(data_dir.join(name), fs::Permissions::from_mode(good | 0o2060)).unwrap();
+        fs::set_permissions(data_dir.join(name), fs::Permissions::from_mode(good | 0o2060))
+            .unwrap();
     }
     Member::restart(&data_dir).stop();
     for (name, good) in modes {

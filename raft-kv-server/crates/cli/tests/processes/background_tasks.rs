@@ -10,13 +10,15 @@ fn failing_task_of_a_follower_is_reported_until_it_works_again() {
     let file = folder.path().join("client-ca.pem");
     let root = raft_kv::certificates::credentials_of(&leader.data_dir).unwrap().0.to_pem().cacert;
     std::fs::write(&file, &root).unwrap();
-    let mut follower = leader.add_member_with("two", folder.path(), &["--client-ca", path_str(&file)]);
+    let mut follower =
+        leader.add_member_with("two", folder.path(), &["--client-ca", path_str(&file)]);
     leader.wait_for_voters(2);
-    let alerts = || leader.cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();
+    let alerts =
+        || leader.cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();
     let metric = |member: &Member, value: u8| {
-        member
-            .metrics()
-            .contains(&format!("raft_kv_background_task_failing{{task=\"certificate-files\"}} {value}"))
+        member.metrics().contains(&format!(
+            "raft_kv_background_task_failing{{task=\"certificate-files\"}} {value}"
+        ))
     };
     assert!(metric(&follower, 0));
     for task in ["member-connections", "grpc-health", "monitoring-socket"] {

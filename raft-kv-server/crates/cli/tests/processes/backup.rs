@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, Member, command, free_address, kill_when, metrics_for, one_member, path_str, raft_kv,
-    wait_for_success,
+    CommandOutput, Member, command, free_address, kill_when, metrics_for, one_member, path_str,
+    raft_kv, wait_for_success,
 };
 
 /// Creates a backup key in `folder`.
@@ -22,7 +22,8 @@ fn verify(file: &Path, more: &[&str]) -> CommandOutput {
 }
 
 fn restore_args<'a>(file: &'a Path, dir: &'a Path, listen: &'a str) -> Vec<&'a str> {
-    let place = ["--name", "new", "--listen-addr", listen, "--etcd-addr", free_address().leak(), "--json"];
+    let place =
+        ["--name", "new", "--listen-addr", listen, "--etcd-addr", free_address().leak(), "--json"];
     [&["backup", "restore", path_str(file), "--data-dir", path_str(dir)], &place[..]].concat()
 }
 
@@ -53,7 +54,8 @@ fn lost_cluster_is_restored_from_its_backup() {
     let kept = ClientFiles::issue(&first, "kept", folder.path(), &[]);
     let old_token = first.token();
     // Any member can create a backup.
-    let made = second.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).json();
+    let made =
+        second.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).json();
     assert_eq!(
         (&made["encrypted"], &made["keys"], &made["cluster"]),
         (&true.into(), &true.into(), &first.cluster.clone().into())
@@ -79,7 +81,10 @@ fn lost_cluster_is_restored_from_its_backup() {
     let mut words = restore_args(&file, &dir, &listen);
     words.extend(["--key-file", path_str(&key), "--raise-revision", "1000"]);
     let restored = raft_kv(&words).json();
-    assert_eq!((&restored["kept_root"], &restored["revision"]), (&true.into(), &(revision + 1000).into()));
+    assert_eq!(
+        (&restored["kept_root"], &restored["revision"]),
+        (&true.into(), &(revision + 1000).into())
+    );
     raft_kv(&words).assert_fails(1, &["holds member"]);
     let new = Member::restart(&dir);
     assert_eq!([&restored["member"], &restored["cluster"]], [&new.id, &new.cluster]);
@@ -176,7 +181,9 @@ fn damaged_backups_are_detected() {
     let damaged_file = folder.path().join("damaged_file");
     for more in [&[][..], &["--key-file", path_str(&key)]] {
         let file = folder.path().join("backup");
-        first.cli(&[&["backup", "create", path_str(&file), "--force"], more].concat()).assert_success();
+        first
+            .cli(&[&["backup", "create", path_str(&file), "--force"], more].concat())
+            .assert_success();
         let whole = fs::read(&file).unwrap();
         for at in [60, whole.len() / 2, whole.len() - 1] {
             let mut bytes = whole.clone();
@@ -226,9 +233,19 @@ fn killed_restore_can_be_repeated() {
     let (folder, first) = one_member();
     fill(&first, 3);
     let (file, key) = (folder.path().join("backup"), key_in(folder.path()));
-    first.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
-    let points =
-        ["restoring", "state", "state/db-00000001/CURRENT", "log", "log/marker", "keyring", "cert", "node"];
+    first
+        .cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)])
+        .assert_success();
+    let points = [
+        "restoring",
+        "state",
+        "state/db-00000001/CURRENT",
+        "log",
+        "log/marker",
+        "keyring",
+        "cert",
+        "node",
+    ];
     let mut highest = first.revision();
     for point in points {
         let (dir, listen) = (folder.path().join("new"), free_address());

@@ -13,7 +13,8 @@ use crate::process::{CommandOutput, Member, raft_kv};
 fn cli(folder: &Path, endpoint: &str) -> CommandOutput {
     let file = |name: &str| folder.join(name).to_str().unwrap().to_owned();
     let (cacert, cert, key) = (file("cacert.pem"), file("cert.pem"), file("key.pem"));
-    let at = ["--json", "--endpoints", endpoint, "--cacert", &cacert, "--cert", &cert, "--key", &key];
+    let at =
+        ["--json", "--endpoints", endpoint, "--cacert", &cacert, "--cert", &cert, "--key", &key];
     raft_kv(&[&["put", "k", "changed"], &at[..]].concat())
 }
 
@@ -33,13 +34,15 @@ fn invalid_certificates_are_rejected() {
     let (role, name) = (Role::Client, String::from("tester"));
     let subject = Subject { cluster, node: NodeId(7), role, name, hosts: vec![] };
     let day = Duration::from_secs(24 * 3600);
-    let credentials = RootKey::generate(cluster, then).issue_credentials(&subject, then, day).unwrap();
+    let credentials =
+        RootKey::generate(cluster, then).issue_credentials(&subject, then, day).unwrap();
     write_credentials(&expired, &credentials).unwrap();
     cli(&expired, &ours.addr).assert_fails(1, &["certificate", "expired"]);
 
     // A certificate of another cluster.
     let theirs = Member::init(&folder.path().join("theirs"));
-    let ClientFiles(foreign) = ClientFiles::issue(&theirs, "tester", &folder.path().join("theirs"), &[]);
+    let ClientFiles(foreign) =
+        ClientFiles::issue(&theirs, "tester", &folder.path().join("theirs"), &[]);
     let ended = cli(&foreign, &ours.addr);
     assert!(matches!(ended.code, Some(1 | 3)), "{ended:?}");
     assert!(ended.stderr.contains("certificate") || ended.stderr.contains("root"), "{ended:?}");

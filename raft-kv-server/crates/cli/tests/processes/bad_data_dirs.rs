@@ -28,8 +28,10 @@ fn directory_of_another_member_is_rejected() {
     let theirs = Member::init(&folder.path().join("theirs"));
     let (cluster, data_dir) = (theirs.cluster.clone(), theirs.stop());
     let (token, listen) = (token_file(folder.path(), &ours.token()), free_address());
-    let join = ["--name", "two", "--listen-addr", &listen, "--token-file", &token, "--join", &ours.addr];
-    start(&join, &data_dir).assert_fails(1, &["it holds the member one, not two", "correct the name"]);
+    let join =
+        ["--name", "two", "--listen-addr", &listen, "--token-file", &token, "--join", &ours.addr];
+    start(&join, &data_dir)
+        .assert_fails(1, &["it holds the member one, not two", "correct the name"]);
     // The directory is unchanged.
     assert_eq!(Member::restart(&data_dir).cluster, cluster);
     assert_eq!(ours.members().len(), 1);
@@ -59,7 +61,8 @@ fn newer_format_and_damage_are_reported() {
     let good = fs::read_to_string(&file).unwrap();
     let body = &good[..good.rfind("checksum").unwrap()];
     fs::write(&file, body.replace("format = 1", "format = 9")).unwrap();
-    start(&[], &data_dir).assert_fails(1, &["format 9", "newer version", "start it with the newer version"]);
+    start(&[], &data_dir)
+        .assert_fails(1, &["format 9", "newer version", "start it with the newer version"]);
     fs::write(&file, b"\xff\x00garbage").unwrap();
     fs::rename(data_dir.join("spare"), data_dir.join("kept")).unwrap();
     start(&[], &data_dir).assert_fails(1, &["node"]);
@@ -77,7 +80,8 @@ fn damaged_directory_is_not_taken_for_an_empty_one() {
     let files = [NODE_FILE, "spare"].map(|name| (data_dir.join(name), folder.path().join(name)));
     files.iter().for_each(|(file, kept)| fs::rename(file, kept).unwrap());
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
-    start(&new, &data_dir).assert_fails(1, &["it contains `keyring`", "`node` and `spare` are missing"]);
+    start(&new, &data_dir)
+        .assert_fails(1, &["it contains `keyring`", "`node` and `spare` are missing"]);
     files.iter().for_each(|(file, kept)| fs::rename(kept, file).unwrap());
     assert_eq!(Member::restart(&data_dir).value("k"), "v");
 }
@@ -105,8 +109,10 @@ fn address_in_use_is_reported() {
     let (folder, one) = one_member();
     // The first attempt leaves nothing behind that prevents a second one.
     for _ in 0..2 {
-        let ended =
-            start(&["--listen-addr", &one.addr, "--etcd-addr", "127.0.0.1:0"], &folder.path().join("two"));
+        let ended = start(
+            &["--listen-addr", &one.addr, "--etcd-addr", "127.0.0.1:0"],
+            &folder.path().join("two"),
+        );
         ended.assert_fails(1, &[&one.addr, "in use"]);
     }
     // The data directory of a member that was never started can't be used to reach the cluster.

@@ -11,7 +11,8 @@ fn last_member_says_that_it_has_no_quorum() {
     let (_folder, members) = cluster_of(3);
     members[0].put("after", "the start");
     // Binary keys and values are returned unchanged by every member.
-    let revision = members[0].cli(&["put", "--hex", "6bff", "00fe"]).json()["revision"].as_i64().unwrap();
+    let revision =
+        members[0].cli(&["put", "--hex", "6bff", "00fe"]).json()["revision"].as_i64().unwrap();
     for member in &members {
         let answer = member.cli(&["get", "--escaped", "k\\xff"]).json();
         assert_eq!(answer["kvs"][0]["key_base64"], "a/8=");
@@ -39,7 +40,11 @@ fn last_member_says_that_it_has_no_quorum() {
             let list = member.cli(&["member", "ls"]).json();
             let all = list["members"].as_array().unwrap();
             let responding = all.iter().filter(|member| member["responds"] == true).count();
-            assert_eq!((&list["stale"], all.len(), responding), (&Value::from(true), 3, 1), "{list}");
+            assert_eq!(
+                (&list["stale"], all.len(), responding),
+                (&Value::from(true), 3, 1),
+                "{list}"
+            );
             member.cli(&["status", "health"]).assert_fails(1, &["3 members are unhealthy"]);
         }
         member.stop();
@@ -83,21 +88,27 @@ fn every_command_works_on_one_member() {
 
     let info = one.cli(&["status"]).json();
     assert_eq!([&info["member"], &info["leader"]], [&one.id, &one.id]);
-    let endpoints = |command| one.cli(&["status", command, "--timeout", "30s"]).json()["endpoints"].clone();
+    let endpoints =
+        |command| one.cli(&["status", command, "--timeout", "30s"]).json()["endpoints"].clone();
     assert_eq!(endpoints("health")[0]["healthy"], true);
     assert_eq!(endpoints("members")[0]["info"]["member"], Value::from(one.id.clone()));
     let unknown = format!("{},{}", one.addr, free_address());
     one.cli(&["status", "members", "--endpoints", &unknown]).assert_fails(1, &["unhealthy"]);
     let version = one.cli(&["version", "--timeout", "30s"]).json();
-    assert_eq!((&version["member"], version["cluster_version"].is_u64()), (&version["client"], true));
+    assert_eq!(
+        (&version["member"], version["cluster_version"].is_u64()),
+        (&version["client"], true)
+    );
     assert_eq!(raft_kv(&["version", "--json"]).json()["member"], Value::Null);
     let add = one.cli(&["member", "add", "two", "--addr", "127.0.0.1:9"]).json();
     assert!(add["command"].as_str().unwrap().contains("--advertise-addr 127.0.0.1:9"), "{add}");
     one.cli(&["member", "add", "one", "--addr", "127.0.0.1:9"])
         .assert_fails(1, &["one", "is used by member"]);
-    let (files, archive) = (folder.path().join("files"), one.cli(&["cert", "issue", "away", "--out", "-"]));
+    let (files, archive) =
+        (folder.path().join("files"), one.cli(&["cert", "issue", "away", "--out", "-"]));
     tar::Archive::new(archive.stdout.as_bytes()).unpack(&files).unwrap();
-    raft_kv(&["get", "b", "--endpoints", &one.addr, "--cert-dir", path_str(&files)]).assert_success();
+    raft_kv(&["get", "b", "--endpoints", &one.addr, "--cert-dir", path_str(&files)])
+        .assert_success();
     one.cli(&["member", "rm", "nobody"]).assert_fails(6, &["nobody", "member ls"]);
     one.cli(&["member", "rm", "nobody", "no-one", "--if-exists"]).assert_success();
 }

@@ -37,7 +37,8 @@ impl Load {
         let written = Arc::new(AtomicU64::new(0));
         let (mut handles, mut writers, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
         for number in 0..CLIENTS {
-            let ClientFiles(out) = ClientFiles::issue(&members[0], &format!("client-{number}"), folder, &[]);
+            let ClientFiles(out) =
+                ClientFiles::issue(&members[0], &format!("client-{number}"), folder, &[]);
             let mut endpoints = endpoints_of(members);
             endpoints.rotate_left(number % members.len());
             let client = Client::connect_renewing(&endpoints, &out).await.unwrap();
@@ -51,7 +52,8 @@ impl Load {
                                 for change in changes {
                                     assert!(change.revision > last, "an event was received twice");
                                     last = change.revision;
-                                    if change.events.iter().any(|event| event.kv.key == "load/end") {
+                                    if change.events.iter().any(|event| event.kv.key == "load/end")
+                                    {
                                         return seen;
                                     }
                                     seen += change.events.len() as u64;
@@ -71,7 +73,10 @@ impl Load {
             writers.push(tokio::spawn(async move {
                 let mut done = 0;
                 while !end.load(Ordering::Relaxed) {
-                    client.put(format!("load/{number}"), done.to_string()).await.expect("no write fails");
+                    client
+                        .put(format!("load/{number}"), done.to_string())
+                        .await
+                        .expect("no write fails");
                     done += 1;
                     written.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(PAUSE).await;
@@ -159,7 +164,9 @@ async fn rotation_does_not_wait_long_for_an_offline_member() {
         (late.len() == 1).then(|| late[0].clone())
     });
     assert!(late.to_string().contains(&off.id), "{late}");
-    wait_until("the rotation completes without the member", || status(&members[0])["rotation"].is_null());
+    wait_until("the rotation completes without the member", || {
+        status(&members[0])["rotation"].is_null()
+    });
     // Its certificate remains valid, and it returns by itself.
     cli_on(&off.data_dir, &["get", "before", "--endpoints", &members[0].addr]).assert_success();
     let back = Member::restart(&off.data_dir);

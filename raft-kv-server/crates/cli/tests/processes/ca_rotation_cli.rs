@@ -5,7 +5,9 @@
 use serde_json::Value;
 
 use crate::client_files::ClientFiles;
-use crate::process::{Member, cluster_of, endpoints_of, json_lines, spawn, wait_for, wait_for_failure};
+use crate::process::{
+    Member, cluster_of, endpoints_of, json_lines, spawn, wait_for, wait_for_failure,
+};
 
 fn root(member: &Member) -> String {
     member.cli(&["ca", "show"]).json()["roots"][0]["digest"].as_str().unwrap().to_owned()
@@ -31,7 +33,10 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     let last = progress.last().unwrap();
     let new = root(&members[2]);
     assert_ne!(old, new);
-    assert_eq!((last["phase"].as_str(), last["target"].as_str()), (Some("settled"), Some(&new[..])));
+    assert_eq!(
+        (last["phase"].as_str(), last["target"].as_str()),
+        (Some("settled"), Some(&new[..]))
+    );
 
     // The renewed files contain only the new root.
     let renewed = loop {
@@ -58,7 +63,10 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     assert_eq!(nodes.len(), 4, "{status}");
     assert!(nodes.iter().all(|node| node["issuer"].as_str() == Some(&new[..])), "{status}");
     let shown = members[0].cli(&["ca", "show"]).json();
-    assert!(shown["roots"][0]["pem"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"), "{shown}");
+    assert!(
+        shown["roots"][0]["pem"].as_str().unwrap().starts_with("-----BEGIN CERTIFICATE-----"),
+        "{shown}"
+    );
     assert_eq!(shown["roots"].as_array().unwrap().len(), 1);
 
     // The client with the old files receives the reason and a command to run.
@@ -78,7 +86,10 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     // The command names the client, and starts only after a confirmation.
     let planned = members[0].cli(&["ca", "rotate"]);
     planned.assert_fails(1, &["--yes"]);
-    assert!(planned.stdout.contains("sleeper") && !planned.stdout.contains("manager"), "{planned:?}");
+    assert!(
+        planned.stdout.contains("sleeper") && !planned.stdout.contains("manager"),
+        "{planned:?}"
+    );
     assert!(members[0].cli(&["ca", "status"]).json()["rotation"].is_null());
 
     let begun = json_lines(&members[0].cli(&["ca", "rotate", "--yes", "--detach"]));
@@ -105,12 +116,17 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     // After its deadline, the rotation completes without the client, which keeps its access.
     let progress = json_lines(&members[0].cli(&["ca", "rotate", "--deadline", "2s", "--yes"]));
     let last = progress.last().unwrap();
-    assert_eq!((&last["phase"], &last["excluded"]), (&Value::from("settled"), &Value::Array(Vec::new())));
+    assert_eq!(
+        (&last["phase"], &last["excluded"]),
+        (&Value::from("settled"), &Value::Array(Vec::new()))
+    );
     assert!(last["pending"].to_string().contains("sleeper"), "{last}");
     offline.cli(&all, &["get", "k"]).json();
 
     // If the key was stolen, the rotation excludes the client and tells it so.
-    members[0].cli(&["ca", "rotate", "--stolen", "--yes"]).assert_fails(7, &["without sleeper", "readmit"]);
+    members[0]
+        .cli(&["ca", "rotate", "--stolen", "--yes"])
+        .assert_fails(7, &["without sleeper", "readmit"]);
     // A member may learn of the end of the rotation slightly later than others.
     let refused = wait_for_failure("the old root is rejected", || offline.cli(&all, &["get", "k"]));
     refused.assert_fails(1, &["root was replaced", "raft-kv cert"]);

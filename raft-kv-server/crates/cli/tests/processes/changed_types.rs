@@ -1,4 +1,5 @@
-//! Managers that are upgraded to another type while an operator edits objects, and how their failures show.
+//! Managers that are upgraded to another type while an operator edits objects, and how their
+//! failures show.
 
 use std::time::{Duration, SystemTime};
 
@@ -71,17 +72,23 @@ async fn three_managers_get_a_new_field_and_a_unique_index() {
         save(upgraded, "web", &New { port: 443, team: "shop".into() }).await;
         save(next, "web", &Old { port }).await;
         wait_until("the port is taken", || {
-            edit(next, "twin", &format!(r#"{{"port": {port}}}"#)).stderr.contains("used by service web")
+            edit(next, "twin", &format!(r#"{{"port": {port}}}"#))
+                .stderr
+                .contains("used by service web")
         });
-        cli_on(next.data_dir(), &["state", "update", "service", "web", "--label", "by=ann"]).assert_success();
-        let found = upgraded.orchestrator().list::<New>(ObjectBy::index("port", port)).await.unwrap();
+        cli_on(next.data_dir(), &["state", "update", "service", "web", "--label", "by=ann"])
+            .assert_success();
+        let found =
+            upgraded.orchestrator().list::<New>(ObjectBy::index("port", port)).await.unwrap();
         assert_eq!(found[0].spec.team, "shop");
     }
 
     let node = cluster.node(0);
     wait_until("the conflict is named", || shows(node, "port 80 is used by"));
     edit(node, "twin", r#"{"prot": 81}"#).assert_success();
-    wait_until("the bad spec is named", || shows(node, "fails for service twin") && !shows(node, "port 80"));
+    wait_until("the bad spec is named", || {
+        shows(node, "fails for service twin") && !shows(node, "port 80")
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,13 +19,17 @@ fn objects_are_created_listed_changed_and_removed() {
     let spec = folder.path().join("web.yaml");
     std::fs::write(&spec, "image: web:1\n").unwrap();
     let spec = spec.to_str().unwrap();
-    let made =
-        member.cli(&["state", "create", "service", "web", "--spec", spec, "--label", "tier=front"]).json();
+    let made = member
+        .cli(&["state", "create", "service", "web", "--spec", spec, "--label", "tier=front"])
+        .json();
     assert_eq!([&made["name"], &made["spec"]], ["web", "image: web:1\n"], "{made}");
     member.cli(&["state", "create", "service", "web"]).assert_fails(1, &["another service", "web"]);
     let listed = member.cli(&["state", "ls", "service", "--label", "tier=front"]).json();
     assert_eq!(listed["objects"].as_array().unwrap().len(), 1, "{listed}");
-    assert_eq!(member.cli(&["state", "ls", "service", "--label", "tier=back"]).json()["objects"], json!([]));
+    assert_eq!(
+        member.cli(&["state", "ls", "service", "--label", "tier=back"]).json()["objects"],
+        json!([])
+    );
     let version = made["version"].as_i64().unwrap().to_string();
     let changed = member.cli_with_input(
         &["state", "update", "service", "web", "--spec", "-", "--version", &version],
@@ -49,18 +53,31 @@ fn objects_are_created_listed_changed_and_removed() {
 fn task_and_alert_commands_follow_the_rules() {
     let (folder, member) = one_member();
     let id = block_on(async {
-        let channel = ClientFiles::issue(&member, "client", folder.path(), &["--admin"]).channel(&[&member]);
-        let task = TaskRecord { service: "web".into(), slot: 3, desired: 512, ..TaskRecord::default() };
+        let channel =
+            ClientFiles::issue(&member, "client", folder.path(), &["--admin"]).channel(&[&member]);
+        let task =
+            TaskRecord { service: "web".into(), slot: 3, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
-        let made = TasksClient::new(channel.clone()).create(create).await.unwrap().into_inner().task.unwrap();
+        let made = TasksClient::new(channel.clone())
+            .create(create)
+            .await
+            .unwrap()
+            .into_inner()
+            .task
+            .unwrap();
         let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
-        let raise = RaiseAlertRequest { cause, subject, text: "no node fits".into(), ..Default::default() };
+        let raise =
+            RaiseAlertRequest { cause, subject, text: "no node fits".into(), ..Default::default() };
         AlertsClient::new(channel).raise(raise).await.unwrap();
         made.id
     });
     let listed = member.cli(&["task", "ls", "--service", "web"]).json();
     let task = &listed["tasks"][0];
-    assert_eq!((task["id"].as_str(), task["state"].as_str()), (Some(id.as_str()), Some("new")), "{listed}");
+    assert_eq!(
+        (task["id"].as_str(), task["state"].as_str()),
+        (Some(id.as_str()), Some("new")),
+        "{listed}"
+    );
     member.cli(&["task", "assign", &id, "2a"]).assert_fails(6, &["worker ls"]);
     member.cli(&["task", "ls", "--service", "wbe"]).assert_fails(6, &["state ls service"]);
     assert_eq!(member.cli(&["task", "desired", &id, "shutdown"]).json()["desired"], "shutdown");
@@ -87,20 +104,22 @@ fn info_depends_on_the_role() {
     }
     one.cli(&["rollback", "point", "create", "before"]).assert_success();
     block_on(async {
-        let task = TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
+        let task =
+            TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
         let admin = ClientFiles::issue(&one, "client", folder.path(), &["--admin"]);
         TasksClient::new(admin.channel(&[&one])).create(create).await.unwrap();
     });
     let mut two = one.add_member("two", folder.path());
-    let seen = wait_for("both members are voters, and the leader knows the other's progress", || {
-        let seen = one.cli(&["status"]).json();
-        let members = seen["members"].as_array()?;
-        let level = |member: &&Value| member["lag"] == 0 && member["active"] == true;
-        let vote = members.iter().all(|member| member["role"] == "voter");
-        let done = members.len() == 2 && vote && members.iter().filter(level).count() == 1;
-        (done && seen["objects"].is_object() && seen["points"].is_number()).then_some(seen)
-    });
+    let seen =
+        wait_for("both members are voters, and the leader knows the other's progress", || {
+            let seen = one.cli(&["status"]).json();
+            let members = seen["members"].as_array()?;
+            let level = |member: &&Value| member["lag"] == 0 && member["active"] == true;
+            let vote = members.iter().all(|member| member["role"] == "voter");
+            let done = members.len() == 2 && vote && members.iter().filter(level).count() == 1;
+            (done && seen["objects"].is_object() && seen["points"].is_number()).then_some(seen)
+        });
     assert_eq!(seen["objects"], json!({ "secret": 1, "service": 2 }), "{seen}");
     assert_eq!((&seen["tasks"], &seen["points"]), (&json!({ "new": 1 }), &json!(1)), "{seen}");
     assert_eq!(seen["rotation"], Value::Null, "{seen}");
@@ -114,7 +133,11 @@ fn info_depends_on_the_role() {
     let worker = ClientFiles(folder.path().join("worker"));
     worker.enroll(&one.addr, &one.token_for("worker"), "rack7").assert_success();
     let own = worker.cli(&one.addr, &["status"]).json();
-    assert_eq!((own["role"].as_str(), own["name"].as_str()), (Some("worker"), Some("rack7")), "{own}");
+    assert_eq!(
+        (own["role"].as_str(), own["name"].as_str()),
+        (Some("worker"), Some("rack7")),
+        "{own}"
+    );
     let output = own.to_string();
     for others in [one.addr.as_str(), "leader", "members", "one", "two", &one.id, &two.id] {
         assert!(!output.contains(others), "{others}: {output}");
@@ -129,14 +152,18 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     let missing = members.pop().unwrap();
     let (id, data_dir) = (missing.id.clone(), missing.kill());
     wait_until("the leader logs that the member does not respond", || {
-        let mut lines =
-            members.iter_mut().flat_map(|one| std::iter::from_fn(move || one.running.stderr.next_line()));
+        let mut lines = members
+            .iter_mut()
+            .flat_map(|one| std::iter::from_fn(move || one.running.stderr.next_line()));
         lines.any(|line| line.contains("does not respond") && line.contains(&id))
     });
     // Only the leader counts the alerts.
-    let counted =
-        || members.iter().any(|one| one.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"));
-    let listed = || members[1].cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();
+    let counted = || {
+        members.iter().any(|one| one.metrics().contains("raft_kv_alerts{cause=\"member-down\"} 1"))
+    };
+    let listed = || {
+        members[1].cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default()
+    };
     wait_for("the missing member is reported", || {
         let alerts = listed();
         let [alert] = &alerts[..] else { return None };
@@ -146,7 +173,8 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
     wait_until("the alert is counted", counted);
     // Whichever member is asked, and whenever.
     wait_for("all members say the same about when the alert began", || {
-        let first = |member: &Member| member.cli(&["alert", "ls"]).json()["alerts"][0]["first"].as_u64();
+        let first =
+            |member: &Member| member.cli(&["alert", "ls"]).json()["alerts"][0]["first"].as_u64();
         (first(&members[0])? == first(&members[1])?).then_some(())
     });
     let _missing = Member::restart(&data_dir);
@@ -157,21 +185,28 @@ fn cluster_without_workers_has_alerts_but_stores_none() {
 #[test]
 fn leader_raises_an_alert_for_a_silent_node() {
     let folder = tempfile::tempdir().unwrap();
-    let member =
-        Member::init_with(folder.path(), &["--worker-heartbeat", "1s", "--worker-orphan-after", "1h"]);
+    let member = Member::init_with(
+        folder.path(),
+        &["--worker-heartbeat", "1s", "--worker-orphan-after", "1h"],
+    );
     for wrong in ["1h", "0s", "x"] {
         let words = ["start", "--data-dir", "x", "--worker-heartbeat", wrong];
         raft_kv(&words).assert_fails(2, &["--worker-heartbeat"]);
     }
     let open = || -> Vec<String> {
         let output = member.cli(&["alert", "ls"]).json();
-        let subjects =
-            output["alerts"].as_array().unwrap().iter().filter(|alert| alert["cause"] == "node-down");
+        let subjects = output["alerts"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|alert| alert["cause"] == "node-down");
         subjects.map(|alert| alert["subject"].as_str().unwrap().to_owned()).collect()
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let token = member.token_for("worker");
-    let own = runtime.block_on(enroll(&token, std::slice::from_ref(&member.addr), "rack7")).unwrap();
+    let own =
+        runtime.block_on(enroll(&token, std::slice::from_ref(&member.addr), "rack7")).unwrap();
     let id = Identity::from_cert(&own.chain[0]).unwrap().node.to_string();
     let session = || {
         let entries = vec![member.etcd_addr().to_owned()];
@@ -201,14 +236,19 @@ fn keys_of_tasks_and_state_are_shown_as_fields() {
     deploy("create", "{\"replicas\": 3}\n");
     member.cli(&["rollback", "point", "create", "three"]).assert_success();
     deploy("update", "{\"replicas\": 5}\n");
-    member.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2").assert_success();
+    member
+        .cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"hunter2")
+        .assert_success();
     let text = |words: &[&str]| member.cli_text(words).stdout;
 
     let all = text(&["get", "_rk/", "--prefix"]);
     assert!(all.contains(r#""spec":{"replicas":5}"#) && all.contains("(hidden)"), "{all}");
     assert!(all.contains("2 index keys") && !all.contains("_rk/oi/"), "{all}");
     assert!(text(&["get", "_rk/oi/", "--prefix"]).contains("_rk/oi/n/service/web"));
-    assert_eq!(member.cli(&["get", "_rk/o/service/", "--prefix"]).json()["kvs"][0]["fields"]["name"], "web");
+    assert_eq!(
+        member.cli(&["get", "_rk/o/service/", "--prefix"]).json()["kvs"][0]["fields"]["name"],
+        "web"
+    );
     for words in [&["history"][..], &["diff", "three"]] {
         let shown = text(words);
         assert!(shown.contains("replicas: 3 -> 5") && !shown.contains("_rk/oi/"), "{shown}");
@@ -232,13 +272,21 @@ async fn services_and_workers_are_named() {
         orchestrator.describe_worker(NodeId(id), name.into(), "".into()).await.unwrap();
     }
     let cli = |words: &[&str]| crate::process::cli_on(cluster.node(0).data_dir(), words);
-    cli(&["task", "assign", "t1", "twin"]).assert_fails(1, &["several workers", "0000000000000003"]);
+    cli(&["task", "assign", "t1", "twin"])
+        .assert_fails(1, &["several workers", "0000000000000003"]);
     assert_eq!(cli(&["task", "assign", "t1", "rack7"]).json()["node"], "0000000000000001");
     cli(&["task", "assign", "t1", "2"]).assert_fails(1, &["t1"]);
     for filter in [["--service", "web"], ["--service", "1234"], ["--worker", "rack7"]] {
-        assert_eq!(cli(&["task", "ls", filter[0], filter[1]]).json()["tasks"][0]["id"], "t1", "{filter:?}");
+        assert_eq!(
+            cli(&["task", "ls", filter[0], filter[1]]).json()["tasks"][0]["id"],
+            "t1",
+            "{filter:?}"
+        );
     }
-    assert_eq!(cli(&["worker", "set", "rack7", "--availability", "drain"]).json()["availability"], "drain");
+    assert_eq!(
+        cli(&["worker", "set", "rack7", "--availability", "drain"]).json()["availability"],
+        "drain"
+    );
     cli(&["alert", "end", "no-capacity", "web"]).assert_success();
 }
 
@@ -246,7 +294,10 @@ async fn services_and_workers_are_named() {
 fn one_object_is_rolled_back_and_the_others_stay() {
     let (_folder, member) = crate::process::one_member();
     let write = |verb, name, spec: &str| {
-        member.cli_with_input(&["state", verb, "service", name, "--spec", "-"], spec.as_bytes()).json()["version"].to_string()
+        member
+            .cli_with_input(&["state", verb, "service", name, "--spec", "-"], spec.as_bytes())
+            .json()["version"]
+            .to_string()
     };
     let first = write("create", "web", "web:1");
     write("create", "mail", "mail:1");
@@ -254,9 +305,14 @@ fn one_object_is_rolled_back_and_the_others_stay() {
     write("update", "web", "web:2");
     write("update", "web", "web:3");
     write("update", "mail", "mail:2");
-    member.cli(&["state", "rollback", "service", "web", "--to", "0"]).assert_fails(6, &["did not exist"]);
+    member
+        .cli(&["state", "rollback", "service", "web", "--to", "0"])
+        .assert_fails(6, &["did not exist"]);
     assert_eq!(member.cli(&["state", "rollback", "service", "web"]).json()["spec"], "web:2");
-    assert_eq!(member.cli(&["state", "rollback", "service", "web", "--to", &first]).json()["spec"], "web:1");
+    assert_eq!(
+        member.cli(&["state", "rollback", "service", "web", "--to", &first]).json()["spec"],
+        "web:1"
+    );
     assert_eq!(member.cli(&["state", "show", "service", "mail"]).json()["spec"], "mail:2");
 }
 
@@ -268,7 +324,9 @@ fn commands_verify_a_member_that_hides_its_addresses_or_serves_plain_http() {
         let folder = tempfile::tempdir().unwrap();
         let member = crate::process::Member::init_with(folder.path(), options);
 
-        member.cli_with_input(&["state", "create", "service", "web", "--spec", "-"], b"1").assert_success();
+        member
+            .cli_with_input(&["state", "create", "service", "web", "--spec", "-"], b"1")
+            .assert_success();
 
         // Without TLS, the author would be an anonymous client.
         let history = member.cli_text(&["history", "--limit", "1"]).success().unwrap();

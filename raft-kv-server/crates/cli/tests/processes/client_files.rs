@@ -33,7 +33,10 @@ impl ClientFiles {
 
     /// A command of this client that prints JSON.
     pub fn command(&self, endpoints: &str, words: &[&str]) -> Command {
-        command(&[words, &["--json", "--endpoints", endpoints, "--cert-dir", path_str(&self.0)]].concat())
+        command(
+            &[words, &["--json", "--endpoints", endpoints, "--cert-dir", path_str(&self.0)]]
+                .concat(),
+        )
     }
 
     /// Runs a command of this client to its end.
@@ -43,7 +46,8 @@ impl ClientFiles {
 
     /// A gRPC connection that can use all of these members.
     pub fn channel(&self, members: &[&Member]) -> Channel {
-        let [cacert, cert, key] = ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.0.join(name));
+        let [cacert, cert, key] =
+            ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.0.join(name));
         let endpoint = |member: &&Member| EtcdEndpoint::parse(&member.etcd_url).unwrap();
         let endpoints: Vec<_> = members.iter().map(endpoint).collect();
         channel(&endpoints, 0, Some(tls_config(&cacert, Some((&cert, &key))).unwrap()))

@@ -33,8 +33,8 @@ use crate::network::connections::{
     accept_any_server, connect, drive_connection, grpc_channel, read_response, send_over,
 };
 use crate::process::{
-    LIMIT, Member, block_on, cli_on, free_address, metric, one_member, path_str, text_field, tls_config_for,
-    wait_for, wait_until,
+    LIMIT, Member, block_on, cli_on, free_address, metric, one_member, path_str, text_field,
+    tls_config_for, wait_for, wait_until,
 };
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -57,7 +57,8 @@ impl TestAuthority {
 
     fn node_at(&self, node: u64, role: Role, now: SystemTime) -> Credentials {
         let name = if role == Role::Client { "alice".to_owned() } else { String::new() };
-        let subject = Subject { cluster: self.cluster, node: NodeId(node), role, name, hosts: vec![] };
+        let subject =
+            Subject { cluster: self.cluster, node: NodeId(node), role, name, hosts: vec![] };
         self.root.issue_credentials(&subject, now, LEAF_VALIDITY).unwrap()
     }
 }
@@ -82,11 +83,16 @@ impl ListenerFixture {
         let authority = TestAuthority::new();
         let trust = LiveTrust::new(authority.node(1, Role::Manager)).unwrap();
         let listener = node.client_listener().unwrap();
-        let budget =
-            ResponseBudget::of(limits::MAX_PENDING_RESPONSE_BYTES).with_stall(Duration::from_millis(100));
-        let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_budget(budget.clone());
-        let listener =
-            ClientListener::builder(&node).socket(listener).api(etcd).trust(trust.clone()).open().unwrap();
+        let budget = ResponseBudget::of(limits::MAX_PENDING_RESPONSE_BYTES)
+            .with_stall(Duration::from_millis(100));
+        let etcd =
+            EtcdApi::new(node.local(), node.cluster(), node.id()).with_budget(budget.clone());
+        let listener = ClientListener::builder(&node)
+            .socket(listener)
+            .api(etcd)
+            .trust(trust.clone())
+            .open()
+            .unwrap();
         assert_eq!(node.client_url(), format!("https://{}", listener.addr()));
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
         Self { authority, trust, listener, budget, node, folder }
@@ -117,7 +123,8 @@ impl ListenerFixture {
 
 /// Runs `test` with its own member, with a timeout.
 fn with_fixture(test: impl AsyncFnOnce(&ListenerFixture)) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let fixture = ListenerFixture::new().await;
         tokio::time::timeout(LIMIT, test(&fixture)).await.unwrap();
@@ -145,15 +152,24 @@ fn request(path: &str, headers: &[(&str, &str)]) -> Request<Full<Bytes>> {
     request.body(Full::default()).unwrap()
 }
 
-async fn http1_get(stream: TlsStream<TcpStream>, path: &str, headers: &[(&str, &str)]) -> HttpResult {
+async fn http1_get(
+    stream: TlsStream<TcpStream>,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> HttpResult {
     let mut headers = headers.to_vec();
     headers.push(("host", "raft-kv"));
     send_over(stream, request(path, &headers)).await
 }
 
-async fn http2_get(stream: TlsStream<TcpStream>, path: &str, headers: &[(&str, &str)]) -> HttpResult {
+async fn http2_get(
+    stream: TlsStream<TcpStream>,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> HttpResult {
     let io = TokioIo::new(stream);
-    let (mut send, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
+    let (mut send, connection) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await?;
     let path = format!("https://raft-kv{path}");
     drive_connection(connection, read_response(send.send_request(request(&path, headers)))).await
 }
@@ -163,7 +179,8 @@ fn version_is_served_over_http1_and_http2() {
     with_fixture(async |fixture| {
         let expect = r#"{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}"#;
         // Without ALPN, the server detects the protocol from the first bytes.
-        for (alpn, two) in [(&["http/1.1"][..], false), (&["h2"], true), (&[], false), (&[], true)] {
+        for (alpn, two) in [(&["http/1.1"][..], false), (&["h2"], true), (&[], false), (&[], true)]
+        {
             for role in [Role::Client, Role::Manager] {
                 let own = fixture.authority.node(7, role);
                 let stream = fixture.connect(&own, alpn).await;
@@ -172,7 +189,11 @@ fn version_is_served_over_http1_and_http2() {
                 } else {
                     http1_get(stream, "/version", &[]).await
                 };
-                assert_eq!(response.unwrap(), (StatusCode::OK, expect.into()), "{alpn:?} {two} {role}");
+                assert_eq!(
+                    response.unwrap(),
+                    (StatusCode::OK, expect.into()),
+                    "{alpn:?} {two} {role}"
+                );
             }
         }
         assert_eq!(fixture.get("/nowhere").await.0, StatusCode::NOT_FOUND);
@@ -190,7 +211,11 @@ fn invalid_certificates_fail_the_handshake() {
         let mut stranger = TestAuthority::new().node(7, Role::Client);
         stranger.roots = vec![ours.root.cert_der().to_vec()];
         fixture.trust.set_standing(|who| {
-            if who.node == NodeId(66) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
+            if who.node == NodeId(66) {
+                NodeStanding::Removed
+            } else {
+                NodeStanding::Known(who.role)
+            }
         });
         let cases = [
             ("no_certificate", None),
@@ -201,7 +226,9 @@ fn invalid_certificates_fail_the_handshake() {
         ];
         for (reason, own) in cases {
             // With TLS 1.3 a client learns of the rejection only when it reads the first response.
-            if let Ok(stream) = connect_tls(fixture.listener.addr(), own.as_ref(), &["http/1.1"]).await {
+            if let Ok(stream) =
+                connect_tls(fixture.listener.addr(), own.as_ref(), &["http/1.1"]).await
+            {
                 let response = http1_get(stream, "/version", &[]).await;
                 assert!(response.is_err(), "{reason}: {response:?}");
             }
@@ -269,14 +296,20 @@ fn idle_connections_leave_enough_files_for_the_store() {
     const MAX_FILES: usize = 256;
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new("sh");
-    command.args(["-c", &format!("ulimit -n {MAX_FILES}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_raft-kv")]);
+    command.args([
+        "-c",
+        &format!("ulimit -n {MAX_FILES}; exec \"$@\""),
+        "sh",
+        env!("CARGO_BIN_EXE_raft-kv"),
+    ]);
     command.args(["start", "--name", "one", "--listen-addr", &free_address()]);
     command.args(["--etcd-addr", "127.0.0.1:0"]);
     let one = Member::start_command(command, &folder.path().join("one")).unwrap();
     let addr = one.etcd_addr().parse().unwrap();
     let own = credentials_of(&one.data_dir).unwrap().0;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let idle = runtime.block_on(join_all((0..MAX_FILES).map(|_| connect_tls(addr, Some(&own), &["h2"]))));
+    let idle =
+        runtime.block_on(join_all((0..MAX_FILES).map(|_| connect_tls(addr, Some(&own), &["h2"]))));
     // A backup flushes the state and opens the files of the copy.
     one.cli(&["put", "k", "v"]).json();
     one.cli(&["backup", "create", path_str(&folder.path().join("backup"))]).assert_success();
@@ -340,7 +373,9 @@ fn health_checks_respond_like_etcd() {
         ] {
             assert_eq!(metric::<f64>(&page, name), expect, "{name} in {page}");
         }
-        for name in ["process_resident_memory_bytes", "raft_kv_certificate_expiry_timestamp_seconds"] {
+        for name in
+            ["process_resident_memory_bytes", "raft_kv_certificate_expiry_timestamp_seconds"]
+        {
             assert!(metric::<f64>(&page, name) > 0.0, "{name} in {page}");
         }
         assert!(page.ends_with("# EOF\n") && page.matches("# EOF").count() == 1, "{page}");
@@ -353,11 +388,13 @@ fn grpc_shares_the_port() {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
     with_fixture(async |fixture| {
-        let channel = grpc_channel(fixture.listener.addr(), tls_config_for(&fixture.client())).await;
+        let channel =
+            grpc_channel(fixture.listener.addr(), tls_config_for(&fixture.client())).await;
         let mut health = HealthClient::new(channel);
         let served = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
         assert_eq!(served.status(), ServingStatus::Serving);
-        let unknown = health.check(HealthCheckRequest { service: "none".into() }).await.unwrap_err();
+        let unknown =
+            health.check(HealthCheckRequest { service: "none".into() }).await.unwrap_err();
         assert_eq!(unknown.code(), tonic::Code::NotFound);
         let page = fixture.get("/metrics").await.1;
         for (code, expect) in [("OK", 1.0), ("NotFound", 1.0)] {
@@ -389,7 +426,11 @@ fn connections_end_when_their_certificate_is_revoked() {
         };
         let (removed, stays) = (connect_as(8).await, connect_as(9).await);
         fixture.trust.set_standing(|who| {
-            if who.node == NodeId(8) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
+            if who.node == NodeId(8) {
+                NodeStanding::Removed
+            } else {
+                NodeStanding::Known(who.role)
+            }
         });
         read_until_closed(removed).await;
         assert_eq!(http1_get_again(stays, "/version").await, "200");
@@ -438,7 +479,8 @@ fn listener_survives_arbitrary_input() {
             });
             Ok(())
         };
-        let cases = ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() };
+        let cases =
+            ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() };
         let input = (0..4u8, prop::collection::vec(any::<u8>(), 0..2000));
         let all = move || TestRunner::new(cases).run(&input, check);
         tokio::task::spawn_blocking(all).await.unwrap().unwrap();
@@ -476,7 +518,8 @@ fn listener_address_is_stored_changed_and_disabled() {
     assert_eq!(block_on(version()), StatusCode::OK);
     // The default is 10 minutes.
     let request = r#"{"key":"YQ==","progress_notify":true}"#;
-    let progress = block_on(async { JsonWatch::open(addr, &own, request).await.next().await.unwrap() });
+    let progress =
+        block_on(async { JsonWatch::open(addr, &own, request).await.next().await.unwrap() });
     assert!(progress["result"]["events"].is_null(), "{progress}");
     again.stop();
     let words = ["start", "--advertise-etcd-addr", "kv.example:2379"];
@@ -484,7 +527,8 @@ fn listener_address_is_stored_changed_and_disabled() {
     assert_eq!(moved.etcd_url, "https://kv.example:2379");
     let two = moved.add_member("two", folder.path());
     let response = wait_for("both members' addresses are known", || {
-        let urls: BTreeSet<_> = two.members().iter().map(|member| text_field(member, "etcd_url")).collect();
+        let urls: BTreeSet<_> =
+            two.members().iter().map(|member| text_field(member, "etcd_url")).collect();
         urls.contains(&moved.etcd_url).then_some(urls)
     });
     assert_eq!(response, [moved.etcd_url.clone(), two.etcd_url.clone()].into());
@@ -527,12 +571,17 @@ fn removal_of_a_member_through_itself_is_answered() {
         assert!(answer.starts_with("HTTP/1.1 200"), "{name}: {answer:?}");
         let ended = member.running.finish().unwrap();
         assert_ne!(ended.code, Some(0));
-        let mut removals = ended.stderr.lines().filter(|line| line.contains("\"action\":\"member-rm\""));
+        let mut removals =
+            ended.stderr.lines().filter(|line| line.contains("\"action\":\"member-rm\""));
         let line = removals.find(|line| line.contains("\"result\":"));
-        let line: Value = serde_json::from_str(line.expect("the audit log shows the removal")).unwrap();
+        let line: Value =
+            serde_json::from_str(line.expect("the audit log shows the removal")).unwrap();
         let begins = |field: &str, with: &str| text_field(&line["fields"], field).starts_with(with);
         assert!(line["target"] == "audit" && begins("result", "ok"), "{line}");
-        assert!(begins("caller", "administrator tester (") && begins("from", "127.0.0.1:"), "{line}");
+        assert!(
+            begins("caller", "administrator tester (") && begins("from", "127.0.0.1:"),
+            "{line}"
+        );
         assert!(begins("object", &format!("member {name} (")), "{line}");
     }
     one.stop();
@@ -554,13 +603,15 @@ fn connections_of_a_revoked_root_receive_goaway() {
         fixture.trust.swap(new.node(1, Role::Manager)).unwrap();
         // The server sends GOAWAY and closes the connection cleanly, because no request is in
         // progress.
-        let ended = tokio::time::timeout(Duration::from_secs(5), connection).await.unwrap().unwrap();
+        let ended =
+            tokio::time::timeout(Duration::from_secs(5), connection).await.unwrap().unwrap();
         assert!(ended.is_ok(), "{ended:?}");
         let mut left = old;
         left.roots = vec![new.root.cert_der().to_vec()];
         let refused = async {
-            let stream =
-                connect_tls(fixture.listener.addr(), Some(&left), &["http/1.1"]).await.map_err(drop)?;
+            let stream = connect_tls(fixture.listener.addr(), Some(&left), &["http/1.1"])
+                .await
+                .map_err(drop)?;
             http1_get(stream, "/version", &[]).await.map_err(drop)
         };
         assert!(refused.await.is_err());
@@ -575,7 +626,8 @@ impl JsonWatch {
     async fn open(addr: SocketAddr, own: &Credentials, create_request: &str) -> Self {
         let mut stream = BufReader::new(connect_tls(addr, Some(own), &["http/1.1"]).await.unwrap());
         let body = format!("{{\"create_request\":{create_request}}}");
-        let head = format!("POST /v3/watch HTTP/1.1\r\nhost: h\r\ncontent-length: {}\r\n\r\n", body.len());
+        let head =
+            format!("POST /v3/watch HTTP/1.1\r\nhost: h\r\ncontent-length: {}\r\n\r\n", body.len());
         stream.write_all((head + &body).as_bytes()).await.unwrap();
         let mut line = String::new();
         while line != "\r\n" {

@@ -21,7 +21,9 @@ fn keys(member: &Member, revision: Revision) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut stream = client.range_stream(request).await.unwrap();
         let mut all = Vec::new();
         while let Some(chunk) = stream.next().await.unwrap() {
-            all.extend(chunk.response.kvs.into_iter().map(|kv| (kv.key.to_vec(), kv.value.to_vec())));
+            all.extend(
+                chunk.response.kvs.into_iter().map(|kv| (kv.key.to_vec(), kv.value.to_vec())),
+            );
         }
         all
     })
@@ -60,7 +62,8 @@ fn assert_killed(running: Process, place: &str) {
 fn interrupted_rollback_is_completed_at_start() {
     let (folder, member) = one_member();
     change_keys(&member, "first");
-    let at = member.cli(&["rollback", "point", "create", "v1"]).json()["revision"].as_i64().unwrap();
+    let at =
+        member.cli(&["rollback", "point", "create", "v1"]).json()["revision"].as_i64().unwrap();
     change_keys(&member, "second");
     let before = member.revision();
     let (then, now) = (keys(&member, at), keys(&member, before));

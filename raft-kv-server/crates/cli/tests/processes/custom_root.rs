@@ -25,7 +25,8 @@ impl CustomRoot {
     /// `signer` is a program with the arguments that precede the certificate and the key.
     pub fn new(folder: PathBuf, signer: &[&str]) -> Self {
         fs::create_dir_all(&folder).unwrap();
-        let made = Command::new(example("own-root.sh")).arg(&folder).output().expect("the example runs");
+        let made =
+            Command::new(example("own-root.sh")).arg(&folder).output().expect("the example runs");
         assert!(made.status.success(), "{made:?}");
         let (cert, key) = (folder.join("signing.pem"), folder.join("signing.key"));
         let mut options = vec!["--external-signer", signer[0]];
@@ -46,7 +47,8 @@ impl CustomRoot {
     }
 }
 
-/// Creates a root whose key the test knows. Returns it, and the files for `--ca-cert` and `--ca-key`.
+/// Creates a root whose key the test knows. Returns it, and the files for `--ca-cert` and
+/// `--ca-key`.
 pub fn known_root(folder: &Path) -> (RootKey, [String; 2]) {
     let root = RootKey::generate(ClusterId(0xc1), SystemTime::now());
     let (chain, key) = (vec![root.cert_der().to_vec()], root.key_der().to_vec());

@@ -1,4 +1,5 @@
-//! A member that no longer hears the others, but still serves its clients. Their streams and waits must leave it.
+//! A member that no longer hears the others, but still serves its clients. Their streams and waits
+//! must leave it.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -97,13 +98,17 @@ async fn end_of<T>(mut responses: tonic::Streaming<T>) -> Status {
 fn grpc_clients_are_sent_elsewhere() {
     let cluster = Cluster::start();
     let worker = ClientFiles(cluster.folder.path().join("worker"));
-    worker.enroll(&cluster.healthy[0].addr, &cluster.healthy[0].token_for("worker"), "w").assert_success();
+    worker
+        .enroll(&cluster.healthy[0].addr, &cluster.healthy[0].token_for("worker"), "w")
+        .assert_success();
     block_on(async {
-        let (client, channel) = (cluster.healthy_client().await, cluster.admin.channel(&[&cluster.last]));
+        let (client, channel) =
+            (cluster.healthy_client().await, cluster.admin.channel(&[&cluster.last]));
         let holder = client.lease_grant(LONG_TTL).await.unwrap();
         let waiter = client.lease_grant(LONG_TTL).await.unwrap();
         let renew = async || {
-            let requests = stream::iter([LeaseKeepAliveRequest { id: waiter }]).chain(stream::pending());
+            let requests =
+                stream::iter([LeaseKeepAliveRequest { id: waiter }]).chain(stream::pending());
             LeaseClient::new(channel.clone()).lease_keep_alive(needing_leader(requests)).await
         };
         let mut renewals = renew().await.unwrap().into_inner();
@@ -125,8 +130,10 @@ fn grpc_clients_are_sent_elsewhere() {
         let queued = async || client.lease_time_to_live(waiter, true).await.unwrap().1.keys.len();
         while queued().await < 2 {}
         let leader = needing_leader(LeaderRequest { name: "q/e".into() });
-        let observed = ElectionClient::new(channel.clone()).observe(leader).await.unwrap().into_inner();
-        let tasks = TasksClient::new(channel.clone()).watch(WatchTasksRequest::default()).await.unwrap();
+        let observed =
+            ElectionClient::new(channel.clone()).observe(leader).await.unwrap().into_inner();
+        let tasks =
+            TasksClient::new(channel.clone()).watch(WatchTasksRequest::default()).await.unwrap();
         let (last, healthy) = (cluster.last.etcd_addr(), cluster.healthy[0].etcd_addr());
         let mut worker =
             WorkerClient::new(vec![last.into()], &worker.credentials(), "w", Bytes::new()).unwrap();
@@ -136,7 +143,11 @@ fn grpc_clients_are_sent_elsewhere() {
         cluster.cut_off();
         let ended = end_of(renewals).await;
         assert_eq!(ended.code(), Code::Unavailable);
-        assert_ne!(ended.message(), "etcdserver: no leader", "etcd's Go client would give up its leases");
+        assert_ne!(
+            ended.message(),
+            "etcdserver: no leader",
+            "etcd's Go client would give up its leases"
+        );
         // It gets that text only when the member lags.
         while renew().await.unwrap_err().message() != "etcdserver: no leader" {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -170,7 +181,8 @@ fn clients_of_the_crate_continue_elsewhere() {
         let lease = client.lease_grant(LONG_TTL).await.unwrap();
         let renewer = cluster.client_of_last().await;
         let mut watch = cluster.client_of_last().await.watch_key("k").await.unwrap();
-        let (archiver, (status, mut statuses)) = (cluster.client_of_last().await, watch::channel(None));
+        let (archiver, (status, mut statuses)) =
+            (cluster.client_of_last().await, watch::channel(None));
         let plan = ArchivePlan::default().every(Duration::from_millis(200));
         let archive = cluster.folder.path().join("archive");
         let longest_lag = std::cell::Cell::new(Duration::ZERO);

@@ -1,18 +1,18 @@
-//! `raft-kv etcd` in place of etcd: with the options and certificates of its users, and `etcdctl` as
-//! the client.
+//! `raft-kv etcd` in place of etcd: with the options and certificates of its users, and `etcdctl`
+//! as the client.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose,
 };
 
 use crate::process::{
-    CommandOutput, Process, cli_on, cluster_of, command, free_address, get, path_str, raft_kv, run, spawn,
-    wait_for_success, wait_until,
+    CommandOutput, Process, cli_on, cluster_of, command, free_address, get, path_str, raft_kv, run,
+    spawn, wait_for_success, wait_until,
 };
 
 /// The CA that kubeadm creates for etcd, and the directory with all certificates.
@@ -61,7 +61,9 @@ impl EtcdCa {
     fn etcdctl(&self, addr: &str, words: &[&str]) -> CommandOutput {
         let mut command = test_kit::etcdctl().expect("etcdctl is built");
         command.args(["--endpoints", &format!("https://{addr}"), "--command-timeout=10s"]);
-        for (option, name) in [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {
+        for (option, name) in
+            [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")]
+        {
             command.arg(option).arg(self.file(name));
         }
         command.args(words);
@@ -132,12 +134,18 @@ fn manifest_of_kubeadm_runs_a_member() {
         command.args(&manifest);
         let mut running = spawn(command);
         let serving = running.next_json().unwrap();
-        assert_eq!((&serving["event"], &serving["name"]), (&"serving".into(), &"node1".into()), "{serving}");
+        assert_eq!(
+            (&serving["event"], &serving["name"]),
+            (&"serving".into(), &"node1".into()),
+            "{serving}"
+        );
         running
     };
 
     let running = start(command(&["etcd"]));
-    wait_for_success("the member accepts writes", || ca.etcdctl(&clients, &["put", "/registry/x", "v"]));
+    wait_for_success("the member accepts writes", || {
+        ca.etcdctl(&clients, &["put", "/registry/x", "v"])
+    });
     for job in [&["snapshot", "save", &ca.file("snapshot")][..], &["defrag"], &["user", "list"]] {
         ca.etcdctl(&clients, job).assert_success();
     }
@@ -149,8 +157,13 @@ fn manifest_of_kubeadm_runs_a_member() {
 
     // An upgrade by kubeadm may put etcd back.
     let [client_url, peer_url] = [&clients, &peers].map(|addr| format!("http://{addr}"));
-    let etcd =
-        test_kit::etcd("n", &folder.path().join("data"), &client_url, &peer_url, &format!("n={peer_url}"));
+    let etcd = test_kit::etcd(
+        "n",
+        &folder.path().join("data"),
+        &client_url,
+        &peer_url,
+        &format!("n={peer_url}"),
+    );
     run(etcd.unwrap(), &[]).assert_fails(1, &["member"]);
 
     // The image has a link with the name of etcd.
@@ -168,7 +181,9 @@ fn manifest_of_kubeadm_runs_a_member() {
 fn options_that_can_not_be_replaced_are_named() {
     let folder = tempfile::tempdir().unwrap();
     let data_dir = folder.path().join("data");
-    let with = |words: &[&str]| raft_kv(&[&["etcd", "--data-dir", path_str(&data_dir)][..], words].concat());
+    let with = |words: &[&str]| {
+        raft_kv(&[&["etcd", "--data-dir", path_str(&data_dir)][..], words].concat())
+    };
     with(&["--wal-dir=w", "--auth-token=jwt"]).assert_fails(2, &["--wal-dir=w", "not JWTs"]);
     with(&["--unknown"]).assert_fails(2, &["etcd has no option --unknown"]);
     let version = with(&["--version"]);
@@ -192,15 +207,20 @@ fn a_common_name_is_a_user_only_with_client_cert_auth() {
          --tls-max-version=TLS1.2"
     );
     let mut running = start_alone(folder.path(), &options);
-    for words in
-        [&["user", "add", "root:pw"][..], &["user", "grant-role", "root", "root"], &["auth", "enable"]]
-    {
+    for words in [
+        &["user", "add", "root:pw"][..],
+        &["user", "grant-role", "root", "root"],
+        &["auth", "enable"],
+    ] {
         ca.etcdctl(&addr, words).assert_success();
     }
     ca.etcdctl(&addr, &["get", "k"]).assert_fails(1, &["user name is empty"]);
     ca.etcdctl(&addr, &["--user=root:pw", "get", "k"]).assert_success();
-    etcdctl(folder.path(), &format!("--endpoints=https://{addr} --cacert=ca.crt --command-timeout=2s get k"))
-        .assert_fails(1, &[]);
+    etcdctl(
+        folder.path(),
+        &format!("--endpoints=https://{addr} --cacert=ca.crt --command-timeout=2s get k"),
+    )
+    .assert_fails(1, &[]);
     running.next_message("presented no certificate").unwrap();
     drop(running);
 
@@ -256,10 +276,13 @@ fn force_new_cluster_continues_with_one_member() {
     members[0].put("key", "value");
     let data_dir = members.remove(0).kill();
     drop(members);
-    let options = format!("--name=one --data-dir={} --listen-client-urls=unix://a:1", path_str(&data_dir));
+    let options =
+        format!("--name=one --data-dir={} --listen-client-urls=unix://a:1", path_str(&data_dir));
     let _running = start_alone(folder.path(), &format!("{options} --force-new-cluster"));
     assert!(
-        wait_for_success("it has a quorum", || cli_on(&data_dir, &["get", "key"])).stdout.contains("key")
+        wait_for_success("it has a quorum", || cli_on(&data_dir, &["get", "key"]))
+            .stdout
+            .contains("key")
     );
 }
 
@@ -271,9 +294,12 @@ fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure() {
     let certificates = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/version-1");
     crate::process::copy(&certificates, &folder.join("tls"));
     let addr = free_address();
-    let options = format!("--listen-client-urls=https://{addr} --auto-tls --trusted-ca-file=tls/ca.crt");
+    let options =
+        format!("--listen-client-urls=https://{addr} --auto-tls --trusted-ca-file=tls/ca.crt");
     let mut running = start_alone(folder, &options);
-    let put = format!("--endpoints=https://{addr} --insecure-skip-tls-verify --key=tls/client.key put k v");
+    let put = format!(
+        "--endpoints=https://{addr} --insecure-skip-tls-verify --key=tls/client.key put k v"
+    );
     etcdctl(folder, &format!("{put} --cert=tls/v3.crt")).assert_success();
     etcdctl(folder, &format!("{put} --cert=tls/v1.crt --command-timeout=2s")).assert_fails(1, &[]);
     running.next_message("-extfile").unwrap();
@@ -281,7 +307,8 @@ fn a_ca_of_version_1_works_and_such_a_client_learns_the_cure() {
     run(etcd_command(folder, &options), &[]).assert_fails(2, &["version 1", "-extfile"]);
 }
 
-/// Starts `server` with a configuration in a network of its own, and returns the sockets that it listens on.
+/// Starts `server` with a configuration in a network of its own, and returns the sockets that it
+/// listens on.
 fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<String> {
     let folder = tempfile::tempdir().unwrap();
     symlink(certificates, folder.path().join("tls")).unwrap();
@@ -308,12 +335,17 @@ fn listening(server: &str, configuration: &Path, certificates: &Path) -> Vec<Str
 #[ignore = "needs etcd and openssl"]
 fn real_configurations_listen_where_etcd_does() {
     let certificates = tempfile::tempdir().unwrap();
-    EtcdCa::new(certificates.path()).issue("server", "node1", &["localhost", "127.0.0.1", "10.0.0.1"]);
+    EtcdCa::new(certificates.path()).issue(
+        "server",
+        "node1",
+        &["localhost", "127.0.0.1", "10.0.0.1"],
+    );
     let etcd = test_kit::etcd("", Path::new(""), "", "", "").unwrap();
     let etcd = etcd.get_program().to_str().unwrap();
     let ours = format!("{} etcd", env!("CARGO_BIN_EXE_raft-kv"));
-    let files =
-        crate::process::files_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/configurations"));
+    let files = crate::process::files_below(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/configurations"),
+    );
     assert_eq!(files.len(), 9);
     for file in files {
         let mut expect = listening(etcd, &file, certificates.path());
@@ -339,14 +371,16 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
     let [one, two] = [(); 2].map(|()| format!("https://{}", free_address()));
     let start = |name: &str, url: &str, cert: &str, more: &str| {
         let options = format!(
-            "--name={name} --listen-client-urls=unix://{name}:1 --listen-peer-urls={url} --peer-cert-file={cert}.crt \
-             --peer-key-file={cert}.key --peer-trusted-ca-file=ca.crt --peer-cert-allowed-cn=node {more}"
+            "--name={name} --listen-client-urls=unix://{name}:1 --listen-peer-urls={url} \
+             --peer-cert-file={cert}.crt --peer-key-file={cert}.key --peer-trusted-ca-file=ca.crt \
+             --peer-cert-allowed-cn=node {more}"
         );
         spawn(etcd_command(folder, &options))
     };
     let mut first = start("one", &one, "peer", "");
     first.next_message(READY).unwrap();
-    let existing = format!("--initial-cluster=one={one},two={two} --initial-cluster-state=existing");
+    let existing =
+        format!("--initial-cluster=one={one},two={two} --initial-cluster-state=existing");
     start("two", &two, "peer", &existing).next_message("run `etcdctl member add`").unwrap();
 
     let added = etcdctl(
@@ -354,7 +388,9 @@ fn a_control_plane_node_joins_as_kubeadm_adds_it() {
         &format!("--endpoints=unix://one:1 member add two --learner --peer-urls={two} -w json"),
     );
     let id = added.json()["member"]["ID"].as_u64().unwrap();
-    start("two", &two, "client", &existing).next_message("has no name of --peer-cert-allowed-cn").unwrap();
+    start("two", &two, "client", &existing)
+        .next_message("has no name of --peer-cert-allowed-cn")
+        .unwrap();
     let mut second = start("two", &two, "peer", &existing);
     second.next_message(READY).unwrap();
     wait_for_success("it is promoted", || {

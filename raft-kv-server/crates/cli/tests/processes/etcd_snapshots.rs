@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, Member, Process, cli_on, command, free_address, new_member, path_str, raft_kv, run, spawn,
-    wait_for_success,
+    CommandOutput, Member, Process, cli_on, command, free_address, new_member, path_str, raft_kv,
+    run, spawn, wait_for_success,
 };
 
 const ROOT: &str = "--user=root:secret";
@@ -28,7 +28,10 @@ impl Etcdctl {
 
     fn run(&self, line: &str, input: &str) -> CommandOutput {
         let mut command = test_kit::etcdctl().unwrap();
-        command.args(&self.0).args(["--command-timeout=20s", "--dial-timeout=20s"]).args(line.split(' '));
+        command
+            .args(&self.0)
+            .args(["--command-timeout=20s", "--dial-timeout=20s"])
+            .args(line.split(' '));
         run(command, input.as_bytes())
     }
 
@@ -67,7 +70,9 @@ impl Etcd {
         let peer = format!("http://{}", free_address());
         let mut command =
             test_kit::etcd("default", data_dir, &url, &peer, &format!("default={peer}")).unwrap();
-        command.args(["--bcrypt-cost=4", "--heartbeat-interval=20", "--election-timeout=200"]).args(options);
+        command
+            .args(["--bcrypt-cost=4", "--heartbeat-interval=20", "--election-timeout=200"])
+            .args(options);
         let process = spawn(command);
         let client = Etcdctl(vec![format!("--endpoints={url}")]);
         wait_for_success("etcd responds", || client.run(&format!("{ROOT} get /"), ""));
@@ -85,7 +90,15 @@ fn restore(file: &Path, data_dir: &Path) -> CommandOutput {
     let addr = free_address();
     cli_on(
         data_dir,
-        &["backup", "restore", path_str(file), "--listen-addr", &addr, "--etcd-addr", &free_address()],
+        &[
+            "backup",
+            "restore",
+            path_str(file),
+            "--listen-addr",
+            &addr,
+            "--etcd-addr",
+            &free_address(),
+        ],
     )
 }
 
@@ -95,8 +108,11 @@ fn export(member: &Member, folder: &Path) -> PathBuf {
     let backup = folder.join("backup.rkb");
     let snapshot = folder.join("export.db");
     raft_kv(&["backup", "key", path_str(&key)]).assert_success();
-    member.cli(&["backup", "create", path_str(&backup), "--key-file", path_str(&key)]).assert_success();
-    let words = ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
+    member
+        .cli(&["backup", "create", path_str(&backup), "--key-file", path_str(&key)])
+        .assert_success();
+    let words =
+        ["backup", "export", path_str(&backup), path_str(&snapshot), "--key-file", path_str(&key)];
     raft_kv(&words).assert_success();
     raft_kv(&words).assert_fails(1, &["exists already"]);
     assert!(!folder.join("export.db.part.d").exists());
@@ -186,8 +202,9 @@ fn directory_of_one_stopped_etcd_is_converted() {
     refuse(&["not stopped cleanly", "etcdctl snapshot save"]);
 
     let etcd = Etcd::start(&dir, &["--strict-reconfig-check=false"]);
-    let added =
-        etcd.client.text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
+    let added = etcd
+        .client
+        .text(&format!("member add other --learner --peer-urls=http://{}", free_address()));
     etcd.process.stop().unwrap();
     refuse(&["has a learner", "etcdutl snapshot restore"]);
 
@@ -206,7 +223,10 @@ fn directory_of_one_stopped_etcd_is_converted() {
     fs::create_dir_all(dir.join("converting/state")).unwrap();
     let member = start().unwrap();
     assert_eq!(expected["header"]["revision"], member.revision());
-    assert!(Etcdctl::for_member(&member, folder.path()).all()["kvs"] == expected["kvs"], "the keys differ");
+    assert!(
+        Etcdctl::for_member(&member, folder.path()).all()["kvs"] == expected["kvs"],
+        "the keys differ"
+    );
     assert!(fs::read(dir.join("member.etcd/snap/db")).unwrap() == original);
     member.put("/app/a", "3");
     member.stop();
@@ -225,8 +245,9 @@ fn directories_of_three_members_become_one_cluster() {
     let path = |name: &str| folder.path().join(name);
     let [urls, peers] = [(); 2].map(|()| [(); 3].map(|()| format!("http://{}", free_address())));
     let names = ["a", "b", "c"];
-    let list =
-        |last: usize| Vec::from_iter((0..=last).map(|at| format!("{}={}", names[at], peers[at]))).join(",");
+    let list = |last: usize| {
+        Vec::from_iter((0..=last).map(|at| format!("{}={}", names[at], peers[at]))).join(",")
+    };
     let etcd = |at: usize, list: &str| {
         test_kit::etcd(names[at], &path(names[at]), &urls[at], &peers[at], list).unwrap()
     };
@@ -238,7 +259,8 @@ fn directories_of_three_members_become_one_cluster() {
     let clients = urls.each_ref().map(|url| Etcdctl(vec![format!("--endpoints={url}")]));
     let all_have = |expected: &str| {
         for client in &clients {
-            let found = wait_for_success("it serves", || client.run("get key --print-value-only", ""));
+            let found =
+                wait_for_success("it serves", || client.run("get key --print-value-only", ""));
             assert_eq!(found.stdout.trim(), expected);
         }
     };
@@ -254,7 +276,8 @@ fn directories_of_three_members_become_one_cluster() {
     all_have("late");
     assert!(names.iter().all(|name| path(name).join("member.etcd/snap/db").exists()));
 
-    cli_on(&path("a"), &["state", "create", "service", "web", "--spec", "/dev/null"]).assert_success();
+    cli_on(&path("a"), &["state", "create", "service", "web", "--spec", "/dev/null"])
+        .assert_success();
     clients[0].text(&format!("snapshot save {}", path("saved").display()));
     clients[0].text("put key new");
     all_have("new");
@@ -262,8 +285,8 @@ fn directories_of_three_members_become_one_cluster() {
     for (name, peer) in names.iter().zip(&peers) {
         fs::remove_dir_all(path(name)).unwrap();
         let line = format!(
-            "snapshot restore {} --data-dir={} --name={name} --initial-advertise-peer-urls={peer} --initial-cluster={} \
-             --bump-revision=1000 --mark-compacted",
+            "snapshot restore {} --data-dir={} --name={name} --initial-advertise-peer-urls={peer} \
+             --initial-cluster={} --bump-revision=1000 --mark-compacted",
             path("saved").display(),
             path(name).display(),
             list(2)

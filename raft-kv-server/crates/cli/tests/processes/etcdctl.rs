@@ -35,8 +35,13 @@ impl Etcdctl {
     /// The command with these arguments, to be run in the background.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = test_kit::etcdctl().expect("etcdctl is built");
-        command.arg("--endpoints").arg(&self.url).args(["--dial-timeout=30s", "--command-timeout=30s"]);
-        for (option, name) in [("--cacert", "cacert.pem"), ("--cert", "cert.pem"), ("--key", "key.pem")] {
+        command
+            .arg("--endpoints")
+            .arg(&self.url)
+            .args(["--dial-timeout=30s", "--command-timeout=30s"]);
+        for (option, name) in
+            [("--cacert", "cacert.pem"), ("--cert", "cert.pem"), ("--key", "key.pem")]
+        {
             command.arg(option).arg(self.files.join(name));
         }
         command.args(words);

@@ -23,13 +23,18 @@ const DELAYED_CROSS_SIGNING: &str = r#"request=$(cat); case $request in *'"kind"
 
 /// A root in `folder`, below `name`, with the example's signer.
 fn custom_root(folder: &Path, name: &str) -> CustomRoot {
-    CustomRoot::new(folder.join(name), &["/bin/sh", "-c", DELAYED_CROSS_SIGNING, &example("signer.sh")])
+    CustomRoot::new(
+        folder.join(name),
+        &["/bin/sh", "-c", DELAYED_CROSS_SIGNING, &example("signer.sh")],
+    )
 }
 
 fn trust(member: &Member, call: CaRequest) -> Result<CaResponse, String> {
     block_on(async {
-        let (credentials, addr) = credentials_of(&member.data_dir).map_err(|error| error.to_string())?;
-        let client = Client::connect(&[addr], credentials).await.map_err(|error| error.to_string())?;
+        let (credentials, addr) =
+            credentials_of(&member.data_dir).map_err(|error| error.to_string())?;
+        let client =
+            Client::connect(&[addr], credentials).await.map_err(|error| error.to_string())?;
         let client = client.with_timeout(Duration::from_secs(40));
         match client.call_for_test(Request::Trust(call)).await {
             Ok((_, Response::Trust(reply))) => Ok(reply),
@@ -61,8 +66,10 @@ fn wait_until_settled(one: &Member, two: &Member, settled: impl Fn(&CaStatus) ->
 /// Completes a TLS handshake with the client listener as `etcdctl` does: the client trusts only the
 /// root.
 fn check_tls_handshake(member: &Member, root: &CustomRoot) {
-    let roots = vec![read_custom_root(&root.folder.join("root.pem"), None, None).unwrap().root.to_vec()];
-    let config = tls_config_for(&Credentials { roots, ..credentials_of(&member.data_dir).unwrap().0 });
+    let roots =
+        vec![read_custom_root(&root.folder.join("root.pem"), None, None).unwrap().root.to_vec()];
+    let config =
+        tls_config_for(&Credentials { roots, ..credentials_of(&member.data_dir).unwrap().0 });
     block_on(async {
         let socket = tokio::net::TcpStream::connect(member.etcd_addr()).await.unwrap();
         let name = rustls::pki_types::ServerName::try_from("127.0.0.1").unwrap();
@@ -83,7 +90,10 @@ fn cluster_with_custom_root_and_internal_key() {
     check_tls_handshake(&two, &root);
     let shown = status(&one).unwrap();
     let own = read_custom_root(&root.folder.join("root.pem"), None, None).unwrap();
-    assert_eq!((shown.digests.as_slice(), shown.external), (&[RootDigest::of(&own.root)][..], false));
+    assert_eq!(
+        (shown.digests.as_slice(), shown.external),
+        (&[RootDigest::of(&own.root)][..], false)
+    );
     // The intermediate expires before the root.
     let chain = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
     let expires = certificate_validity(&chain.via[0]).unwrap().1;
@@ -93,7 +103,14 @@ fn cluster_with_custom_root_and_internal_key() {
     // OpenSSL accepts the certificate chain too.
     let cert = two.data_dir.join("cert/cert.pem");
     let verified = Command::new("openssl")
-        .args(["verify", "-CAfile", &root.file("root.pem"), "-untrusted", path_str(&cert), path_str(&cert)])
+        .args([
+            "verify",
+            "-CAfile",
+            &root.file("root.pem"),
+            "-untrusted",
+            path_str(&cert),
+            path_str(&cert),
+        ])
         .output()
         .unwrap();
     assert!(verified.status.success(), "{verified:?}");
@@ -104,7 +121,10 @@ fn cluster_with_custom_root_and_internal_key() {
 fn cluster_with_external_key_changes_its_root() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
-    let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));
+    let one = Member::init_with(
+        folder.path(),
+        &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
+    );
     let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
     check_tls_handshake(&two, &root);
     assert!(status(&one).unwrap().external);
@@ -117,7 +137,8 @@ fn cluster_with_external_key_changes_its_root() {
     let key = std::fs::read_to_string(root.folder.join("signing.key")).unwrap();
     let key = key.lines().nth(2).unwrap().to_owned();
     for member in [&one, &two] {
-        let found = Command::new("grep").args(["-rqa", &key, path_str(&member.data_dir)]).status().unwrap();
+        let found =
+            Command::new("grep").args(["-rqa", &key, path_str(&member.data_dir)]).status().unwrap();
         assert!(!found.success());
     }
 
@@ -156,7 +177,10 @@ fn invalid_roots_are_rejected() {
     let root = custom_root(folder.path(), "ca");
     let file = |name: &str| root.file(name);
     let init = |words: &[&str]| {
-        cli_on(&folder.path().join("none"), &[&["start", "--listen-addr", "127.0.0.1:0"], words].concat())
+        cli_on(
+            &folder.path().join("none"),
+            &[&["start", "--listen-addr", "127.0.0.1:0"], words].concat(),
+        )
     };
     init(&["--ca-cert", &file("chain.pem")]).assert_fails(1, &["--ca-key", "--external-signer"]);
     init(&["--ca-key", &file("root.key")]).assert_fails(2, &["--ca-cert"]);
@@ -170,7 +194,8 @@ fn invalid_roots_are_rejected() {
         "{}/../../../raft-kv/crates/net/src/pki/custom_root/roots/sha1.pem",
         env!("CARGO_MANIFEST_DIR")
     );
-    init(&["--ca-cert", &weak, "--external-signer", "/bin/true"]).assert_fails(1, &["weak or unknown"]);
+    init(&["--ca-cert", &weak, "--external-signer", "/bin/true"])
+        .assert_fails(1, &["weak or unknown"]);
     init(&["--external-signer", "/bin/true"]).assert_fails(1, &["--ca-cert"]);
     assert!(!folder.path().join("none/node").exists());
 }
@@ -200,7 +225,12 @@ fn faulty_signers_are_rejected() {
         good.replace(from, to)
     };
     check("another-issuer", &good, &stranger, "not accepted");
-    check("authority", &bent("critical, CA:false", "critical, CA:true"), &root, "it is a CA certificate");
+    check(
+        "authority",
+        &bent("critical, CA:false", "critical, CA:true"),
+        &root,
+        "it is a CA certificate",
+    );
     let subject = "/CN=00000000000000aa/OU=manager/O=00000000000000aa";
     check("name", &bent("$(text text)", subject), &root, "subject");
     let usage = "clientAuth,serverAuth,codeSigning";
@@ -209,7 +239,8 @@ fn faulty_signers_are_rejected() {
     check("names", &bent("$(text subject_alt_names)", names), &root, "alternative name");
     let days = |days: &str| format!("-days {days} -extfile \"$work/extensions\"\n    ;;\ncross");
     check("long", &bent(&days("\"$days\""), &days("400")), &root, "expires later");
-    let key = "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 2>/dev/null | openssl pkey -pubout >\"$work/public.pem\"; openssl x509 -new";
+    let key = "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 2>/dev/null | \
+               openssl pkey -pubout >\"$work/public.pem\"; openssl x509 -new";
     check("key", &bent("openssl x509 -new", key), &root, "key differs");
     check("garbage", "#!/bin/sh\necho garbage\n", &root, "does not contain a PEM certificate");
     check("huge", "#!/bin/sh\nyes\n", &root, "exceeds 65536 bytes");
@@ -222,12 +253,16 @@ fn faulty_signers_are_rejected() {
 fn member_serves_without_its_signer() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(folder.path(), "ca");
-    let data_dir =
-        Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")])).kill();
+    let data_dir = Member::init_with(
+        folder.path(),
+        &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
+    )
+    .kill();
     let one = Member::restart(&data_dir);
     one.cli(&["put", "k", "v"]).json();
     let files = folder.path().join("client");
-    one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).assert_fails(1, &["--external-signer"]);
+    one.cli(&["cert", "issue", "alice", "--out", path_str(&files)])
+        .assert_fails(1, &["--external-signer"]);
     drop(one);
     let one = Member::start(&root.with_signer(&["start"]), &data_dir).unwrap();
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).json();
@@ -245,7 +280,8 @@ fn members_renew_after_a_change_to_an_external_key() {
     let two = one.add_member_with("two", folder.path(), &new.with_signer(&[]));
 
     // The new signing key, certified manually by the active one.
-    std::fs::write(new.folder.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n").unwrap();
+    std::fs::write(new.folder.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n")
+        .unwrap();
     let cross = |days: &str| {
         let path = new.folder.join(format!("cross-{days}.pem"));
         let made = Command::new("openssl")
@@ -265,10 +301,15 @@ fn members_renew_after_a_change_to_an_external_key() {
     let cross = cross("90");
     let digest = RootDigest::of(&read(&cross).root);
     let rotate = ["ca", "rotate", "--yes", "--detach", "--deadline", "5s"];
-    one.cli(&[&rotate[..], &["--ca-cert", path_str(&chain), "--cross-cert", path_str(&cross)]].concat())
-        .json();
+    one.cli(
+        &[&rotate[..], &["--ca-cert", path_str(&chain), "--cross-cert", path_str(&cross)]].concat(),
+    )
+    .json();
     let last = wait_until_settled(&one, &two, |it| it.digests == [digest]);
-    assert!(last.external && last.nodes.iter().all(|node| node.issuer == digest && node.error.is_empty()));
+    assert!(
+        last.external
+            && last.nodes.iter().all(|node| node.issuer == digest && node.error.is_empty())
+    );
     check_tls_handshake(&one, &new);
     check_tls_handshake(&two, &new);
 }

@@ -1,5 +1,5 @@
-//! The fences of managers with elections of their own, where they meet the store's loops, restarts, a full
-//! quota, rollbacks and restores.
+//! The fences of managers with elections of their own, where they meet the store's loops, restarts,
+//! a full quota, rollbacks and restores.
 
 use std::path::Path;
 
@@ -23,14 +23,20 @@ impl Manager {
 
     /// Creates a task under a fence.
     pub fn write(&self, member: &Member, name: &str, fence: u64) -> Result<(), Status> {
-        let task = TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
-        let request = CreateTaskRequest { task: Some(task), history: None, fence, fence_name: name.into() };
-        block_on(async { TasksClient::new(self.0.channel(&[member])).create(request).await.map(drop) })
+        let task =
+            TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
+        let request =
+            CreateTaskRequest { task: Some(task), history: None, fence, fence_name: name.into() };
+        block_on(async {
+            TasksClient::new(self.0.channel(&[member])).create(request).await.map(drop)
+        })
     }
 
     pub fn acquire(&self, member: &Member, name: &str, term: u64) -> Result<(), Status> {
         let request = AcquireFenceRequest { name: name.into(), term };
-        block_on(async { StateClient::new(self.0.channel(&[member])).acquire_fence(request).await.map(drop) })
+        block_on(async {
+            StateClient::new(self.0.channel(&[member])).acquire_fence(request).await.map(drop)
+        })
     }
 }
 
@@ -55,7 +61,8 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     member.cli(&["quota", "set", "1"]).assert_success();
     block_on(async {
         let entries = vec![member.etcd_addr().to_owned()];
-        let mut worker = WorkerClient::new(entries, &files.credentials(), "worker", Bytes::new()).unwrap();
+        let mut worker =
+            WorkerClient::new(entries, &files.credentials(), "worker", Bytes::new()).unwrap();
         worker.next().await.unwrap();
     });
     wait_until(
@@ -91,16 +98,32 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     manager.acquire(&member, "", 7).unwrap();
     manager.acquire(&member, "later", 1).unwrap();
     member.kill();
-    let restore =
-        ["backup", "restore", &path("backup"), "--key-file", &path("key"), "--data-dir", &path("new")];
-    let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", &free_address(), "--json"];
+    let restore = [
+        "backup",
+        "restore",
+        &path("backup"),
+        "--key-file",
+        &path("key"),
+        "--data-dir",
+        &path("new"),
+    ];
+    let place = [
+        "--name",
+        "new",
+        "--listen-addr",
+        &free_address(),
+        "--etcd-addr",
+        &free_address(),
+        "--json",
+    ];
     assert_eq!(raft_kv(&[&restore[..], &place].concat()).json()["closed_fences"], 1);
     let member = Member::restart(&folder.path().join("new"));
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");
     }
     assert_aborted(manager.acquire(&member, "", 6), "knows of 6");
-    // The term 9 stands for one that the backup has missed. A write with it must not displace the new leader.
+    // The term 9 stands for one that the backup has missed. A write with it must not displace the
+    // new leader.
     manager.acquire(&member, "", 8).unwrap();
     assert_aborted(manager.write(&member, "", 9), "restored or recovered");
     for (name, term) in [("", 8), ("later", 2)] {

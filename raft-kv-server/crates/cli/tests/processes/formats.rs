@@ -1,5 +1,5 @@
-//! This build opens what earlier ones wrote. The fixtures in `tests/formats` are never changed: if one of
-//! these tests fails, users could not upgrade.
+//! This build opens what earlier ones wrote. The fixtures in `tests/formats` are never changed: if
+//! one of these tests fails, users could not upgrade.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,8 @@ use std::process::Command;
 use raft_kv::orchestration::{Orchestrator, SystemClock};
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
+    AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
+    AuthenticateRequest,
 };
 
 use crate::client_files::ClientFiles;
@@ -39,7 +40,10 @@ fn check(open: impl Fn(&Path) -> Member) {
 fn check_secrets(member: &Member, folder: &Path) {
     let admin = ClientFiles::issue(member, "admin", folder, &["--admin"]);
     with_client(&member.data_dir, None, async |client| {
-        let secret = Orchestrator::new(client, SystemClock).object_named("secret", "password").await.unwrap();
+        let secret = Orchestrator::new(client, SystemClock)
+            .object_named("secret", "password")
+            .await
+            .unwrap();
         assert_eq!(secret.unwrap().spec, "hunter2\n");
 
         let mut auth = AuthClient::new(admin.channel(&[member]));
@@ -48,7 +52,9 @@ fn check_secrets(member: &Member, folder: &Path) {
             .await
             .unwrap();
         auth.role_add(AuthRoleAddRequest { name: root() }).await.unwrap();
-        auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
+        auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() })
+            .await
+            .unwrap();
         auth.auth_enable(AuthEnableRequest {}).await.unwrap();
         auth.authenticate(AuthenticateRequest { name: "alice".into(), password: "secret".into() })
             .await
@@ -68,8 +74,15 @@ fn restore(folder: &Path, source: &str) -> Member {
 fn data_directories_of_earlier_builds_are_opened() {
     check(|folder| {
         let addr = free_address();
-        let words =
-            ["start", "--listen-addr", &addr, "--advertise-addr", &addr, "--etcd-addr", &free_address()];
+        let words = [
+            "start",
+            "--listen-addr",
+            &addr,
+            "--advertise-addr",
+            &addr,
+            "--etcd-addr",
+            &free_address(),
+        ];
         let member = Member::start(&words, &folder.join("data")).unwrap();
         assert_eq!(member.value("app/unflushed"), "logged");
         // A restore drops the history, but a restart does not.

@@ -12,7 +12,9 @@ use raft_kv_net::ClientCertificate;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::gateway_fixtures::{self, FakeResponse, FakeServices, RealEtcd, chunked_body, post, send_request};
+use crate::gateway_fixtures::{
+    self, FakeResponse, FakeServices, RealEtcd, chunked_body, post, send_request,
+};
 
 /// Sends `body` to `path`. Checks which gRPC request reached the fake service (`None` if there must
 /// be none), and the gateway's response.
@@ -26,7 +28,8 @@ async fn check(
     let fakes = FakeServices::responding(response);
     let answer = post(&fakes, path, body).await;
     let requests = fakes.requests();
-    let reached: Vec<_> = reached.into_iter().map(|(call, message)| (call.to_owned(), message)).collect();
+    let reached: Vec<_> =
+        reached.into_iter().map(|(call, message)| (call.to_owned(), message)).collect();
     assert_eq!(requests, reached, "{path} {body}");
     assert_eq!((answer.status, answer.json()), expect, "{path} {body}");
 }
@@ -92,14 +95,22 @@ async fn every_path_maps_to_its_method() {
             for body in ["", "{}", " \n", "null", "{\"unknown\": [1, {\"a\": null}]} trailing"] {
                 let path = format!("{prefix}/{path}");
                 let reached = Some((call, json!({})));
-                check(&path, body, FakeResponse::Answer(header.clone()), reached, (200, header.clone()))
-                    .await;
+                check(
+                    &path,
+                    body,
+                    FakeResponse::Answer(header.clone()),
+                    reached,
+                    (200, header.clone()),
+                )
+                .await;
             }
         }
-        for (path, call) in [("maintenance/snapshot", "snapshot"), ("election/observe", "observe")] {
+        for (path, call) in [("maintenance/snapshot", "snapshot"), ("election/observe", "observe")]
+        {
             let response = FakeResponse::Stream(vec![Ok(header.clone())]);
             let path = format!("{prefix}/{path}");
-            check(&path, "", response, Some((call, json!({}))), (200, json!({ "result": header }))).await;
+            check(&path, "", response, Some((call, json!({}))), (200, json!({ "result": header })))
+                .await;
         }
     }
 }
@@ -112,7 +123,11 @@ async fn json_is_parsed_like_etcd() {
             r#"{"key":"a2V5","limit":5,"revision":"6"}"#,
             json!({"key":"a2V5","limit":"5","revision":"6"}),
         ),
-        ("kv/range", r#"{"key":"a2V5","rangeEnd":"eg=="}"#, json!({"key":"a2V5","range_end":"eg=="})),
+        (
+            "kv/range",
+            r#"{"key":"a2V5","rangeEnd":"eg=="}"#,
+            json!({"key":"a2V5","range_end":"eg=="}),
+        ),
         (
             "kv/range",
             r#"{"key":"-_8=","sort_target":"CREATE"}"#,
@@ -126,7 +141,11 @@ async fn json_is_parsed_like_etcd() {
         ("kv/range", r#"{"key":"a2V5","limit":null,"sort_order":null}"#, json!({"key":"a2V5"})),
         ("kv/range", r#"{"key":null,"limit":-1}"#, json!({"limit":"-1"})),
         ("kv/range", r#"{"key":"bnVsbA==","KEY":"eg=="}"#, json!({"key":"bnVsbA=="})),
-        ("kv/txn", r#"{"success":null,"compare":[{"value":""}]}"#, json!({"compare":[{"value":""}]})),
+        (
+            "kv/txn",
+            r#"{"success":null,"compare":[{"value":""}]}"#,
+            json!({"compare":[{"value":""}]}),
+        ),
         (
             "kv/txn",
             r#"{"compare":[{"key":"YQ==","result":"NOT_EQUAL","target":"MOD","mod_revision":"3"},{"target":4,"result":1}],
@@ -200,7 +219,8 @@ async fn invalid_json_is_rejected() {
     }
     let too_large = rejection(3, "etcdserver: request is too large");
     for body in [&many, &long] {
-        check("/v3/kv/txn", body, FakeResponse::Answer(json!({})), None, (400, too_large.clone())).await;
+        check("/v3/kv/txn", body, FakeResponse::Answer(json!({})), None, (400, too_large.clone()))
+            .await;
     }
     for body in [
         deep.as_str(),
@@ -209,7 +229,8 @@ async fn invalid_json_is_rejected() {
         r#"{"success":[{"request_range":"x"}]}"#,
     ] {
         let answer =
-            post(&FakeServices::responding(FakeResponse::Answer(json!({}))), "/v3/kv/txn", body).await;
+            post(&FakeServices::responding(FakeResponse::Answer(json!({}))), "/v3/kv/txn", body)
+                .await;
         assert_eq!((answer.status, &answer.json()["code"]), (400, &json!(3)));
     }
 }
@@ -242,7 +263,8 @@ async fn grpc_codes_map_to_http_status() {
         for response in
             [FakeResponse::Refuse(status.clone()), FakeResponse::Stream(vec![Err(status.clone())])]
         {
-            let answer = post(&FakeServices::responding(response), "/v3/maintenance/snapshot", "{}").await;
+            let answer =
+                post(&FakeServices::responding(response), "/v3/maintenance/snapshot", "{}").await;
             let error = &answer.json()["error"];
             assert_eq!((answer.status, &error["code"]), (http, &json!(code as i32)));
             assert_eq!(error["grpc_code"], error["code"]);
@@ -263,14 +285,23 @@ async fn grpc_codes_map_to_http_status() {
 #[tokio::test]
 async fn unknown_paths_and_methods_are_rejected() {
     let fakes = FakeServices::responding(FakeResponse::Answer(json!({})));
-    for path in ["/v3/kv/nothing", "/v3/", "/v3/nothing", "/v3/kv/range/", "/v3beta/x", "/v3/kv/lease/grant"]
-    {
+    for path in [
+        "/v3/kv/nothing",
+        "/v3/",
+        "/v3/nothing",
+        "/v3/kv/range/",
+        "/v3beta/x",
+        "/v3/kv/lease/grant",
+    ] {
         let answer = post(&fakes, path, "{}").await;
         assert_eq!((answer.status, answer.json()), (404, rejection(5, "Not Found")), "{path}");
     }
     for method in ["GET", "PUT", "DELETE"] {
-        let request =
-            http::Request::builder().method(method).uri("/v3/kv/range").body(Body::empty()).unwrap();
+        let request = http::Request::builder()
+            .method(method)
+            .uri("/v3/kv/range")
+            .body(Body::empty())
+            .unwrap();
         let answer = send_request(&fakes, request).await;
         let expect = (501, rejection(12, "Method Not Allowed"));
         assert_eq!((answer.status, answer.json()), expect, "{method}");
@@ -294,7 +325,11 @@ async fn metadata_and_certificate_reach_the_service() {
         send_request(&fakes, request).await;
         let metadata = fakes.metadata_received();
         assert_eq!(metadata["authorization"], "token.1", "{path}");
-        assert_eq!((metadata["hasleader"].as_str(), metadata.get("token")), ("true", None), "{path}");
+        assert_eq!(
+            (metadata["hasleader"].as_str(), metadata.get("token")),
+            ("true", None),
+            "{path}"
+        );
         assert_eq!(metadata["certificate"], "77", "{path}");
     }
     let late = FakeServices::responding(FakeResponse::Never);
@@ -302,7 +337,8 @@ async fn metadata_and_certificate_reach_the_service() {
     let answer = send_request(&late, request).await;
     assert_eq!((answer.status, answer.json()), (504, rejection(4, "context deadline exceeded")));
     for wrong in ["bad", "", "1", "999999999S", "-1S"] {
-        let request = post("/v3/kv/range").header("Grpc-Timeout", wrong).body(Body::from("{}")).unwrap();
+        let request =
+            post("/v3/kv/range").header("Grpc-Timeout", wrong).body(Body::from("{}")).unwrap();
         let answer = send_request(&late, request).await;
         assert_eq!(
             (answer.status, answer.json()),
@@ -327,7 +363,8 @@ async fn bidirectional_streams_are_split_into_messages() {
         let fakes = FakeServices::responding(FakeResponse::Echo);
         let request = http::Request::post("/v3/lease/keepalive").body(chunked_body(&body)).unwrap();
         let answer = send_request(&fakes, request).await;
-        let lines: String = ids.iter().map(|id| format!("{{\"result\":{{\"ID\":\"{id}\"}}}}\n")).collect();
+        let lines: String =
+            ids.iter().map(|id| format!("{{\"result\":{{\"ID\":\"{id}\"}}}}\n")).collect();
         assert_eq!((answer.status, answer.text()), (200, lines), "{body:?}");
     }
     for (path, body) in [
@@ -343,22 +380,29 @@ async fn bidirectional_streams_are_split_into_messages() {
     }
     let endless = format!("{{\"x\":\"{}", "A".repeat(4 * 1024 * 1024));
     let answer = post(&FakeServices::responding(FakeResponse::Echo), "/v3/watch", &endless).await;
-    assert_eq!((answer.status, answer.json()), (400, rejection(3, "etcdserver: request is too large")));
+    assert_eq!(
+        (answer.status, answer.json()),
+        (400, rejection(3, "etcdserver: request is too large"))
+    );
 }
 
 #[tokio::test]
 async fn watch_ends_with_its_client() {
     let fakes = FakeServices::responding(FakeResponse::Echo);
     let request = http::Request::post("/v3/watch")
-        .body(chunked_body(&[r#"{"create_request":{"watch_id":7}}"#, r#"{"cancel_request":{"watch_id":8}}"#]))
+        .body(chunked_body(&[
+            r#"{"create_request":{"watch_id":7}}"#,
+            r#"{"cancel_request":{"watch_id":8}}"#,
+        ]))
         .unwrap();
     let response = gateway_fixtures::call_gateway(&fakes, request).await;
     assert_eq!(response.headers()["content-type"], "application/json");
     let mut body = response.into_body();
     for id in ["7", "8"] {
         // Each event arrives in its own frame, without a wait for the next one.
-        let frame =
-            tokio::time::timeout(Duration::from_secs(10), body.frame()).await.expect("an event arrives");
+        let frame = tokio::time::timeout(Duration::from_secs(10), body.frame())
+            .await
+            .expect("an event arrives");
         let data = frame.expect("open").expect("whole").into_data().expect("no trailers");
         assert_eq!(data, format!("{{\"result\":{{\"watch_id\":\"{id}\"}}}}\n"));
     }
@@ -377,7 +421,11 @@ async fn streams_have_backpressure() {
     let mut body = gateway_fixtures::call_gateway(&fakes, request).await.into_body();
     for taken in 1..=5 {
         body.frame().await.expect("endless").expect("whole");
-        assert!(fakes.messages_sent() <= taken + 1, "{} made, {taken} taken", fakes.messages_sent());
+        assert!(
+            fakes.messages_sent() <= taken + 1,
+            "{} made, {taken} taken",
+            fakes.messages_sent()
+        );
     }
 }
 
@@ -402,7 +450,13 @@ async fn responses_equal_those_of_etcd() {
         let response = FakeResponse::from_etcd(&theirs);
         let fakes = FakeServices::responding(response);
         let ours = post(&fakes, &path, body).await;
-        assert_eq!(ours.status, theirs.status, "{path} {body}: {} / {}", ours.text(), theirs.text());
+        assert_eq!(
+            ours.status,
+            theirs.status,
+            "{path} {body}: {} / {}",
+            ours.text(),
+            theirs.text()
+        );
         assert_eq!(ours.content_type, theirs.content_type, "{path} {body}");
         if theirs.is_parse_error() {
             // The text of these errors is specific to Go and is not compared.

@@ -30,19 +30,32 @@ fn a_bad_change_is_found_and_undone() {
     let as_deploy = |words: &[&str]| deploy.cli(&two.addr, words);
     let good = revision(&one.cli(&["put", "app/web", r#"{"image":"v1","replicas":3}"#]));
     one.cli(&["put", "app/db", "on"]).json();
-    let bad =
-        revision(&as_deploy(&["put", "app/web", r#"{"image":"v1","replicas":0}"#, "--reason", "ticket 7"]));
+    let bad = revision(&as_deploy(&[
+        "put",
+        "app/web",
+        r#"{"image":"v1","replicas":0}"#,
+        "--reason",
+        "ticket 7",
+    ]));
     as_deploy(&["del", "app/db"]).json();
 
     let changes = history(one, &["app/web"]);
-    assert_eq!(changes.iter().map(|it| it["revision"].to_string()).collect::<Vec<_>>(), [&*bad, &*good]);
+    assert_eq!(
+        changes.iter().map(|it| it["revision"].to_string()).collect::<Vec<_>>(),
+        [&*bad, &*good]
+    );
     let author = &changes[0]["author"];
-    assert_eq!([&author["kind"], &author["name"], &author["reason"]], ["client", "deploy", "ticket 7"]);
+    assert_eq!(
+        [&author["kind"], &author["name"], &author["reason"]],
+        ["client", "deploy", "ticket 7"]
+    );
     assert_ne!(author["member"], changes[1]["author"]["member"]);
     let shown = two.cli_text(&["history", "app/web"]).stdout;
-    for part in
-        ["by client deploy (", "): ticket 7\n  ~ app/web\n      .replicas: 3 -> 0\n", "by member one\n"]
-    {
+    for part in [
+        "by client deploy (",
+        "): ticket 7\n  ~ app/web\n      .replicas: 3 -> 0\n",
+        "by member one\n",
+    ] {
         assert!(shown.contains(part), "{shown}");
     }
     assert_eq!(history(one, &["--prefix", "app/", "--by", "deploy", "--since", "1h"]).len(), 2);
@@ -53,7 +66,10 @@ fn a_bad_change_is_found_and_undone() {
 
     let differences = json_lines(&one.cli(&["diff", "3"]));
     assert_eq!([&differences[0]["change"], &differences[1]["change"]], ["deleted", "changed"]);
-    assert_eq!(json_lines(&one.cli(&["diff", "now", "1h", "--prefix", "app/"]))[0]["change"], "deleted");
+    assert_eq!(
+        json_lines(&one.cli(&["diff", "now", "1h", "--prefix", "app/"]))[0]["change"],
+        "deleted"
+    );
 
     let before = one.revision();
     assert_eq!(
@@ -62,7 +78,10 @@ fn a_bad_change_is_found_and_undone() {
     );
     assert_eq!(one.revision(), before);
     let undone = revision(&one.cli(&["undo", &format!("app/web@{bad}")]));
-    assert_eq!(history(two, &["app/web"])[0]["author"]["reason"], format!("undo of revision {bad}"));
+    assert_eq!(
+        history(two, &["app/web"])[0]["author"]["reason"],
+        format!("undo of revision {bad}")
+    );
     assert_eq!(one.cli(&["undo", &bad]).json()["keys"], 0);
     one.cli(&["undo", &undone]).json();
     assert_eq!(one.value("app/web"), r#"{"image":"v1","replicas":0}"#);
@@ -93,10 +112,13 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
     member.cli(&["del", "a", "--reason", "at night"]).json();
     let lease = member.cli(&["lease", "grant", "2"]).json();
     member.cli(&["put", "b", "1", "--lease", lease["id"].as_str().unwrap()]).json();
-    wait_until("the lease expires", || history(&member, &["b"])[0]["author"]["kind"] == "lease_expiry");
+    wait_until("the lease expires", || {
+        history(&member, &["b"])[0]["author"]["kind"] == "lease_expiry"
+    });
 
     member.cli(&["compact", &member.revision().to_string(), "--physical"]).json();
-    let reasons: Vec<_> = history(&member, &["a"]).iter().map(|it| it["author"]["reason"].clone()).collect();
+    let reasons: Vec<_> =
+        history(&member, &["a"]).iter().map(|it| it["author"]["reason"].clone()).collect();
     assert_eq!(reasons, ["at night", "first"]);
     assert_eq!(json_lines(&member.cli(&["diff", "evening"]))[0]["author"]["reason"], "at night");
     member.cli(&["undo", &lost]).assert_fails(1, &["compacted", "rollback point"]);
@@ -108,15 +130,21 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
 #[test]
 fn the_gateway_records_reasons_and_undoes() {
     let (_folder, member) = one_member();
-    let config =
-        Arc::new(tls_config_for(&raft_kv::certificates::credentials_of(&member.data_dir).unwrap().0));
+    let config = Arc::new(tls_config_for(
+        &raft_kv::certificates::credentials_of(&member.data_dir).unwrap().0,
+    ));
     let post = |path: &str, body: Value| {
-        let tls = rustls::ClientConnection::new(config.clone(), TLS_NAME.try_into().unwrap()).unwrap();
+        let tls =
+            rustls::ClientConnection::new(config.clone(), TLS_NAME.try_into().unwrap()).unwrap();
         let (mut stream, body) =
             (rustls::StreamOwned::new(tls, connect(member.etcd_addr())), body.to_string());
         let request = format!(
-            "POST /v3/{path} HTTP/1.1\r\nHost: raft-kv\r\nConnection: close\r\nGrpc-Metadata-Raft-Kv-Reason: \
-             größer\r\nContent-Length: {}\r\n\r\n{body}",
+            "POST /v3/{path} HTTP/1.1\r\n\
+             Host: raft-kv\r\n\
+             Connection: close\r\n\
+             Grpc-Metadata-Raft-Kv-Reason: größer\r\n\
+             Content-Length: {}\r\n\
+             \r\n{body}",
             body.len()
         );
         stream.write_all(request.as_bytes()).unwrap();
@@ -131,11 +159,21 @@ fn the_gateway_records_reasons_and_undoes() {
     }
     let (_, listed) = post("raftkv/history/changes", json!({ "key": "aw==", "limit": 1 }));
     let change = &listed["changes"][0];
-    assert_eq!([&change["author"]["reason"], &change["old"]["value"]], ["größer", "Mg=="], "{listed}");
+    assert_eq!(
+        [&change["author"]["reason"], &change["old"]["value"]],
+        ["größer", "Mg=="],
+        "{listed}"
+    );
     let (_, differences) = post("raftkv/history/diff", json!({ "from": { "revision": 2 } }));
     assert_eq!(differences["changes"][0]["old"]["value"], "MQ==", "{differences}");
-    assert_eq!(post("raftkv/history/undo/preview", json!({ "revision": 3 })).1["conflicting_keys"], "1");
+    assert_eq!(
+        post("raftkv/history/undo/preview", json!({ "revision": 3 })).1["conflicting_keys"],
+        "1"
+    );
     assert_eq!(post("raftkv/history/undo", json!({ "revision": 3 })).0, "409");
-    assert_eq!(post("raftkv/history/undo", json!({ "revision": 3, "overwrite_until": 4 })).1["keys"], "1");
+    assert_eq!(
+        post("raftkv/history/undo", json!({ "revision": 3, "overwrite_until": 4 })).1["keys"],
+        "1"
+    );
     assert_eq!(member.value("k"), "1");
 }

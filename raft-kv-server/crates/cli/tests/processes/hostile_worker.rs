@@ -19,14 +19,16 @@ use raft_kv::certificates::IssuedFor;
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
 use raft_kv::{
-    Client, Config, Credentials, Error, KeyRange, Node, NodeId, PutRequest, RangeRequest, Rejection, Role,
+    Client, Config, Credentials, Error, KeyRange, Node, NodeId, PutRequest, RangeRequest,
+    Rejection, Role,
 };
 use raft_kv_formats::messages::Request;
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
+    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
+    WorkerTaskStatus,
 };
 use raft_kv_grpc::worker_client::channel;
 use raft_kv_net::pki::ConnectionPurpose;
@@ -70,10 +72,15 @@ impl HostileWorkerFixture {
         let orch = &first.orch;
         orch.create_task(task("mine", id)).await.unwrap();
         orch.create_task(task("theirs", other)).await.unwrap();
-        orch.describe_worker(other, "victim-of-it".into(), Bytes::from_static(b"kept")).await.unwrap();
+        orch.describe_worker(other, "victim-of-it".into(), Bytes::from_static(b"kept"))
+            .await
+            .unwrap();
         let client = first.node.client();
         client.put_with(PutRequest::new("user/key", "user-value")).await.unwrap();
-        client.token_create(Role::Manager, IssuedFor::Anyone, "new-manager", None, None).await.unwrap();
+        client
+            .token_create(Role::Manager, IssuedFor::Anyone, "new-manager", None, None)
+            .await
+            .unwrap();
         let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
         let token = dispatcher.open(other, None).await.unwrap().next().await.unwrap().results_in;
         Self { first, own, id, other, token }
@@ -98,7 +105,8 @@ impl HostileWorkerFixture {
                 && !duty.iter().any(|duty| *duty == key)
         };
         let kvs = found.kvs.into_iter().filter(|kv| is_others(&kv.key));
-        kvs.map(|kv| (kv.key, [kv.value.as_ref(), &kv.mod_revision.to_le_bytes()].concat().into())).collect()
+        kvs.map(|kv| (kv.key, [kv.value.as_ref(), &kv.mod_revision.to_le_bytes()].concat().into()))
+            .collect()
     }
 
     /// Values that must not appear in any response to the hostile worker.
@@ -125,7 +133,11 @@ impl HostileWorkerFixture {
         let other = self.other;
         let words = ["theirs", "victim-of-it", "user/key", "user-value", "new-manager"];
         let ids = [other.to_string(), other.0.to_string()];
-        words.iter().map(|word| word.as_bytes().to_vec()).chain(ids.map(String::into_bytes)).collect()
+        words
+            .iter()
+            .map(|word| word.as_bytes().to_vec())
+            .chain(ids.map(String::into_bytes))
+            .collect()
     }
 }
 
@@ -159,7 +171,12 @@ fn bodies(fixture: &HostileWorkerFixture) -> Vec<Vec<u8>> {
 }
 
 /// The complete response without the date: status, headers, body and trailers.
-async fn send_raw(channel: &mut Channel, path: &str, content: Option<&str>, body: Vec<u8>) -> Vec<u8> {
+async fn send_raw(
+    channel: &mut Channel,
+    path: &str,
+    content: Option<&str>,
+    body: Vec<u8>,
+) -> Vec<u8> {
     let mut request = http::Request::post(path).header("authorization", "root");
     if let Some(content) = content {
         request = request.header("content-type", content);
@@ -233,7 +250,8 @@ async fn handshakes_reveal_no_names_of_members() {
         assert_no_secrets(host, &shown, &secrets);
     }
     for purpose in ConnectionPurpose::ALL {
-        let shown = with_deadline("QUIC", connections::quic_certificates(listen, &own, purpose)).await;
+        let shown =
+            with_deadline("QUIC", connections::quic_certificates(listen, &own, purpose)).await;
         assert_no_secrets(&format!("{purpose:?}"), &shown, &secrets);
     }
     let known = connections::listener_certificates(tcp, &own, "entry-one.internal").await;
@@ -260,16 +278,30 @@ async fn all_methods_and_paths_are_rejected_uniformly() {
         "/no.Service/Nothing",
     ];
     grpc.extend(more.map(str::to_owned));
-    let bodies: Vec<_> = bodies(&fixture).into_iter().map(|body| (Some("application/grpc"), body)).collect();
+    let bodies: Vec<_> =
+        bodies(&fixture).into_iter().map(|body| (Some("application/grpc"), body)).collect();
     let rejection = uniform_response(&fixture, &grpc, &bodies).await;
-    assert!(rejection.starts_with("200\n") && rejection.contains("grpc-status: 7\n"), "{rejection}");
+    assert!(
+        rejection.starts_with("200\n") && rejection.contains("grpc-status: 7\n"),
+        "{rejection}"
+    );
     assert!(rejection.contains("not%20permitted%20with%20this%20certificate"), "{rejection}");
 
-    let pages = ["/", "/metrics", "/health", "/version", "/debug/pprof/", "/nothing", "/v3/", "/v3/nothing"];
+    let pages = [
+        "/",
+        "/metrics",
+        "/health",
+        "/version",
+        "/debug/pprof/",
+        "/nothing",
+        "/v3/",
+        "/v3/nothing",
+    ];
     let mut paths: Vec<String> = pages.map(str::to_owned).into();
     let gateway = gateway_paths();
     assert!(gateway.len() > 80 && gateway.contains(&"kv/range"), "{gateway:?}");
-    paths.extend(gateway.iter().flat_map(|path| [format!("/v3/{path}"), format!("/v3beta/{path}")]));
+    paths
+        .extend(gateway.iter().flat_map(|path| [format!("/v3/{path}"), format!("/v3beta/{path}")]));
     paths.push(WORKER_SESSION.to_owned());
     let bodies = [
         (Some("application/json"), br#"{"key":"AA==","range_end":"AA=="}"#.to_vec()),
@@ -281,10 +313,16 @@ async fn all_methods_and_paths_are_rejected_uniformly() {
 
     // The response must not depend on how many objects exist.
     for number in 0..20 {
-        fixture.first.orch.create_task(task(&format!("theirs-{number}"), fixture.other)).await.unwrap();
+        fixture
+            .first
+            .orch
+            .create_task(task(&format!("theirs-{number}"), fixture.other))
+            .await
+            .unwrap();
     }
     let members = "/etcdserverpb.Cluster/MemberList".to_owned();
-    let again = uniform_response(&fixture, [&members], &[(Some("application/grpc"), framed(&[]))]).await;
+    let again =
+        uniform_response(&fixture, [&members], &[(Some("application/grpc"), framed(&[]))]).await;
     assert_eq!(again, rejection);
     let after = fixture.stored_by_others().await;
     assert!(before.iter().all(|(key, value)| after.get(key) == Some(value)), "data was changed");
@@ -312,7 +350,8 @@ async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bo
     let (more, rest) = mpsc::channel(2);
     more.send(sent).await.unwrap();
     let mut more = Some(more).filter(|_| stays);
-    let body = ReceiverStream::new(rest).map(|sent| Ok::<_, Infallible>(Frame::data(Bytes::from(sent))));
+    let body =
+        ReceiverStream::new(rest).map(|sent| Ok::<_, Infallible>(Frame::data(Bytes::from(sent))));
     let request = http::Request::post(WORKER_SESSION).header("content-type", "application/grpc");
     let request = request.body(tonic::body::Body::new(StreamBody::new(body))).unwrap();
     let ready = with_deadline(what, channel.ready()).await.unwrap();
@@ -323,7 +362,9 @@ async fn run_session(channel: &mut Channel, what: &str, sent: Vec<u8>, stays: bo
     while let Some(Ok(frame)) = with_deadline(what, body.frame()).await {
         match frame.into_data() {
             Ok(part) => data.extend_from_slice(&part),
-            Err(frame) => received.extend_from_slice(format!("{:?}", frame.trailers_ref()).as_bytes()),
+            Err(frame) => {
+                received.extend_from_slice(format!("{:?}", frame.trailers_ref()).as_bytes())
+            }
         }
         if has_update(&data)
             && let Some(more) = more.take()
@@ -358,7 +399,8 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
     let then = |more: Vec<u8>| [opened(), more].concat();
     let mut forged = fixture.token.to_vec();
     forged[20] ^= 1;
-    let as_other = WorkerOpen { resume: Bytes::new(), description: Some(description("victim-of-it", 5)) };
+    let as_other =
+        WorkerOpen { resume: Bytes::new(), description: Some(description("victim-of-it", 5)) };
     let ids = ["theirs", "nobodys", "", "%2F", "../t/theirs", "theirs/", "t\0h", "_rk/t/theirs"];
     let states = [0, 64, 192, 800, 832, 1, -1];
     let mut all = vec![
@@ -376,8 +418,14 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         ("others' tasks", then(report(ids.iter().map(|id| status(id, 512)).collect()))),
         ("too many statuses", then(report(vec![status("theirs", 512); 101]))),
         ("too long an id", then(report(vec![status(&"i".repeat(5000), 512)]))),
-        ("too long a name", then(encode_message(Says::Describe(description(&"n".repeat(5000), 1))))),
-        ("too long a description", then(encode_message(Says::Describe(description("x", 65 * 1024))))),
+        (
+            "too long a name",
+            then(encode_message(Says::Describe(description(&"n".repeat(5000), 1)))),
+        ),
+        (
+            "too long a description",
+            then(encode_message(Says::Describe(description("x", 65 * 1024)))),
+        ),
         ("no message", then(framed(&[0xff; 64]))),
         ("no message at first", framed(&[0xff; 64])),
         ("a frame without an end", frame(0, 1000, &[8; 10])),
@@ -386,7 +434,9 @@ fn session_cases(fixture: &HostileWorkerFixture) -> Vec<(&'static str, Vec<u8>)>
         ("an unknown flag", frame(9, 0, &[])),
         ("nothing", Vec::new()),
     ];
-    all.extend(states.map(|state| ("no worker's state", then(report(vec![status("theirs", state)])))));
+    all.extend(
+        states.map(|state| ("no worker's state", then(report(vec![status("theirs", state)])))),
+    );
     all
 }
 
@@ -416,7 +466,9 @@ async fn quic_requests_for_other_data_are_rejected() {
     let fixture = HostileWorkerFixture::new().await;
     let before = fixture.stored_by_others().await;
     let members = [fixture.first.node.addr().to_owned()];
-    let client = with_deadline("a connection", Client::connect(&members, fixture.own.clone())).await.unwrap();
+    let client = with_deadline("a connection", Client::connect(&members, fixture.own.clone()))
+        .await
+        .unwrap();
     let client = client.with_timeout(Duration::from_secs(20));
     let secrets = fixture.secrets_of_other_users();
     for request in sample_requests(fixture.other, "x") {
@@ -425,7 +477,10 @@ async fn quic_requests_for_other_data_are_rejected() {
         let as_expected = match request {
             Request::Trust(CaRequest::Status) => answered.is_ok(),
             Request::Trust(CaRequest::Renew { .. } | CaRequest::Watch { .. }) => true,
-            Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::Rejoin { .. } => {
+            Request::Join(_)
+            | Request::Enroll(_)
+            | Request::Readmit(_)
+            | Request::Rejoin { .. } => {
                 matches!(answered, Err(Error::Rejected(_)))
             }
             _ => matches!(answered, Err(Error::Rejected(Rejection::NotAllowed { .. }))),

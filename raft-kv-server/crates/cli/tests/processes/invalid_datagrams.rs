@@ -11,7 +11,8 @@ use crate::process::one_member;
 fn invalid_datagrams() -> Vec<Vec<u8>> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut byte = move || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 56) as u8
     };
     let mut all = vec![vec![], b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0; 1200], vec![0xff; 1472]];

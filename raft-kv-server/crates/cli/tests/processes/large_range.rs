@@ -55,7 +55,11 @@ async fn large_responses_are_one_message() {
         let found = client.range(request).await.unwrap().into_inner();
         assert_eq!((found.kvs.len(), found.more, found.count), (keys, more, KEYS as i64));
         for (at, kv) in found.kvs.iter().enumerate() {
-            assert!(kv.key == key(at) && kv.value == value(at), "{:?} has its original value", kv.key);
+            assert!(
+                kv.key == key(at) && kv.value == value(at),
+                "{:?} has its original value",
+                kv.key
+            );
             assert_eq!((kv.create_revision, kv.version), (at as i64 + 2, 1));
         }
         found.header.unwrap()
@@ -68,8 +72,11 @@ async fn large_responses_are_one_message() {
     node.client().put(key(3), "x").await.unwrap();
     let header = check(RangeRequest { revision: KEYS as i64 + 1, ..all() }, KEYS, false).await;
     assert_eq!(header.revision, KEYS as i64 + 2);
-    let sorted =
-        RangeRequest { sort_order: SortOrder::Descend as i32, sort_target: SortTarget::Mod as i32, ..all() };
+    let sorted = RangeRequest {
+        sort_order: SortOrder::Descend as i32,
+        sort_target: SortTarget::Mod as i32,
+        ..all()
+    };
     assert_eq!(client.range(sorted).await.unwrap_err().code(), Code::ResourceExhausted);
     node.shutdown().await.unwrap();
 }
@@ -87,7 +94,8 @@ async fn compaction_ends_a_response_in_progress() {
     let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(u32::from_be_bytes(first[1..5].try_into().unwrap()) as usize > KEYS * VALUE_BYTES);
     let mut client = KvClient::new(router(&node));
-    let delete = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
+    let delete =
+        DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     node.client().compact(revision, true).await.unwrap();
     let mut sent = 0;

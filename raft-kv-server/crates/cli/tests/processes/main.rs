@@ -1,7 +1,8 @@
 //! Tests of the built binary as real processes, and of the services on its ports. All tests are one
 //! program, so that they run in parallel.
 //!
-//! A test that needs etcd, `openssl` or a mount is marked as ignored. `cargo xtask test --ci` runs those.
+//! A test that needs etcd, `openssl` or a mount is marked as ignored. `cargo xtask test --ci` runs
+//! those.
 
 mod agents;
 mod archive;

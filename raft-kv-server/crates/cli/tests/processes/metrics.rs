@@ -23,16 +23,32 @@ const MIXIN: &[(&str, &str, &str)] = &[
     ("etcd_server_proposals_failed", "counter", ""),
     ("etcd_server_proposals_pending", "gauge", ""),
     ("etcd_server_quota_backend_bytes", "gauge", ""),
-    ("grpc_server_handled", "counter", "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\""),
-    ("grpc_server_handled", "counter", "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\""),
+    (
+        "grpc_server_handled",
+        "counter",
+        "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\"",
+    ),
+    (
+        "grpc_server_handled",
+        "counter",
+        "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\"",
+    ),
     (
         "grpc_server_handled",
         "counter",
         "grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\",grpc_code=\"OK\"",
     ),
     ("grpc_server_handling_seconds", "histogram", "grpc_type=\"unary\""),
-    ("grpc_server_started", "counter", "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\""),
-    ("grpc_server_started", "counter", "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\""),
+    (
+        "grpc_server_started",
+        "counter",
+        "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\"",
+    ),
+    (
+        "grpc_server_started",
+        "counter",
+        "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\"",
+    ),
     ("grpc_server_started", "counter", "grpc_type=\"unary\""),
     ("process_resident_memory_bytes", "gauge", ""),
 ];
@@ -74,7 +90,8 @@ fn all_metrics_of_etcds_dashboard_and_alerts_are_served() {
     }
     assert_eq!(values(&page, "etcd_network_peer_round_trip_time_seconds_count", "To=\"").len(), 2);
     // The alerts for the size of the database.
-    let (size, quota) = (sum("etcd_mvcc_db_total_size_in_bytes"), sum("etcd_server_quota_backend_bytes"));
+    let (size, quota) =
+        (sum("etcd_mvcc_db_total_size_in_bytes"), sum("etcd_server_quota_backend_bytes"));
     let used = sum("etcd_mvcc_db_total_size_in_use_in_bytes");
     assert!(size > 0.0 && size / quota < 0.95 && used / size > 0.5, "{size} {used} {quota}");
 

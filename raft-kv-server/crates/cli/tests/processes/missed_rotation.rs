@@ -12,8 +12,8 @@ use crate::client_files::ClientFiles;
 use crate::custom_root::CustomRoot;
 use crate::process::{
     CommandOutput, Member, Process, cli_on, cluster_of, command_on, free_address, metric, metrics,
-    new_member, path_str, spawn, text_field, token_file, wait_for, wait_for_failure, wait_for_success,
-    wait_until,
+    new_member, path_str, spawn, text_field, token_file, wait_for, wait_for_failure,
+    wait_for_success, wait_until,
 };
 
 /// The credentials directory and the node ID of a client or worker.
@@ -48,7 +48,10 @@ fn expect_message(process: &mut Process, parts: &[&str]) {
 
 fn rotation_metrics(member: &Member) -> (i64, i64) {
     let page = member.metrics();
-    (metric::<i64>(&page, "raft_kv_ca_rotation_phase"), metric::<i64>(&page, "raft_kv_ca_pending_nodes"))
+    (
+        metric::<i64>(&page, "raft_kv_ca_rotation_phase"),
+        metric::<i64>(&page, "raft_kv_ca_pending_nodes"),
+    )
 }
 
 /// Whether the member itself has stored a key.
@@ -75,7 +78,8 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
 #[test]
 fn offline_nodes_are_readmitted_after_a_theft() {
     let (folder, mut members) = cluster_of(3);
-    let offline = |role: &str, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
+    let offline =
+        |role: &str, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
     let (alice, client) = (offline("client", "alice"), offline("client", "client"));
     let worker = offline("worker", "worker");
     members[0].cli(&["put", "k", "v"]).json();
@@ -90,13 +94,19 @@ fn offline_nodes_are_readmitted_after_a_theft() {
         wait_until("the metrics show the rotation", || rotation_metrics(member) == (2, 4));
     }
     members[1].cli(&["ca", "abort"]).assert_success();
-    wait_until("the metrics show the end of the rotation", || rotation_metrics(&members[0]) == (0, 0));
+    wait_until("the metrics show the end of the rotation", || {
+        rotation_metrics(&members[0]) == (0, 0)
+    });
 
     let rotated = |late: &[&OfflineNode]| {
         let progress = members[0].cli(&["ca", "rotate", "--stolen", "--yes"]);
         progress.assert_fails(7, &["raft-kv node readmit"]);
-        assert!(progress.stdout.contains(&third.id), "the output names excluded nodes: {progress:?}");
-        late.iter().for_each(|offline| assert!(progress.stdout.contains(&offline.id), "{progress:?}"));
+        assert!(
+            progress.stdout.contains(&third.id),
+            "the output names excluded nodes: {progress:?}"
+        );
+        late.iter()
+            .for_each(|offline| assert!(progress.stdout.contains(&offline.id), "{progress:?}"));
     };
     let message = ["root was replaced", "raft-kv cert renew --token-file FILE"];
     rotated(&[&alice, &client, &worker]);
@@ -128,7 +138,11 @@ fn offline_nodes_are_readmitted_after_a_theft() {
     let mut run = command_on(&dir, &["start"]);
     run.env("RUST_LOG", "warn");
     let mut woken = spawn(run);
-    let parts = ["reject each other's certificates", "root was replaced", "raft-kv start --token-file FILE"];
+    let parts = [
+        "reject each other's certificates",
+        "root was replaced",
+        "raft-kv start --token-file FILE",
+    ];
     expect_message(&mut woken, &parts);
     drop(woken);
     let token = token_file(folder.path(), &members[0].token());
@@ -170,13 +184,14 @@ fn certificate_expiry_is_reported() {
         (ended.code == Some(0) && ended.stderr.contains("certificate expires in")).then_some(ended)
     });
     assert!(warned.stderr.contains("raft-kv cert renew"), "{warned:?}");
-    let message = wait_for_failure("the certificate has expired", || unattended.cli(&member, &["get", "k"]));
+    let message =
+        wait_for_failure("the certificate has expired", || unattended.cli(&member, &["get", "k"]));
     message.assert_fails(1, &["it expired on", "raft-kv enroll", "raft-kv cert issue"]);
     // The cluster deletes the node's record when its certificate expires. Its ID can't be used
     // again, so the client has to enroll as a new node.
     let credentials = unattended.files.credentials();
-    let ended =
-        raft_kv_net::pki::certificate_validity(&credentials.chain[0]).unwrap().1 + Duration::from_secs(2);
+    let ended = raft_kv_net::pki::certificate_validity(&credentials.chain[0]).unwrap().1
+        + Duration::from_secs(2);
     wait_until("the last second of the certificate has passed", || SystemTime::now() > ended);
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
     let token = token_file(folder.path(), &token);
@@ -244,17 +259,28 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     let signer = root.with_signer(&[]);
     let (listen, one) = (free_address(), folder.path().join("one"));
     let etcd_addr = free_address();
-    let place =
-        ["--name", "one", "--listen-addr", &listen, "--etcd-addr", &etcd_addr, "--cert-validity", "40s"];
-    let mut init = command_on(&one, &root.with_signer(&["start", "--ca-cert", &root.file("chain.pem")]));
+    let place = [
+        "--name",
+        "one",
+        "--listen-addr",
+        &listen,
+        "--etcd-addr",
+        &etcd_addr,
+        "--cert-validity",
+        "40s",
+    ];
+    let mut init =
+        command_on(&one, &root.with_signer(&["start", "--ca-cert", &root.file("chain.pem")]));
     init.args(place);
     let mut first = spawn(init);
     wait_for_success("the member serves requests", || cli_on(&one, &["put", "k", "v"]));
     let token = text_field(&cli_on(&one, &["token", "create", "manager"]).json(), "token");
     let token = token_file(folder.path(), &token);
     let two = folder.path().join("two");
-    let options = ["--etcd-addr", "off", "--cert-validity", "40s", "--token-file", &token, "--join", &listen];
-    let mut second = Member::start_command(new_member("two", &root.with_signer(&options)), &two).unwrap();
+    let options =
+        ["--etcd-addr", "off", "--cert-validity", "40s", "--token-file", &token, "--join", &listen];
+    let mut second =
+        Member::start_command(new_member("two", &root.with_signer(&options)), &two).unwrap();
     second.wait_for_voters(2);
 
     // The certificate is renewed every few seconds.
@@ -265,7 +291,8 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     });
     std::fs::write(root.file("sealed"), "").unwrap();
     expect_message(&mut first, &["the vault is sealed"]);
-    let parts = ["expires soon and could not be renewed", "WARN", "external signer", "exit status: 7"];
+    let parts =
+        ["expires soon and could not be renewed", "WARN", "external signer", "exit status: 7"];
     expect_message(&mut first, &parts);
     let info = cli_on(&one, &["status"]).json();
     assert_eq!(info["certificate_expires_soon"], true, "{info}");
@@ -277,10 +304,14 @@ fn cluster_with_expired_certificates_recovers_with_its_signer() {
     second.running.kill();
     let until_both = certificate_expiry(&one).max(certificate_expiry(&two));
     wait_until("both certificates have expired", || SystemTime::now() > until_both);
-    let run =
-        |dir: &Path, more: &[&str]| Member::start(&[&["start", "--cert-validity", "1h"], more].concat(), dir);
+    let run = |dir: &Path, more: &[&str]| {
+        Member::start(&[&["start", "--cert-validity", "1h"], more].concat(), dir)
+    };
     let refused = |more: &[&str]| run(&one, more).unwrap_err();
-    refused(&[]).assert_fails(1, &["it expired on", "--external-signer", "raft-kv start --token-file FILE"]);
+    refused(&[]).assert_fails(
+        1,
+        &["it expired on", "--external-signer", "raft-kv start --token-file FILE"],
+    );
     refused(&signer).assert_fails(1, &["external signer"]);
     std::fs::remove_file(root.file("sealed")).unwrap();
     let again = [&one, &two].map(|dir| run(dir, &signer).unwrap());

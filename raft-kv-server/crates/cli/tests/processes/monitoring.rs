@@ -10,9 +10,9 @@ use rustls::ClientConfig;
 
 use crate::network::connections::accept_any_server;
 use crate::process::{
-    CommandOutput, Member, command_on, connect, free_address, get, get_with_tls, http_request, new_member,
-    one_member, path_str, raft_kv, raft_kv_with_input, spawn, text_field, tls_config_for, wait_for,
-    wait_for_success, wait_until,
+    CommandOutput, Member, command_on, connect, free_address, get, get_with_tls, http_request,
+    new_member, one_member, path_str, raft_kv, raft_kv_with_input, spawn, text_field,
+    tls_config_for, wait_for, wait_for_success, wait_until,
 };
 
 /// A client that trusts the roots of the member with its data in `data_dir`.
@@ -40,7 +40,8 @@ fn public_pages_contain_nothing_secret() {
         let (code, response) = get(&addr, path);
         assert_eq!(code, expect, "{path}: {response}");
         assert!(response.contains(part), "no {part} in {response}");
-        for secret in ["first-name", "second-name", "secret", "127.0.0.1", path_str(folder.path())] {
+        for secret in ["first-name", "second-name", "secret", "127.0.0.1", path_str(folder.path())]
+        {
             assert!(!response.contains(secret), "{path} contains {secret}: {response}");
         }
     };
@@ -63,7 +64,9 @@ fn public_pages_contain_nothing_secret() {
     check("/readyz?verbose", 503, "[-]linearizable_read failed");
     check("/readyz?exclude=linearizable_read", 200, "ok\n");
     check("/livez", 200, "ok\n");
-    wait_until("there is no leader", || get(&addr, "/metrics").1.contains("etcd_server_has_leader 0"));
+    wait_until("there is no leader", || {
+        get(&addr, "/metrics").1.contains("etcd_server_has_leader 0")
+    });
     check("/health", 503, "RAFT NO LEADER");
     ready(&one.data_dir).assert_fails(3, &["not ready", "linearizable_read"]);
 }
@@ -72,7 +75,9 @@ fn public_pages_contain_nothing_secret() {
 fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     let (_folder, one) = one_member();
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
-    wait_until("the member is locked", || one.cli(&["autolock", "status"]).stderr.contains("is locked"));
+    wait_until("the member is locked", || {
+        one.cli(&["autolock", "status"]).stderr.contains("is locked")
+    });
     wait_for_success("the member is ready", || ready(&one.data_dir));
     let mode = std::fs::metadata(one.data_dir.join("monitoring")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "only the owner can connect");
@@ -80,7 +85,8 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     ready(&data_dir).assert_fails(3, &["not ready", "no member serves requests"]);
 
     let addr = free_address();
-    let mut running = spawn(command_on(&data_dir, &["start", "--metrics-tls", "--metrics-addr", &addr]));
+    let mut running =
+        spawn(command_on(&data_dir, &["start", "--metrics-tls", "--metrics-addr", &addr]));
     assert_eq!(running.next_json().unwrap()["event"], "locked");
     // Its own certificate can't be read yet. Kubernetes does not check it.
     let get_unchecked = |path: &str| get_with_tls(&addr, path, accept_any_server(None));

@@ -7,7 +7,8 @@ use crate::process::{Member, cluster_of, free_address, one_member, path_str, wai
 /// The address of `member` in the list that `other` returns.
 fn recorded_addr(other: &Member, member: &Member) -> String {
     let members = other.members();
-    let known = members.iter().find(|known| known["id"] == member.id.as_str()).expect("it is a member");
+    let known =
+        members.iter().find(|known| known["id"] == member.id.as_str()).expect("it is a member");
     known["addr"].as_str().expect("an address").to_owned()
 }
 
@@ -31,8 +32,13 @@ fn members_get_new_addresses() {
 
     let wrong = "127.0.0.3:9";
     let updated = members[0].cli(&["member", "update", "two", "--addr", wrong]).json();
-    assert!(updated["members"].as_array().unwrap().iter().any(|member| member["addr"] == wrong), "{updated}");
-    members[0].cli(&["member", "update", "three", "--addr", wrong]).assert_fails(1, &["is used by member"]);
+    assert!(
+        updated["members"].as_array().unwrap().iter().any(|member| member["addr"] == wrong),
+        "{updated}"
+    );
+    members[0]
+        .cli(&["member", "update", "three", "--addr", wrong])
+        .assert_fails(1, &["is used by member"]);
     // Commands on the member's own machine still reach it.
     assert_eq!(recorded_addr(&two, &two), wrong);
     two.cli(&["member", "update", &two.id, "--addr", &two.addr]).assert_success();

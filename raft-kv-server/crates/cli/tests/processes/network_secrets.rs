@@ -62,17 +62,26 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
     let shown = connections::PresentedCertificate::from(&own);
     let tokens = block_on(async {
         let channel =
-            connections::grpc_channel(etcd_addr, connections::accept_any_server(Some(&shown))).await;
+            connections::grpc_channel(etcd_addr, connections::accept_any_server(Some(&shown)))
+                .await;
         let mut kv = KvClient::new(channel.clone());
-        let put = || PutRequest { key: KEY.into(), value: VALUE.repeat(500).into(), ..Default::default() };
+        let put = || PutRequest {
+            key: KEY.into(),
+            value: VALUE.repeat(500).into(),
+            ..Default::default()
+        };
         kv.put(put()).await.unwrap();
         kv.range(RangeRequest { key: KEY.into(), ..Default::default() }).await.unwrap();
-        let mut backup = MaintenanceClient::new(channel.clone()).snapshot(SnapshotRequest {}).await.unwrap();
+        let mut backup =
+            MaintenanceClient::new(channel.clone()).snapshot(SnapshotRequest {}).await.unwrap();
         while backup.get_mut().message().await.unwrap().is_some() {}
         let mut auth = AuthClient::new(channel);
         for (name, password) in [("root", PASSWORDS[0]), ("alice", PASSWORDS[1])] {
-            let add =
-                AuthUserAddRequest { name: name.into(), password: password.into(), ..Default::default() };
+            let add = AuthUserAddRequest {
+                name: name.into(),
+                password: password.into(),
+                ..Default::default()
+            };
             auth.user_add(add).await.unwrap();
         }
         let other = AuthUserChangePasswordRequest {
@@ -94,7 +103,8 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         auth.authenticate(wrong).await.unwrap_err();
         // The same requests in JSON.
         let post = async |path: &str, token: &str, body: Value| {
-            let request = Request::post(path).header("host", "raft-kv").header("authorization", token);
+            let request =
+                Request::post(path).header("host", "raft-kv").header("authorization", token);
             let request = request.body(Full::from(body.to_string())).unwrap();
             let (code, body) = connections::send(etcd_addr, Some(&shown), request).await.unwrap();
             assert_eq!(code, StatusCode::OK, "{body}");
@@ -103,7 +113,8 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         let login = serde_json::json!({ "name": "alice", "password": PASSWORDS[2] });
         let body = post("/v3/auth/authenticate", "", login).await;
         let json = text_field(&serde_json::from_str(&body).unwrap(), "token");
-        let put = serde_json::json!({ "key": STANDARD.encode(KEY), "value": STANDARD.encode(VALUE) });
+        let put =
+            serde_json::json!({ "key": STANDARD.encode(KEY), "value": STANDARD.encode(VALUE) });
         post("/v3/kv/put", &grpc, put).await;
         [grpc, json]
     });
@@ -112,9 +123,12 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         recorded.secrets.add("a user's token", &token[token.len().saturating_sub(24)..]);
     }
     for member in &recorded.members {
-        let (code, page) =
-            block_on(connections::send(member.tcp.addr, Some(&shown), connections::get_request("/metrics")))
-                .unwrap();
+        let (code, page) = block_on(connections::send(
+            member.tcp.addr,
+            Some(&shown),
+            connections::get_request("/metrics"),
+        ))
+        .unwrap();
         assert!(code == StatusCode::OK && page.len() > 1000, "{page}");
         recorded.printed.push(("metrics".into(), page));
     }
@@ -125,7 +139,9 @@ fn use_unlock_key(recorded: &mut RecordedCluster, text: &str) {
     recorded.unlock = Some(text.to_owned());
     let key = text.parse::<UnlockKey>().unwrap();
     for RelayedMember { member, .. } in &recorded.members {
-        wait_for("the member uses the key", || credentials_unlocked(&member.data_dir, Some(&key)).ok());
+        wait_for("the member uses the key", || {
+            credentials_unlocked(&member.data_dir, Some(&key)).ok()
+        });
     }
 }
 
@@ -186,10 +202,14 @@ fn stop_members(recorded: &mut RecordedCluster) {
         recorded.printed.push(("the log of a member".into(), ended.stderr));
         recorded.printed.push(("the output of a member".into(), ended.stdout));
     }
-    let roots = StateDb::open(&dirs[0].join("state"), StateOptions::default()).unwrap().view(|view| {
-        let roots = read::trusted(view).unwrap().roots;
-        roots.into_iter().map(|root| ring.open("ca key", &root.key.unwrap()).unwrap()).collect::<Vec<_>>()
-    });
+    let roots =
+        StateDb::open(&dirs[0].join("state"), StateOptions::default()).unwrap().view(|view| {
+            let roots = read::trusted(view).unwrap().roots;
+            roots
+                .into_iter()
+                .map(|root| ring.open("ca key", &root.key.unwrap()).unwrap())
+                .collect::<Vec<_>>()
+        });
     assert!(!roots.is_empty());
     for key in roots {
         recorded.secrets.add_key("the second root's key", &key);
@@ -234,13 +254,19 @@ fn traffic_and_output_contain_no_secrets() {
             "{what} contains no secret, so the search does not work"
         );
     }
-    eprintln!("{} secrets, {} flows, {} texts", recorded.secrets.len(), flows.len(), recorded.printed.len());
+    eprintln!(
+        "{} secrets, {} flows, {} texts",
+        recorded.secrets.len(),
+        flows.len(),
+        recorded.printed.len()
+    );
 }
 
 #[test]
 fn capture_detects_unencrypted_secrets() {
     let capture = Capture::new();
-    let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (tcp, udp) =
+        (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
     let by_tcp = capture.relay(Protocol::Tcp, "tcp", tcp.local_addr().unwrap());
     let by_udp = capture.relay(Protocol::Udp, "udp", udp.local_addr().unwrap());
     let mut secrets = Secrets::default();
@@ -263,7 +289,8 @@ fn capture_detects_unencrypted_secrets() {
             expect += 2;
             wait_until(&format!("{what}, {form}, was recorded"), || {
                 let flows = capture.flows();
-                let found = |flow: &&Flow| scanner.find(&flow.stream(Direction::ToServer)).is_some();
+                let found =
+                    |flow: &&Flow| scanner.find(&flow.stream(Direction::ToServer)).is_some();
                 flows.iter().filter(found).count() == expect
             });
         }

@@ -58,7 +58,8 @@ async fn open_grpc_watch(member: &Member, own: &Credentials) -> GrpcWatch {
         hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
     tokio::spawn(connection);
     let create = WatchCreateRequest { key: b"k".to_vec().into(), ..Default::default() };
-    let message = EtcdWatch { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
+    let message =
+        EtcdWatch { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
     let (requests, sent) = tokio::sync::mpsc::channel(1);
     requests.send(Ok(Frame::data(framed(&message).into()))).await.unwrap();
     let request = Request::post("https://raft-kv/etcdserverpb.Watch/Watch")
@@ -83,7 +84,8 @@ struct OpenConnections {
 
 impl OpenConnections {
     async fn at(member: &Member, own: &Credentials) -> Self {
-        let client = Client::connect(std::slice::from_ref(&member.addr), own.clone()).await.unwrap();
+        let client =
+            Client::connect(std::slice::from_ref(&member.addr), own.clone()).await.unwrap();
         let range = KeyRange::key("k");
         let watch = client.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
         let followed = open_grpc_watch(member, own).await;
@@ -119,7 +121,8 @@ fn assert_rejected_by(member: &Member, gone: &ClientFiles) {
 
 #[test]
 fn removed_nodes_are_rejected_by_every_member() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let (folder, mut members) = cluster_of(3);
     let [gone, stays] =
         ["gone", "stays"].map(|name| ClientFiles::issue(&members[0], name, folder.path(), &[]));
@@ -138,15 +141,20 @@ fn removed_nodes_are_rejected_by_every_member() {
         open.push(runtime.block_on(with_deadline("all connections are open", opening)));
     }
     let other = stays.credentials();
-    let kept = runtime
-        .block_on(with_deadline("the other client is served", OpenConnections::at(&members[1], &other)));
+    let kept = runtime.block_on(with_deadline(
+        "the other client is served",
+        OpenConnections::at(&members[1], &other),
+    ));
     members[1].cli(&["node", "rm", &id[..8]]).json();
     let began = Instant::now();
     for open in open {
         runtime.block_on(with_deadline("its connections are closed", open.closed()));
     }
     assert!(began.elapsed() < CLOSE_TIMEOUT, "after {:?}", began.elapsed());
-    eprintln!("all connections of the removed client were closed {:?} after the command", began.elapsed());
+    eprintln!(
+        "all connections of the removed client were closed {:?} after the command",
+        began.elapsed()
+    );
     for member in &members {
         assert_rejected_by(member, &gone);
         assert_eq!(stays.cli(&member.addr, &["put", "k", "v"]).code, Some(0));
@@ -160,7 +168,9 @@ fn removed_nodes_are_rejected_by_every_member() {
     assert_rejected_by(&alone, &gone);
     members = vec![Member::restart(&folders[0]), alone, Member::restart(&folders[2])];
     for member in &members {
-        wait_for_success("the member serves other clients", || stays.cli(&member.addr, &["get", "k"]));
+        wait_for_success("the member serves other clients", || {
+            stays.cli(&member.addr, &["get", "k"])
+        });
         assert_rejected_by(member, &gone);
     }
     members[0].cli(&["node", "show", &id]).assert_fails(6, &["node ls"]);

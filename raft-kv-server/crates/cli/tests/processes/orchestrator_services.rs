@@ -15,8 +15,8 @@ use raft_kv_grpc::raftkv::{
     AlertCause, ApplyRequest, AssignTaskRequest, Change, CreateObjectRequest, CreateTaskRequest,
     DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
     ListAlertsRequest, ListObjectsRequest, ListTasksRequest, RaiseAlertRequest, SetDesiredRequest,
-    SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord, TaskStatus,
-    TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest,
+    SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord,
+    TaskStatus, TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -25,7 +25,8 @@ use crate::client_files::ClientFiles;
 use crate::process::{LIMIT, Member, cluster_of, one_member};
 
 fn run(test: impl Future<Output = ()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async { tokio::time::timeout(LIMIT * 2, test).await.expect("in time") });
 }
 
@@ -35,7 +36,8 @@ fn administrator(member: &Member, folder: &Path) -> ClientFiles {
 
 fn create_task(id: &str, slot: u64) -> CreateTaskRequest {
     let (service, spec) = ("web".into(), Bytes::from_static(b"run"));
-    let task = TaskRecord { id: id.into(), service, slot, desired: 512, spec, ..TaskRecord::default() };
+    let task =
+        TaskRecord { id: id.into(), service, slot, desired: 512, spec, ..TaskRecord::default() };
     CreateTaskRequest { task: Some(task), ..Default::default() }
 }
 
@@ -73,19 +75,28 @@ fn objects_have_versions_and_atomic_batches() {
     run(async {
         let mut state = StateClient::new(administrator(&member, folder.path()).channel(&[&member]));
         let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
-        let made = state.create(create(object("1", "web"))).await.unwrap().into_inner().object.unwrap();
+        let made =
+            state.create(create(object("1", "web"))).await.unwrap().into_inner().object.unwrap();
         assert!(made.version > 0 && made.created > 0, "{made:?}");
-        assert_code(state.create(create(object("1", "other"))).await, Code::AlreadyExists, "exists");
+        assert_code(
+            state.create(create(object("1", "other"))).await,
+            Code::AlreadyExists,
+            "exists",
+        );
         assert_code(state.create(create(object("2", "web"))).await, Code::AlreadyExists, "web");
         let update = |object| UpdateObjectRequest { object: Some(object), ..Default::default() };
         let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..made.clone() };
         let newer = state.update(update(newer)).await.unwrap().into_inner().object.unwrap();
         assert!(newer.version > made.version);
         assert_code(state.update(update(made.clone())).await, Code::Aborted, "changed");
-        let status =
-            SetObjectStatusRequest { key: Some(key("1")), status: "fine".into(), ..Default::default() };
+        let status = SetObjectStatusRequest {
+            key: Some(key("1")),
+            status: "fine".into(),
+            ..Default::default()
+        };
         state.set_status(status).await.unwrap();
-        let by_name = GetObjectRequest { kind: "service".into(), name: "web".into(), ..Default::default() };
+        let by_name =
+            GetObjectRequest { kind: "service".into(), name: "web".into(), ..Default::default() };
         let got = state.get(by_name).await.unwrap().into_inner().object.unwrap();
         assert_eq!(
             (got.version, &got.status[..], &got.spec[..]),
@@ -100,8 +111,13 @@ fn objects_have_versions_and_atomic_batches() {
             changes: vec![change(Create(object("3", "db"))), change(second)],
             ..Default::default()
         };
-        assert_code(state.apply(batch(Create(object("4", "web")))).await, Code::AlreadyExists, "web");
-        let by_id = GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
+        assert_code(
+            state.apply(batch(Create(object("4", "web")))).await,
+            Code::AlreadyExists,
+            "web",
+        );
+        let by_id =
+            GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
         assert_code(state.get(by_id.clone()).await, Code::NotFound, "service 3");
         let whole = state.apply(batch(CreateTask(create_task("", 1)))).await.unwrap().into_inner();
         assert_eq!(whole.changed.len(), 2);
@@ -110,14 +126,19 @@ fn objects_have_versions_and_atomic_batches() {
 
         // All pages show the same revision, regardless of writes in between.
         let label = Some(StateLabel { name: "tier".into(), value: "front".into() });
-        let list = ListObjectsRequest { kind: "service".into(), label, limit: 1, ..Default::default() };
+        let list =
+            ListObjectsRequest { kind: "service".into(), label, limit: 1, ..Default::default() };
         let first = state.list(list.clone()).await.unwrap().into_inner();
         state.create(create(object("0", "early"))).await.unwrap();
         let rest = ListObjectsRequest { after: first.next.clone(), limit: 10, ..list };
         let second = state.list(rest).await.unwrap().into_inner();
         assert_eq!((first.objects.len(), second.objects.len()), (1, 1));
         assert_eq!(first.revision, second.revision);
-        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, ..Default::default() };
+        let gone = DeleteObjectRequest {
+            key: Some(key("1")),
+            version: made.version,
+            ..Default::default()
+        };
         assert_code(state.delete(gone.clone()).await, Code::Aborted, "changed");
         state.delete(DeleteObjectRequest { version: newer.version, ..gone }).await.unwrap();
     });
@@ -129,11 +150,15 @@ fn tasks_follow_their_rules_over_grpc() {
     run(async {
         let channel = administrator(&member, folder.path()).channel(&[&member]);
         let mut state = StateClient::new(channel.clone());
-        let (mut tasks, mut alerts) = (TasksClient::new(channel.clone()), AlertsClient::new(channel));
+        let (mut tasks, mut alerts) =
+            (TasksClient::new(channel.clone()), AlertsClient::new(channel));
         let made = tasks.create(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(made.id.len(), 25);
-        let assign =
-            |node: &str| AssignTaskRequest { id: made.id.clone(), node: node.into(), ..Default::default() };
+        let assign = |node: &str| AssignTaskRequest {
+            id: made.id.clone(),
+            node: node.into(),
+            ..Default::default()
+        };
         assert_code(tasks.assign(assign("no node")).await, Code::InvalidArgument, "hexadecimal");
         let placed = tasks.assign(assign("7")).await.unwrap().into_inner().task.unwrap();
         assert_eq!((placed.node.as_str(), placed.status.unwrap().state), ("0000000000000007", 192));
@@ -146,8 +171,11 @@ fn tasks_follow_their_rules_over_grpc() {
         };
         assert_code(tasks.set_status(say(512)).await, Code::FailedPrecondition, "");
         assert_code(tasks.set_status(say(513)).await, Code::InvalidArgument, "unknown state");
-        let desired =
-            |number| SetDesiredRequest { id: made.id.clone(), desired: number, ..Default::default() };
+        let desired = |number| SetDesiredRequest {
+            id: made.id.clone(),
+            desired: number,
+            ..Default::default()
+        };
         tasks.set_desired(desired(640)).await.unwrap();
         assert_code(tasks.set_desired(desired(512)).await, Code::FailedPrecondition, "");
         let of = |by| ListTasksRequest { by: Some(by), ..Default::default() };
@@ -157,20 +185,36 @@ fn tasks_follow_their_rules_over_grpc() {
         }
         assert!(tasks.list(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty());
 
-        // After a leader with a higher term has acquired the fence, writes with a lower fence are rejected.
-        let fenced =
-            |fence| SetDesiredRequest { id: made.id.clone(), desired: 800, fence, ..Default::default() };
+        // After a leader with a higher term has acquired the fence, writes with a lower fence are
+        // rejected.
+        let fenced = |fence| SetDesiredRequest {
+            id: made.id.clone(),
+            desired: 800,
+            fence,
+            ..Default::default()
+        };
         state
-            .acquire_fence(raft_kv_grpc::raftkv::AcquireFenceRequest { name: String::new(), term: 5 })
+            .acquire_fence(raft_kv_grpc::raftkv::AcquireFenceRequest {
+                name: String::new(),
+                term: 5,
+            })
             .await
             .unwrap();
         tasks.create(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
         assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
         tasks.set_desired(fenced(5)).await.unwrap();
-        let trim = TrimTasksRequest { service: "web".into(), slot: 1, fence: 5, ..Default::default() };
+        let trim =
+            TrimTasksRequest { service: "web".into(), slot: 1, fence: 5, ..Default::default() };
         assert_eq!(tasks.trim(trim).await.unwrap().into_inner().removed, 0, "it has not ended");
-        tasks.delete(DeleteTaskRequest { id: made.id.clone(), ..Default::default() }).await.unwrap();
-        assert_code(tasks.get(GetTaskRequest { id: made.id.clone() }).await, Code::NotFound, "task");
+        tasks
+            .delete(DeleteTaskRequest { id: made.id.clone(), ..Default::default() })
+            .await
+            .unwrap();
+        assert_code(
+            tasks.get(GetTaskRequest { id: made.id.clone() }).await,
+            Code::NotFound,
+            "task",
+        );
 
         let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
         let raise = RaiseAlertRequest {
@@ -181,11 +225,26 @@ fn tasks_follow_their_rules_over_grpc() {
         };
         alerts.raise(raise.clone()).await.unwrap();
         alerts.raise(raise).await.unwrap();
-        let listed = alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts;
-        assert_eq!(listed.iter().map(|alert| (alert.count, alert.ended)).collect::<Vec<_>>(), [(2, 0)]);
+        let listed =
+            alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts;
+        assert_eq!(
+            listed.iter().map(|alert| (alert.count, alert.ended)).collect::<Vec<_>>(),
+            [(2, 0)]
+        );
         alerts.end(EndAlertRequest { cause, subject, ..Default::default() }).await.unwrap();
-        assert!(alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts.is_empty());
-        assert_eq!(alerts.list(ListAlertsRequest { all: true }).await.unwrap().into_inner().alerts.len(), 1);
+        assert!(
+            alerts
+                .list(ListAlertsRequest { all: false })
+                .await
+                .unwrap()
+                .into_inner()
+                .alerts
+                .is_empty()
+        );
+        assert_eq!(
+            alerts.list(ListAlertsRequest { all: true }).await.unwrap().into_inner().alerts.len(),
+            1
+        );
         let other = RaiseAlertRequest { cause: 99, subject: "x".into(), ..Default::default() };
         assert_code(alerts.raise(other).await, Code::InvalidArgument, "unknown value");
     });
@@ -228,7 +287,8 @@ fn watches_are_complete_after_leader_death() {
         let manager = administrator(&members[0], folder.path());
         let all = manager.channel(&[&members[0], &members[1], &members[2]]);
         let left = manager.channel(&[&members[1], &members[2]]);
-        let (mut tasks, mut state) = (TasksClient::new(all.clone()), StateClient::new(left.clone()));
+        let (mut tasks, mut state) =
+            (TasksClient::new(all.clone()), StateClient::new(left.clone()));
         let (last, end) = tokio::sync::watch::channel(None);
         let mut expect = BTreeMap::new();
         for number in 0..5 {
@@ -245,7 +305,8 @@ fn watches_are_complete_after_leader_death() {
                 members[0].running.kill();
             }
             let id = format!("t-{number}");
-            repeat(Code::AlreadyExists, async || tasks.create(create_task(&id, number)).await).await;
+            repeat(Code::AlreadyExists, async || tasks.create(create_task(&id, number)).await)
+                .await;
             expect.insert(id.clone(), 512);
             if number % 3 == 0 {
                 let gone = DeleteTaskRequest { id: id.clone(), ..Default::default() };
@@ -271,7 +332,11 @@ fn watches_are_complete_after_leader_death() {
         let made = state.create(create).await.unwrap().into_inner().object.unwrap();
         let step = steps.message().await.unwrap().unwrap();
         assert_eq!((step.revision, step.objects[0].version), (made.version, made.version));
-        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, ..Default::default() };
+        let gone = DeleteObjectRequest {
+            key: Some(key("1")),
+            version: made.version,
+            ..Default::default()
+        };
         state.delete(gone).await.unwrap();
         assert_eq!(steps.message().await.unwrap().unwrap().removed, [key("1")]);
     });

@@ -73,7 +73,10 @@ pub fn spawn(command: Command) -> Process {
 pub fn kill_when(command: Command, now: impl Fn() -> bool) {
     let (mut running, end) = (spawn(command), Instant::now() + LIMIT);
     while !now() && running.is_running() {
-        assert!(Instant::now() < end, "the command neither ends nor gets to the point where it is killed");
+        assert!(
+            Instant::now() < end,
+            "the command neither ends nor gets to the point where it is killed"
+        );
         std::thread::yield_now();
     }
     running.kill();
@@ -145,7 +148,8 @@ impl Member {
 
     /// The same with more options.
     pub fn add_member_with(&self, name: &str, folder: &Path, options: &[&str]) -> Self {
-        Self::start_command(self.join_command(name, &self.token(), options), &folder.join(name)).unwrap()
+        Self::start_command(self.join_command(name, &self.token(), options), &folder.join(name))
+            .unwrap()
     }
 
     /// The command that starts a new member of this member's cluster.
@@ -257,12 +261,18 @@ pub fn metrics(data_dir: &Path, etcd_addr: &str) -> String {
 /// The value of one line of a metrics page.
 #[track_caller]
 pub fn metric<T: FromStr>(page: &str, name: &str) -> T {
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok());
+    let value = page
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok());
     value.unwrap_or_else(|| panic!("no {name} in {page}"))
 }
 
 /// Calls `action` with a client that uses the certificate of the member in `data_dir`.
-pub fn with_client<R>(data_dir: &Path, key: Option<&UnlockKey>, action: impl AsyncFnOnce(Client) -> R) -> R {
+pub fn with_client<R>(
+    data_dir: &Path,
+    key: Option<&UnlockKey>,
+    action: impl AsyncFnOnce(Client) -> R,
+) -> R {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let (credentials, addr) = credentials_unlocked(data_dir, key).unwrap();
@@ -272,13 +282,16 @@ pub fn with_client<R>(data_dir: &Path, key: Option<&UnlockKey>, action: impl Asy
 
 /// Runs `work` on a runtime of its own, with a deadline.
 pub fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(with_deadline("the end of the work", work))
 }
 
 /// Waits for `done`, with a deadline.
 pub async fn with_deadline<T>(what: &str, done: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, done).await.unwrap_or_else(|_| panic!("{what}: not within {LIMIT:?}"))
+    tokio::time::timeout(LIMIT, done)
+        .await
+        .unwrap_or_else(|_| panic!("{what}: not within {LIMIT:?}"))
 }
 
 /// A TLS configuration with the client certificate and the trusted roots of `own`.

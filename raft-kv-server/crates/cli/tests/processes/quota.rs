@@ -14,10 +14,17 @@ use crate::small_disk::with_small_disk;
 fn quota_is_reported_and_enforced() {
     let (folder, member) = one_member();
     let shown = member.cli(&["quota", "show"]).json();
-    assert_eq!((&shown["live_bytes"], &shown["quota"]), (&0.into(), &(8u64 << 30).into()), "{shown}");
+    assert_eq!(
+        (&shown["live_bytes"], &shown["quota"]),
+        (&0.into(), &(8u64 << 30).into()),
+        "{shown}"
+    );
     member.cli(&["put", "key", "12345"]).assert_success();
     let set = member.cli(&["quota", "set", "10"]).json();
-    assert_eq!((&set["live_bytes"], &set["live_keys"], &set["quota"]), (&8.into(), &1.into(), &10.into()));
+    assert_eq!(
+        (&set["live_bytes"], &set["live_keys"], &set["quota"]),
+        (&8.into(), &1.into(), &10.into())
+    );
     let refused = member.cli(&["put", "other", "value"]);
     refused.assert_fails(1, &["8 bytes", "the quota of 10", "Delete keys", "raft-kv quota set"]);
     let etcdctl = Etcdctl::of(&member, folder.path());
@@ -25,7 +32,11 @@ fn quota_is_reported_and_enforced() {
     etcdctl.run(&["put", "other", "value"]).assert_fails(1, &[full]);
     etcdctl.run(&["put", "key", "abcde"]).assert_success();
     let alarms = etcdctl.run(&["alarm", "list"]);
-    assert_eq!((alarms.code, alarms.stdout.as_str()), (Some(0), ""), "the quota raises no alarm: {alarms:?}");
+    assert_eq!(
+        (alarms.code, alarms.stdout.as_str()),
+        (Some(0), ""),
+        "the quota raises no alarm: {alarms:?}"
+    );
     member.cli(&["put", "key", "54321"]).assert_success();
     member.cli(&["quota", "set", "0"]).assert_fails(1, &["quota"]);
     member.cli(&["quota", "set", "lots"]).assert_fails(2, &["2GiB"]);
@@ -75,7 +86,10 @@ fn limits_on_the_history_belong_to_the_cluster() {
     for value in ["1", "2", "3"] {
         member.cli(&["put", "key", value]).assert_success();
     }
-    assert_eq!(limits(&member, &["--revisions", "1", "--age", "off"]), [None, Some(1), Some(1 << 30)]);
+    assert_eq!(
+        limits(&member, &["--revisions", "1", "--age", "off"]),
+        [None, Some(1), Some(1 << 30)]
+    );
     let info = member.cli(&["status"]).json();
     assert!(info["compacted"].as_i64().unwrap() >= 3, "{info}");
 
@@ -85,11 +99,14 @@ fn limits_on_the_history_belong_to_the_cluster() {
     };
     member = restart(member, "off");
     wait_until("the member warns of other limits", || {
-        std::iter::from_fn(|| member.running.stderr.next_line()).any(|line| line.contains("has other limits"))
+        std::iter::from_fn(|| member.running.stderr.next_line())
+            .any(|line| line.contains("has other limits"))
     });
     assert_eq!(limits(&member, &[]), [None, Some(1), Some(1 << 30)]);
     member = restart(member, "2h");
-    wait_until("a changed option sets the limits", || limits(&member, &[]) == [Some(7200), None, None]);
+    wait_until("a changed option sets the limits", || {
+        limits(&member, &[]) == [Some(7200), None, None]
+    });
 }
 
 /// The size of the small disk in MiB. A member keeps at least two log segments free, a fifth of
@@ -147,7 +164,8 @@ fn a_small_disk_serves_a_hot_key_and_recovers() {
         let mut value = vec![0_u8; 1 << 20];
         rand::fill(&mut value[..]);
         crate::process::with_client(&member.data_dir, None, async |client| {
-            // The log or the history alone would fill the disk. Writes may pause while space is released.
+            // The log or the history alone would fill the disk. Writes may pause while space is
+            // released.
             for _ in 0..330 {
                 let put = async {
                     while client.put("hot", value.clone()).await.is_err() {
@@ -207,7 +225,11 @@ fn check_full_disk(disk: &Path) {
     let filler = FillerFile::with_free_space(disk, 0);
     wait_until("disk space is low", || is_disk_low(&member));
     let data_dir = member.data_dir.clone();
-    member.running.stop().unwrap().assert_fails(5, &["state", "No space left on device", "free some space"]);
+    member
+        .running
+        .stop()
+        .unwrap()
+        .assert_fails(5, &["state", "No space left on device", "free some space"]);
     let ended = Member::start(&["start"], &data_dir).expect_err("nothing can be written");
     ended.assert_fails(5, &["No space left on device", "free some space"]);
     filler.remove();

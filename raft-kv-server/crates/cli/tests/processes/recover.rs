@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::custom_root::{CustomRoot, example};
 use crate::process::{
-    CommandOutput, Member, cli_on, command, command_on, copy, kill_when, metrics, one_member, raft_kv, run,
-    token_file, wait_until,
+    CommandOutput, Member, cli_on, command, command_on, copy, kill_when, metrics, one_member,
+    raft_kv, run, token_file, wait_until,
 };
 
 fn recover(data_dir: &Path, words: &[&str]) -> CommandOutput {
@@ -61,9 +61,12 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     without_yes.assert_fails(1, &["nothing was changed", "--yes"]);
     assert_eq!(serde_json::from_str::<Value>(without_yes.stdout.trim()).unwrap(), possible);
     let text = raft_kv(&["recover", "--data-dir", dir.to_str().unwrap(), "--dry-run"]);
-    for part in
-        ["would start epoch 2", "last durable entry", "last known committed", "two diverging clusters"]
-    {
+    for part in [
+        "would start epoch 2",
+        "last durable entry",
+        "last known committed",
+        "two diverging clusters",
+    ] {
         assert!(text.stdout.contains(part), "{text:?}");
     }
     assert_eq!(fs::read(dir.join("node")).unwrap(), before);
@@ -87,7 +90,10 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     assert!(metrics(&dir, &etcd_addr).contains("200 OK"));
     let old = others[0].clone();
     let page = std::panic::catch_unwind(move || metrics(&old, &etcd_addr));
-    assert!(page.is_err() || page.is_ok_and(|page| !page.contains("200 OK")), "an old member was accepted");
+    assert!(
+        page.is_err() || page.is_ok_and(|page| !page.contains("200 OK")),
+        "an old member was accepted"
+    );
 
     // A lost member that is started again learns that it was removed. It exits with instructions.
     // That can happen during the start, or after it.
@@ -120,8 +126,14 @@ fn killed_recovery_can_be_repeated() {
     let began = Instant::now();
     assert_eq!(status(&recover(&whole, &["--yes"]).json()), "done");
     let takes = began.elapsed();
-    let paths =
-        ["recovering", "recovering/state", "recovering/log/marker", "recovered", "epoch-1", "epoch-1/node"];
+    let paths = [
+        "recovering",
+        "recovering/state",
+        "recovering/log/marker",
+        "recovered",
+        "epoch-1",
+        "epoch-1/node",
+    ];
     let waits = (0..8).map(|part| KillTime::Elapsed(takes * part / 8));
     for (number, moment) in paths.into_iter().map(KillTime::PathExists).chain(waits).enumerate() {
         let dir = folder.path().join(format!("killed-{number}"));
@@ -129,8 +141,8 @@ fn killed_recovery_can_be_repeated() {
         kill_during_recovery(&dir, &moment);
         let decided = dir.join("recovered/report").exists();
         if decided {
-            let refused =
-                Member::start(&["start"], &dir).expect_err("a member does not start during a recovery");
+            let refused = Member::start(&["start"], &dir)
+                .expect_err("a member does not start during a recovery");
             refused.assert_fails(1, &["raft-kv recover"]);
             recover(&dir, &[]).assert_fails(1, &["nothing was changed"]);
         }
@@ -172,7 +184,8 @@ fn recovery_of_a_locked_directory_needs_its_key() {
         let mut query = command_on(&one.data_dir, &["autolock", "status"]);
         query.env("RAFT_KV_UNLOCK_KEY", &key);
         let settled = run(query, &[]).json()["settled"] == true;
-        let locked = [&one, &two].iter().all(|member| !member.data_dir.join("cert/key.pem").exists());
+        let locked =
+            [&one, &two].iter().all(|member| !member.data_dir.join("cert/key.pem").exists());
         settled && locked
     });
     two.running.kill();
@@ -181,7 +194,9 @@ fn recovery_of_a_locked_directory_needs_its_key() {
     for words in [&["--yes"][..], &["--dry-run"]] {
         recover(&dir, words).assert_fails(1, &["is locked"]);
     }
-    let done = run(command_on(&dir, &["recover", "--yes", "--unlock-key-file", "-"]), key.as_bytes()).json();
+    let done =
+        run(command_on(&dir, &["recover", "--yes", "--unlock-key-file", "-"]), key.as_bytes())
+            .json();
     assert_eq!(status(&done), "done");
     assert!(!dir.join("cert/key.pem").exists(), "the key is not stored unencrypted");
     let mut start = command(&["start"]);
@@ -190,13 +205,17 @@ fn recovery_of_a_locked_directory_needs_its_key() {
     assert_eq!(member.id, done["new"]["id"].as_str().unwrap());
 }
 
-/// Like the example of `docs/src/operate/external-ca.md`: the signing key is not stored in the cluster.
+/// Like the example of `docs/src/operate/external-ca.md`: the signing key is not stored in the
+/// cluster.
 #[test]
 #[ignore = "needs openssl"]
 fn recovery_with_an_external_key_needs_the_signer() {
     let folder = tempfile::tempdir().unwrap();
     let root = CustomRoot::new(folder.path().join("ca"), &[&example("signer.sh")]);
-    let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));
+    let one = Member::init_with(
+        folder.path(),
+        &root.with_signer(&["--ca-cert", &root.file("chain.pem")]),
+    );
     let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
     one.wait_for_voters(2);
     two.kill();

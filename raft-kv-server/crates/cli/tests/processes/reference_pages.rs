@@ -1,6 +1,7 @@
-//! The generated pages in `docs/src/reference`: the command line from the help texts, the metrics of
-//! a real member, and the errors, limits and classes of state from the source of the crate `raft-kv`. Each test
-//! compares a page with what it generates. With `UPDATE_EXPECTED=1` it writes the page.
+//! The generated pages in `docs/src/reference`: the command line from the help texts, the metrics
+//! of a real member, and the errors, limits and classes of state from the source of the crate
+//! `raft-kv`. Each test compares a page with what it generates. With `UPDATE_EXPECTED=1` it writes
+//! the page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,10 @@ fn check(page: &str, text: &str) {
     );
 }
 
-fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+fn table<const N: usize>(
+    columns: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     let mut text = format!("| {} |\n|{}\n", columns.join(" | "), "---|".repeat(N));
     for row in rows {
         text += &format!("| {} |\n", row.map(|cell| cell.replace('|', "\\|")).join(" | "));
@@ -71,12 +75,15 @@ fn classes_of_state() {
         [class.name().to_owned(), class.description().to_owned(), keys.join(" ")]
     });
     let names: Vec<_> = StateClass::ALL.iter().map(|class| class.name()).collect();
-    let mut cells = format!("| operation | {} |\n|{}\n", names.join(" | "), "---|".repeat(names.len() + 1));
+    let mut cells =
+        format!("| operation | {} |\n|{}\n", names.join(" | "), "---|".repeat(names.len() + 1));
     for operation in Operation::ALL {
-        let effects: Vec<_> = StateClass::ALL.iter().map(|class| class.effect(*operation).name()).collect();
+        let effects: Vec<_> =
+            StateClass::ALL.iter().map(|class| class.effect(*operation).name()).collect();
         cells += &format!("| {} | {} |\n", operation.name(), effects.join(" | "));
     }
-    let effects = Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
+    let effects =
+        Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
     let notes = Operation::ALL.iter().map(|it| [it.name(), it.description()].map(str::to_owned));
     let page = format!(
         "# Classes of state\n\nAll that a cluster replicates has one of these classes.\n\n{}\n\
@@ -90,19 +97,26 @@ fn classes_of_state() {
 
 #[test]
 fn threat_model() {
-    let secrets =
-        Secret::ALL.iter().map(|it| [it.name(), it.gives(), it.holders(), it.place()].map(str::to_owned));
+    let secrets = Secret::ALL
+        .iter()
+        .map(|it| [it.name(), it.gives(), it.holders(), it.place()].map(str::to_owned));
     let replacements = Secret::ALL.iter().map(|secret| match secret.replacement() {
         Replacement::Automatic(how) => [secret.name(), "the command", how].map(str::to_owned),
         Replacement::ByOwner(how) => [secret.name(), "you", how].map(str::to_owned),
     });
     let page = format!(
-        "# Threat model\n\nThese are all secrets of a cluster. A thief of a member's disk has those that members \
-         hold (here, the witness does not count as one), unless [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
-         case. Keys and values are readable on every disk.\n\n{}\n\
-         ## After a theft\n\n[`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it \
-         can. No old secret reveals a new one.\n\n{}\n## What a thief of a node can do\n\n{}\n\
-         ## Counters that a caller can raise\n\nNone of them can block others for good.\n\n{}",
+        "# Threat model\n\n\
+         These are all secrets of a cluster. A thief of a member's disk has those that members \
+         hold (here, the witness does not count as one), unless \
+         [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
+         case. Keys and values are readable on every disk.\n\n\
+         {}\n## After a theft\n\n\
+         [`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it can. No \
+         old secret reveals a new one.\n\n\
+         {}\n## What a thief of a node can do\n\n\
+         {}\n## Counters that a caller can raise\n\n\
+         None of them can block others for good.\n\n\
+         {}",
         table(["secret", "a thief can", "held by", "stored in"], secrets),
         table(["secret", "replaced by", "how"], replacements),
         table(
@@ -140,7 +154,8 @@ that CA, too |
 fn command_line() {
     let mut page = String::from(
         "# Command line\n\n\
-         `--help` prints the same text for each command. [JSON output and exit codes](json.md) describes\n\
+         `--help` prints the same text for each command. [JSON output and exit codes](json.md) \
+         describes\n\
          what commands print.\n",
     );
     describe_command(&[], &mut page);
@@ -167,8 +182,12 @@ fn describe_command(words: &[&str], page: &mut String) {
                 rows.retain(|[name, _]| name != "help");
                 subcommands.extend(rows.iter().map(|[name, _]| name.clone()));
                 let anchor = name.replace(' ', "-");
-                let link = |[name, about]: [String; 2]| [format!("[`{name}`](#{anchor}-{name})"), about];
-                table([&heading.trim_end_matches(':').to_lowercase(), "purpose"], rows.into_iter().map(link))
+                let link =
+                    |[name, about]: [String; 2]| [format!("[`{name}`](#{anchor}-{name})"), about];
+                table(
+                    [&heading.trim_end_matches(':').to_lowercase(), "purpose"],
+                    rows.into_iter().map(link),
+                )
             }
             "Exit codes:" => table(["exit code", "meaning"], rows),
             "Connection:" if words.is_empty() => {
@@ -178,7 +197,9 @@ fn describe_command(words: &[&str], page: &mut String) {
             "Connection:" => "It takes the [connection options](#connection-options).\n".to_owned(),
             "Arguments:" | "Options:" => {
                 // The options of every command are only listed once.
-                rows.retain(|[name, _]| words.is_empty() || !matches!(&**name, "--json" | "-h, --help"));
+                rows.retain(|[name, _]| {
+                    words.is_empty() || !matches!(&**name, "--json" | "-h, --help")
+                });
                 options.extend(rows.into_iter().map(|[name, about]| [format!("`{name}`"), about]));
                 continue;
             }
@@ -198,7 +219,8 @@ fn describe_command(words: &[&str], page: &mut String) {
     if words.is_empty() {
         let rows = connection.into_iter().map(|[name, about]| [format!("`{name}`"), about]);
         *page += "\n## Connection options\n\n\
-                  Commands that connect to a cluster take these options, before or after the command.\n\n";
+                  Commands that connect to a cluster take these options, before or after the \
+                  command.\n\n";
         *page += &table(["option", "meaning"], rows);
     }
     for name in &subcommands {
@@ -233,25 +255,30 @@ fn metrics() {
     let text = listener.render() + &members[0].metrics();
 
     let mut rows: BTreeMap<&str, [String; 3]> = BTreeMap::new();
-    let described =
-        |kind: &'static str| text.lines().filter_map(move |line| line.strip_prefix(kind)?.split_once(' '));
+    let described = |kind: &'static str| {
+        text.lines().filter_map(move |line| line.strip_prefix(kind)?.split_once(' '))
+    };
     let kinds: BTreeMap<&str, &str> = described("# TYPE ").collect();
     for (name, help) in described("# HELP ") {
         let full = if kinds[name] == "counter" { format!("{name}_total") } else { name.to_owned() };
-        let series = if kinds[name] == "histogram" { format!("{name}_count") } else { full.clone() };
+        let series =
+            if kinds[name] == "histogram" { format!("{name}_count") } else { full.clone() };
         let labels = text.lines().filter_map(|line| line.strip_prefix(&*series)?.strip_prefix('{'));
         let labels: BTreeSet<&str> = labels
             .flat_map(|line| line.split("\",").filter_map(|label| Some(label.split_once("=\"")?.0)))
             .collect();
-        let labels = labels.into_iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(" ");
+        let labels =
+            labels.into_iter().map(|label| format!("`{label}`")).collect::<Vec<_>>().join(" ");
         let help = escaped(help.trim_end_matches('.'));
         let help = if labels.is_empty() { help } else { format!("{help}. Labels: {labels}") };
         rows.insert(name, [format!("`{full}`"), kinds[name].to_owned(), help]);
     }
     let page = String::from(
         "# Metrics\n\n\
-         Every member serves these metrics at `/metrics`. [Monitoring](../operate/monitoring.md) shows how to\n\
-         collect them, and has alerts for those that need one. Histograms count durations in seconds. Their\n\
+         Every member serves these metrics at `/metrics`. [Monitoring](../operate/monitoring.md) \
+         shows how to\n\
+         collect them, and has alerts for those that need one. Histograms count durations in \
+         seconds. Their\n\
          buckets double from 0.000125 to 8.192 seconds.\n\n",
     );
     check("metrics.md", &(page + &table(["metric", "type", "meaning"], rows.into_values())));
@@ -275,7 +302,10 @@ fn items(source: &str) -> Vec<Item> {
             _ if doc.is_some() || heading.is_some() => {
                 let doc = doc.or(heading).unwrap_or_default().trim().to_owned();
                 // A blank line after a heading separates it from the next item.
-                items.push(Item { doc, code: if heading.is_some() { "//".into() } else { String::new() } });
+                items.push(Item {
+                    doc,
+                    code: if heading.is_some() { "//".into() } else { String::new() },
+                });
             }
             Some(item) => item.code += &format!("{}\n", line.trim()),
             None => {}
@@ -288,7 +318,8 @@ fn items(source: &str) -> Vec<Item> {
 fn errors() {
     let mut page = String::from(
         "# Errors\n\n\
-         An error says what to do next. `{…}` stands for a value. *exit* is the exit code of `raft-kv`, and\n\
+         An error says what to do next. `{…}` stands for a value. *exit* is the exit code of \
+         `raft-kv`, and\n\
          *gRPC* is the code and the text that clients of the etcd API receive.\n",
     );
     let items = items(ERRORS);
@@ -298,20 +329,31 @@ fn errors() {
         ("Outcome unknown", "Unknown", "Unknown(Unknown)", &[3]),
         ("Stopped", "Error", "Stopped(String)", &[]),
         ("Rejected", "Rejection", "Rejected(#[from] Rejection)", &[1]),
-        ("Rejected: users, roles and permissions", "AuthRejection", "pub enum AuthRejection", &[1, 31]),
+        (
+            "Rejected: users, roles and permissions",
+            "AuthRejection",
+            "pub enum AuthRejection",
+            &[1, 31],
+        ),
     ] {
         let instances = instances(tags);
-        let start =
-            items.iter().position(|item| item.code.contains(&format!("pub enum {group} {{"))).unwrap();
-        let variants = items[start + 1..].iter().take_while(|item| !item.code.contains("pub enum "));
+        let start = items
+            .iter()
+            .position(|item| item.code.contains(&format!("pub enum {group} {{")))
+            .unwrap();
+        let variants =
+            items[start + 1..].iter().take_while(|item| !item.code.contains("pub enum "));
         let rows = variants.filter_map(|item| {
             let (message, variant) = item.code.strip_prefix("#[error(")?.split_once(")]\n")?;
             let name = variant.split(|c: char| !c.is_alphanumeric()).next()?;
             // These contain the errors of another section.
-            if matches!(name, "Auth" | "Rejected" | "NotDone" | "Unknown") || variant.starts_with("pub ") {
+            if matches!(name, "Auth" | "Rejected" | "NotDone" | "Unknown")
+                || variant.starts_with("pub ")
+            {
                 return None;
             }
-            let error = instances.iter().find(|(words, _)| words.contains(name)).expect(name).1.clone();
+            let error =
+                instances.iter().find(|(words, _)| words.contains(name)).expect(name).1.clone();
             let message = message.split_once('"')?.1.rsplit_once('"')?.0.replace("\\\n", "");
             let message = match &*message {
                 "{}" => error.to_string().trim_start_matches("rejected: ").to_owned(),
@@ -323,8 +365,11 @@ fn errors() {
                     .replace("{0}", "{reason}"),
             };
             let status = status(error.clone());
-            let text =
-                if status.message().contains("etcdserver") { status.message() } else { "the same text" };
+            let text = if status.message().contains("etcdserver") {
+                status.message()
+            } else {
+                "the same text"
+            };
             let exit = Failure::from(error).kind.exit_code();
             Some([
                 format!("`{name}`"),
@@ -339,12 +384,13 @@ fn errors() {
     check("errors.md", &page);
 }
 
-/// The errors whose tags in the wire format begin with `tags`, with the words of their debug output.
-/// Their fields are empty, or the first variant of an enum.
+/// The errors whose tags in the wire format begin with `tags`, with the words of their debug
+/// output. Their fields are empty, or the first variant of an enum.
 fn instances(tags: &[u8]) -> Vec<(BTreeSet<String>, Error)> {
     let zeros = || (0..40).map(|length| vec![0; length]);
     let fields = || zeros().chain(zeros().map(|rest| [vec![1], rest].concat()));
-    let bytes = (1..=u8::MAX).flat_map(|tag| fields().map(move |fields| [tags, &[tag], &fields].concat()));
+    let bytes =
+        (1..=u8::MAX).flat_map(|tag| fields().map(move |fields| [tags, &[tag], &fields].concat()));
     let errors = bytes.filter_map(|bytes| Error::from_bytes(bytes.into()).ok());
     let words = |error: &Error| {
         format!("{error:?}").split(|c: char| !c.is_alphanumeric()).map(str::to_owned).collect()
@@ -371,7 +417,8 @@ fn limits() {
     let groups: Vec<_> = items.chunk_by(|_, next| !next.code.starts_with("//")).collect();
     let mut seen = BTreeSet::new();
     // Several crates have limits below the same heading.
-    for heading in groups.iter().map(|group| &group[0].doc).filter(|heading| seen.insert(*heading)) {
+    for heading in groups.iter().map(|group| &group[0].doc).filter(|heading| seen.insert(*heading))
+    {
         let groups = groups.iter().filter(|group| group[0].doc == *heading);
         let rows = groups.flat_map(|group| &group[1..]).filter_map(|item| {
             let name = item.code.strip_prefix("pub const ")?.split(':').next()?;
@@ -388,9 +435,11 @@ fn limits() {
 fn limit(value: &str, is_bytes: bool, constants: &BTreeMap<&str, &str>) -> String {
     const TIMES: &[(&str, i128)] =
         &[("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1000), ("ms", 1)];
-    const SIZES: &[(&str, i128)] = &[("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
+    const SIZES: &[(&str, i128)] =
+        &[("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
     let with_unit = |number: i128, units: &[(&str, i128)]| {
-        let (unit, size) = units.iter().find(|(_, size)| number % size == 0).expect("the last unit fits");
+        let (unit, size) =
+            units.iter().find(|(_, size)| number % size == 0).expect("the last unit fits");
         format!("{} {unit}", grouped(number / size))
     };
     if value.starts_with('"') {
@@ -444,8 +493,8 @@ fn grouped(number: i128) -> String {
 
 const ORCHESTRATOR: [&str; 2] = [
     "client with `--orchestrator`",
-    "read all objects of the kind `secret`, run any task on any worker, and acquire fences. Its tasks outlast it, and \
-     get the new secrets",
+    "read all objects of the kind `secret`, run any task on any worker, and acquire fences. Its \
+     tasks outlast it, and get the new secrets",
 ];
 
 const COUNTERS: [[&str; 2]; 6] = [

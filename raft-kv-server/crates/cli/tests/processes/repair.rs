@@ -77,7 +77,11 @@ fn damaged_member_recovers_at_start() {
     back.stop();
     let one_dir = one.stop();
     let (mine, theirs) = (check(&data_dir).1["state"].clone(), check(&one_dir).1["state"].clone());
-    assert_eq!((&mine["revision"], &mine["members"]), (&theirs["revision"], &3.into()), "{mine} {theirs}");
+    assert_eq!(
+        (&mine["revision"], &mine["members"]),
+        (&theirs["revision"], &3.into()),
+        "{mine} {theirs}"
+    );
     if mine["applied"] == theirs["applied"] {
         assert_eq!(mine["checksum"], theirs["checksum"]);
     }

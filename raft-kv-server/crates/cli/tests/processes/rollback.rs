@@ -39,7 +39,8 @@ fn rollback_and_its_undo_restore_keys() {
     assert_eq!(shown["changed_since"]["changed"], 2, "{shown}");
 
     // A dry run shows what the rollback will do, and changes nothing.
-    let preview = json_lines(&member.cli(&["rollback", "to", "v1", "--prefix", "app/", "--dry-run"]));
+    let preview =
+        json_lines(&member.cli(&["rollback", "to", "v1", "--prefix", "app/", "--dry-run"]));
     let changes: Vec<_> = preview.iter().filter_map(|line| line["change"].as_str()).collect();
     assert_eq!(changes, ["changed", "created", "deleted"]);
     assert_eq!((&preview[0]["old"], &preview[0]["new"]), (&"2".into(), &"1".into()));
@@ -133,13 +134,22 @@ fn every_command_takes_a_moment_in_any_form() {
     let first = member.put("k", "old");
     member.cli(&["rollback", "point", "create", "p"]).assert_success();
     member.put("k", "new");
-    for (moment, expect) in [("p", "old"), (&first.to_string(), "old"), ("now", "new"), ("0s", "new")] {
-        assert_eq!(member.cli(&["get", "k", "--rev", moment]).json()["kvs"][0]["value"], expect, "{moment}");
+    for (moment, expect) in
+        [("p", "old"), (&first.to_string(), "old"), ("now", "new"), ("0s", "new")]
+    {
+        assert_eq!(
+            member.cli(&["get", "k", "--rev", moment]).json()["kvs"][0]["value"],
+            expect,
+            "{moment}"
+        );
     }
     assert_eq!(member.cli(&["watch", "k", "--rev", "p", "--events", "1"]).json()["value"], "new");
     let since = member.cli_text(&["history", "k", "--since", "p"]).stdout;
     assert_eq!(since.matches("revision ").count(), 1, "{since}");
-    assert_eq!(member.cli(&["rollback", "point", "create", "q", "--rev", "p"]).json()["revision"], first);
+    assert_eq!(
+        member.cli(&["rollback", "point", "create", "q", "--rev", "p"]).json()["revision"],
+        first
+    );
     assert_eq!(member.cli(&["compact", "p"]).json()["compacted"], first);
     member.cli(&["compact", "nothing"]).assert_fails(6, &["nothing"]);
 }

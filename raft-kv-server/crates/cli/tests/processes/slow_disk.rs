@@ -2,7 +2,9 @@
 
 use test_kit::inject_into_syncs;
 
-use crate::process::{Member, command_on, one_member, spawn, wait_for_failure, wait_for_success, wait_until};
+use crate::process::{
+    Member, command_on, one_member, spawn, wait_for_failure, wait_for_success, wait_until,
+};
 
 fn is_leader(member: &Member, asked: &Member) -> bool {
     asked.cli(&["status"]).json()["leader"] == member.id.as_str()
@@ -17,7 +19,9 @@ fn a_leader_whose_disk_hangs_hands_over_and_leases_live() {
     let mut witness = one.join_command("witness", &one.token(), &["--witness"]);
     witness.arg("--data-dir").arg(folder.path().join("witness"));
     let _witness = spawn(witness);
-    wait_until("the witness votes", || one.members().iter().any(|member| member["role"] == "witness"));
+    wait_until("the witness votes", || {
+        one.members().iter().any(|member| member["role"] == "witness")
+    });
     wait_for_success("the first member leads", || one.cli(&["move-leader", &one.id]));
     two.cli(&["lease", "grant", "5", "--id", "7"]).json();
     two.cli(&["put", "lock", "holder", "--lease", "7"]).json();
@@ -42,7 +46,8 @@ fn with_a_longer_election_timeout_slow_disks_cost_no_election() {
     let members = Member::init_with(folder.path(), &options).grow(3, folder.path(), &options);
     let term = || members[0].cli(&["status"]).json()["term"].as_u64().unwrap();
     let before = term();
-    let slow_down = |member: &Member| inject_into_syncs(member.running.id(), "delay_enter=2s").unwrap();
+    let slow_down =
+        |member: &Member| inject_into_syncs(member.running.id(), "delay_enter=2s").unwrap();
     let _slow: Vec<_> = members.iter().map(slow_down).collect();
     for member in &members[..2] {
         member.cli(&["put", "k", "v", "--timeout", "30s"]).json();

@@ -16,15 +16,21 @@ pub fn with_small_disk(name: &str, mib: usize, test: impl FnOnce(&Path)) {
         return test(&PathBuf::from(disk));
     }
     let folder = tempfile::tempdir().unwrap();
-    let script = format!("mount -t tmpfs -o size={mib}m,mode=0700 none \"${DISK_VARIABLE}\" && exec \"$@\"");
+    let script =
+        format!("mount -t tmpfs -o size={mib}m,mode=0700 none \"${DISK_VARIABLE}\" && exec \"$@\"");
     let mut command = Command::new("unshare");
     command.args(["--user", "--map-root-user", "--mount", "sh", "-c", &script, "sh"]);
-    command.arg(std::env::current_exe().unwrap()).args(["--exact", name, "--include-ignored", "--nocapture"]);
+    command.arg(std::env::current_exe().unwrap()).args([
+        "--exact",
+        name,
+        "--include-ignored",
+        "--nocapture",
+    ]);
     command.env(DISK_VARIABLE, folder.path());
     let ended = run(command, &[]);
     assert!(
         ended.code == Some(0) && ended.stdout.contains("1 passed"),
-        "this needs name spaces for users and mounts with a tmpfs (`unshare --user --map-root-user --mount`, of \
-         util-linux), and a test called {name}: {ended:?}"
+        "this needs name spaces for users and mounts with a tmpfs (`unshare --user --map-root-user \
+         --mount`, of util-linux), and a test called {name}: {ended:?}"
     );
 }

@@ -24,7 +24,11 @@ fn wait_for_percent(sender: &Member, name: &str, percent: u64) {
 
 fn join_command(first: &Member, name: &str, folder: &Path) -> Command {
     let data_dir = folder.join(name);
-    first.join_command(name, &first.token(), &["--etcd-addr", "off", "--data-dir", path_str(&data_dir)])
+    first.join_command(
+        name,
+        &first.token(),
+        &["--etcd-addr", "off", "--data-dir", path_str(&data_dir)],
+    )
 }
 
 fn all_keys(member: &Member) -> Option<Value> {
@@ -61,7 +65,8 @@ fn snapshot_transfer_survives_kills_at_every_step() {
     one.running.kill();
     one = Member::start(&["start", "--snapshot-rate", "524288"], &folder.join("one")).unwrap();
     two.next_message("installed a snapshot").unwrap();
-    let reused = |one: &Member| one.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
+    let reused =
+        |one: &Member| one.cli(&["status"]).json()["snapshots"]["reused_bytes"].as_u64().unwrap();
     assert!(reused(&one) > VALUE_BYTES as u64, "the transfer started from the beginning");
     let page = one.metrics();
     assert!(page.contains("raft_kv_snapshot_sent_bytes_total"), "{page}");
@@ -93,8 +98,13 @@ fn snapshot_transfer_survives_kills_at_every_step() {
         one.cli(&["member", "rm", name, "--force"]).assert_success();
         drop(again);
     }
-    let refused =
-        raft_kv(&["start", "--data-dir", folder.join("one").to_str().unwrap(), "--snapshot-rate", "9"]);
+    let refused = raft_kv(&[
+        "start",
+        "--data-dir",
+        folder.join("one").to_str().unwrap(),
+        "--snapshot-rate",
+        "9",
+    ]);
     refused.assert_fails(2, &["--snapshot-rate", "at least 64KiB"]);
 }
 

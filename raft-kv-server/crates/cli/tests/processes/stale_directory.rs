@@ -23,7 +23,8 @@ fn check_old_copy(copy_while_running: bool) {
     one.wait_for_voters(3);
     write_keys(&one, "early");
     third.wait_until_caught_up(&one);
-    let (data_dir, old, image) = (third.data_dir.clone(), third.id.clone(), folder.path().join("image"));
+    let (data_dir, old, image) =
+        (third.data_dir.clone(), third.id.clone(), folder.path().join("image"));
     let third = if copy_while_running {
         // The member is paused, so that the copy is consistent like a disk snapshot.
         third.running.signal(Signal::STOP).unwrap();
@@ -57,7 +58,9 @@ fn check_old_copy(copy_while_running: bool) {
     assert!(report.contains("outdated copy"), "{report}");
     let ended = running.stop().unwrap();
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    for part in ["this directory is an outdated copy", "restarting this member", "rejoined with a new id"] {
+    for part in
+        ["this directory is an outdated copy", "restarting this member", "rejoined with a new id"]
+    {
         assert!(ended.stderr.contains(part), "no {part:?} in {}", ended.stderr);
     }
 }

@@ -3,7 +3,9 @@
 use serde_json::Value;
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, cluster_of, one_member, path_str, raft_kv, run, token_file, wait_until};
+use crate::process::{
+    Member, cluster_of, one_member, path_str, raft_kv, run, token_file, wait_until,
+};
 
 const SECRET: &str = "a value that no witness may store";
 
@@ -51,13 +53,15 @@ fn two_members_and_a_witness_survive_each_loss() {
     }
     assert_eq!(members[1].revision(), 5);
     let witness = members.pop().unwrap();
-    // Its certificate names no host, so that no client sends a value or a password to a stolen witness.
+    // Its certificate names no host, so that no client sends a value or a password to a stolen
+    // witness.
     let etcdctl = Etcdctl::of(&members[0], folder.path()).at(&witness);
     etcdctl.run(&["--command-timeout=2s", "put", "k", "v"]).assert_fails(1, &["failed to verify"]);
     etcdctl
         .run(&["--command-timeout=2s", "--insecure-skip-tls-verify", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
-    raft_kv(&["get", "before", "--data-dir", path_str(&witness.data_dir)]).assert_fails(3, &["witness"]);
+    raft_kv(&["get", "before", "--data-dir", path_str(&witness.data_dir)])
+        .assert_fails(3, &["witness"]);
     members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["already votes"]);
     let shown = members[0].cli_text(&["status", "members"]).stdout;
     assert!(shown.contains(" witness "), "{shown}");
@@ -76,9 +80,12 @@ fn a_second_witness_does_not_remove_the_member_with_its_name() {
     let addr = members[2].addr.clone();
     members.remove(2).stop();
 
-    let (token, data_dir) = (token_file(folder.path(), &members[0].token()), folder.path().join("new"));
-    let start = ["start", "--witness", "--name", "three", "--listen-addr", &addr, "--etcd-addr", "off"];
-    let join = ["--join", &members[0].addr, "--token-file", &token, "--data-dir", path_str(&data_dir)];
+    let (token, data_dir) =
+        (token_file(folder.path(), &members[0].token()), folder.path().join("new"));
+    let start =
+        ["start", "--witness", "--name", "three", "--listen-addr", &addr, "--etcd-addr", "off"];
+    let join =
+        ["--join", &members[0].addr, "--token-file", &token, "--data-dir", path_str(&data_dir)];
     raft_kv(&[&start[..], &join].concat()).assert_fails(1, &["only one"]);
     assert_eq!(listed(&members[0], "three")["role"], "voter");
 }

@@ -7,8 +7,8 @@ use raft_kv::certificates::ClusterToken;
 use test_kit::{Process, Signal};
 
 use crate::process::{
-    Member, TOKEN, command, free_address, get, new_member, one_member, path_str, raft_kv, run, spawn,
-    text_field, token_file, wait_for_success,
+    Member, TOKEN, command, free_address, get, new_member, one_member, path_str, raft_kv, run,
+    spawn, text_field, token_file, wait_for_success,
 };
 
 #[test]
@@ -81,7 +81,8 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
         Member::start(&["start", "--join", "127.0.0.1:1", "--token-file", &token], &data_dir)
     };
     let move_data = format!("`mv {0} {0}.old`", data_dir.display());
-    let (token, other) = (ClusterToken::generate().to_string(), ClusterToken::generate().to_string());
+    let (token, other) =
+        (ClusterToken::generate().to_string(), ClusterToken::generate().to_string());
     let advice = ["has a cluster of its own", &*move_data, "start it without --join"];
     start(&token).unwrap_err().assert_fails(1, &advice);
     // Without a token, the others could belong to the same cluster.
@@ -112,8 +113,15 @@ fn joining_member_is_live_and_becomes_ready_with_its_data() {
         one.cli_with_input(&["put", key, "-"], &value).assert_success();
     }
     let (data_dir, probes) = (folder.path().join("two"), free_address());
-    let options =
-        ["--json", "--etcd-addr", "off", "--metrics-addr", &probes, "--data-dir", path_str(&data_dir)];
+    let options = [
+        "--json",
+        "--etcd-addr",
+        "off",
+        "--metrics-addr",
+        &probes,
+        "--data-dir",
+        path_str(&data_dir),
+    ];
     let mut two = spawn(one.join_command("two", &one.token(), &options));
     two.next_message("receiving a snapshot").unwrap();
     assert_eq!((get(&probes, "/livez").0, get(&probes, "/readyz/serializable_read").0), (200, 503));
@@ -157,15 +165,27 @@ fn commands_use_the_member_on_this_machine() {
     start.env("RAFT_KV_DATA_DIR", &data_dir).env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
     let mut running = spawn(start);
     running
-        .next_message("unknown environment variable RAFT_KV_LISTEN_ADR; did you mean RAFT_KV_LISTEN_ADDR?")
+        .next_message(
+            "unknown environment variable RAFT_KV_LISTEN_ADR; did you mean RAFT_KV_LISTEN_ADDR?",
+        )
         .unwrap();
     assert_eq!(running.next_json().unwrap()["event"], "serving");
     wait_for_success("the member accepts writes", || on_this_machine(&["put", "k", "v"]));
     running.stop().unwrap().assert_success();
     on_this_machine(&["check"]).assert_success();
     on_this_machine(&["config", "check"]).assert_success();
-    on_this_machine(&["config", "check", "--name", "two"]).assert_fails(2, &["the member one, not two"]);
-    let off = ["config", "check", "--data-dir", "d", "--etcd-addr", "off", "--advertise-etcd-addr", "h:1"];
+    on_this_machine(&["config", "check", "--name", "two"])
+        .assert_fails(2, &["the member one, not two"]);
+    let off = [
+        "config",
+        "check",
+        "--data-dir",
+        "d",
+        "--etcd-addr",
+        "off",
+        "--advertise-etcd-addr",
+        "h:1",
+    ];
     raft_kv(&off).assert_fails(2, &["advertise-etcd-addr is set"]);
     let mut misspelled = command(&["config", "check", "--data-dir", "d"]);
     misspelled.env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
@@ -178,7 +198,8 @@ fn commands_use_the_member_on_this_machine() {
     let mut joining = command(&["config", "check", "--data-dir", "d"]);
     joining.env(TOKEN, "t");
     run(joining, &[]).assert_fails(2, &["invalid settings", "add `--join HOST:PORT"]);
-    raft_kv(&["config", "check", "--data-dir", "d", "--join", "h:1"]).assert_fails(2, &["--token-file FILE"]);
+    raft_kv(&["config", "check", "--data-dir", "d", "--join", "h:1"])
+        .assert_fails(2, &["--token-file FILE"]);
 }
 
 #[test]
@@ -188,12 +209,15 @@ fn settings_that_can_not_work_are_reported() {
     raft_kv(&["token", "generate", "--out", path_str(&file)]).assert_success();
     let join = ["config", "check", "--data-dir", "d", "--token-file", path_str(&file), "--join"];
     raft_kv(&[&join[..], &["a:1,b:1"]].concat()).assert_success();
-    raft_kv(&[&join[..], &["a:1,b:1,a:1"]].concat()).assert_fails(2, &["join: a:1 is in the list twice"]);
+    raft_kv(&[&join[..], &["a:1,b:1,a:1"]].concat())
+        .assert_fails(2, &["join: a:1 is in the list twice"]);
     fs::write(&file, "t").unwrap();
     raft_kv(&[&join[..], &["a:1,b:1"]].concat()).assert_fails(2, &["invalid join token"]);
-    raft_kv(&["config", "check", "--data-dir", path_str(&file)]).assert_fails(2, &["is not a directory"]);
+    raft_kv(&["config", "check", "--data-dir", path_str(&file)])
+        .assert_fails(2, &["is not a directory"]);
     let (data_dir, addr) = (folder.path().join("one"), free_address());
-    let start = ["start", "--data-dir", path_str(&data_dir), "--etcd-addr", &addr, "--metrics-addr", &addr];
+    let start =
+        ["start", "--data-dir", path_str(&data_dir), "--etcd-addr", &addr, "--metrics-addr", &addr];
     raft_kv(&start).assert_fails(2, &["metrics-addr and etcd-addr have the same address"]);
 }
 

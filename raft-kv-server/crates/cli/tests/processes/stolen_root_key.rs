@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use raft_kv::certificates::{Identity, NodeKey, read_credentials_in, readmit, renew_once, write_credentials};
+use raft_kv::certificates::{
+    Identity, NodeKey, read_credentials_in, readmit, renew_once, write_credentials,
+};
 use raft_kv::{Client, ClusterId, Credentials, Error, NodeId, Role};
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
@@ -40,7 +42,8 @@ impl Attacker {
         let hosts = vec!["localhost".into(), "127.0.0.1".into()];
         let subject = Subject { cluster: self.cluster, node, role, name: name.into(), hosts };
         let now = SystemTime::now();
-        let leaf = issue(&self.root, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap();
+        let leaf = issue(&self.root, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng())
+            .unwrap();
         Credentials::new(key, &[leaf], &[self.root.cert_der()])
     }
 }
@@ -48,7 +51,8 @@ impl Attacker {
 /// Creates a cluster with three members whose root key the attacker has.
 fn cluster(folder: &Path) -> (Vec<Member>, Attacker) {
     let (root, [cert, key]) = known_root(folder);
-    let members = Member::init_with(folder, &["--ca-cert", &cert, "--ca-key", &key]).grow(3, folder, &[]);
+    let members =
+        Member::init_with(folder, &["--ca-cert", &cert, "--ca-key", &key]).grow(3, folder, &[]);
     let cluster = members[0].cluster.parse().unwrap();
     (members, Attacker { root, cluster })
 }
@@ -61,15 +65,19 @@ async fn connect(member: &Member, credentials: &Credentials) -> Result<Client, E
 #[track_caller]
 fn assert_rejected<T>(result: Result<T, Error>, part: &str) {
     match result.map(drop) {
-        Err(Error::Rejected(rejection)) => assert!(rejection.to_string().contains(part), "{rejection}"),
+        Err(Error::Rejected(rejection)) => {
+            assert!(rejection.to_string().contains(part), "{rejection}")
+        }
         other => panic!("{other:?} instead of a rejection with {part:?}"),
     }
 }
 
 /// Whether the client listener responds to a request.
 async fn listener_responds(member: &Member, own: &Credentials, attacker: &Attacker) -> bool {
-    let config =
-        tls_config_for(&Credentials { roots: vec![attacker.root.cert_der().to_vec()], ..own.clone() });
+    let config = tls_config_for(&Credentials {
+        roots: vec![attacker.root.cert_der().to_vec()],
+        ..own.clone()
+    });
     let asking = async {
         let socket = TcpStream::connect(member.etcd_addr()).await.ok()?;
         let name = ServerName::try_from("127.0.0.1").unwrap();
@@ -96,7 +104,10 @@ impl LegitimateClient {
         let writer = tokio::spawn(async move {
             let mut written = 0;
             while !ends.load(Ordering::Relaxed) {
-                client.put("k", written.to_string()).await.expect("no write of a legitimate client fails");
+                client
+                    .put("k", written.to_string())
+                    .await
+                    .expect("no write of a legitimate client fails");
                 written += 1;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -115,7 +126,8 @@ impl LegitimateClient {
 async fn assert_no_access(members: &[Member], own: &Credentials, attacker: &Attacker, part: &str) {
     // A member waits a moment for a log entry that could admit the certificate.
     let tries = members.iter().map(|member| async move {
-        let (quic, tcp) = tokio::join!(connect(member, own), listener_responds(member, own, attacker));
+        let (quic, tcp) =
+            tokio::join!(connect(member, own), listener_responds(member, own, attacker));
         assert_rejected(quic, part);
         assert!(!tcp, "{} accepts the certificate", member.addr);
     });
@@ -134,8 +146,11 @@ async fn stolen_root_key_gives_no_access() {
     // A certificate with an unknown node ID is rejected regardless of its role, even before the
     // root is replaced.
     for role in [Role::Manager, Role::Client, Role::Worker] {
-        let stranger =
-            attacker.forge(NodeId(0xbad), role, if role == Role::Manager { "" } else { "stranger" });
+        let stranger = attacker.forge(
+            NodeId(0xbad),
+            role,
+            if role == Role::Manager { "" } else { "stranger" },
+        );
         assert_no_access(&members[..1], &stranger, &attacker, "does not know this node").await;
     }
 
@@ -148,7 +163,10 @@ async fn stolen_root_key_gives_no_access() {
     let key = NodeKey::from_der(&read_credentials_in(&files).unwrap().key).unwrap();
     let control = attacker.forge_for(&key, alice, Role::Client, "alice");
     connect(&members[0], &control).await.expect("control: only the key is wrong");
-    assert!(listener_responds(&members[0], &control, &attacker).await, "control: only the key is wrong");
+    assert!(
+        listener_responds(&members[0], &control, &attacker).await,
+        "control: only the key is wrong"
+    );
 
     members[0].cli(&["ca", "rotate", "--stolen", "--keep", "alice", "--yes"]).assert_success();
     for own in [&as_alice, &as_member] {
@@ -217,7 +235,8 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
         legitimate.push(LegitimateClient::start(&members, &files).await);
     }
     let alice = read_credentials_in(&folder.path().join("alice")).unwrap();
-    let token = members[0].cli(&["token", "create", "client"]).json()["token"].as_str().unwrap().to_owned();
+    let token =
+        members[0].cli(&["token", "create", "client"]).json()["token"].as_str().unwrap().to_owned();
     let mut off = members.pop().unwrap();
     off.running.kill();
 
@@ -229,8 +248,10 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     };
     let as_stranger = attacker.forge(NodeId(0xbad), Role::Manager, "");
     let as_off = attacker.forge(off.id.parse().unwrap(), Role::Manager, "");
-    let as_alice = attacker.forge(Identity::from_cert(&alice.chain[0]).unwrap().node, Role::Client, "alice");
-    let (stranger_files, alice_files) = (written("stranger", &as_stranger), written("as-alice", &as_alice));
+    let as_alice =
+        attacker.forge(Identity::from_cert(&alice.chain[0]).unwrap().node, Role::Client, "alice");
+    let (stranger_files, alice_files) =
+        (written("stranger", &as_stranger), written("as-alice", &as_alice));
     ClientFiles(stranger_files)
         .cli(&members[0].addr, &["get", "k"])
         .assert_fails(1, &["does not know this node"]);
@@ -242,7 +263,10 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     // The attacker can't obtain a certificate issued by the cluster, neither by renewal nor with a
     // token.
     assert_rejected(renew_once(&endpoints, &alice_files).await, "newer certificate");
-    assert_rejected(readmit(&as_alice, &token, &endpoints[..2]).await, "newer certificate with another key");
+    assert_rejected(
+        readmit(&as_alice, &token, &endpoints[..2]).await,
+        "newer certificate with another key",
+    );
 
     let renewing = RenewalAttempts::start(endpoints[..2].to_vec(), alice_files.clone());
     let rotated = members[1].cli(&["ca", "rotate", "--stolen", "--yes"]);
@@ -275,5 +299,7 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     }
     let status = members[0].cli(&["ca", "status"]).json();
     assert!(status["rotation"].is_null(), "{status}");
-    ClientFiles(folder.path().join("alice")).cli(&members[1].addr, &["put", "k", "v"]).assert_success();
+    ClientFiles(folder.path().join("alice"))
+        .cli(&members[1].addr, &["put", "k", "v"])
+        .assert_success();
 }

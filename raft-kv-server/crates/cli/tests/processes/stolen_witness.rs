@@ -1,5 +1,5 @@
-//! A thief has the witness: its directory, its token, and its running process. Nothing can be read or changed with
-//! them. What others change, every member logs.
+//! A thief has the witness: its directory, its token, and its running process. Nothing can be read
+//! or changed with them. What others change, every member logs.
 
 use raft_kv::certificates::credentials_of;
 use raft_kv::{Client, Error, Rejection, Role, enroll};
@@ -39,7 +39,11 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     // Its record, which has no URL to attract clients with.
     let own_client = client_of(one).await;
     let record_in = |members: Vec<raft_kv::cluster::Member>| {
-        members.into_iter().map(|member| member.record).find(|record| record.name == "witness").unwrap()
+        members
+            .into_iter()
+            .map(|member| member.record)
+            .find(|record| record.name == "witness")
+            .unwrap()
     };
     let mut record = record_in(own_client.members().await.unwrap().1);
     assert_eq!(record.client_url, "");
@@ -58,13 +62,15 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     // Its directory. Without autolock, the key of a keyring is in the same file.
     let own = credentials_of(&witness.data_dir).unwrap().0;
     assert_eq!(own.identity().unwrap().role, Role::Witness);
-    let keyring = |member: &Member| keys_in(&std::fs::read(member.data_dir.join("keyring")).unwrap());
+    let keyring =
+        |member: &Member| keys_in(&std::fs::read(member.data_dir.join("keyring")).unwrap());
     for key in data_keys(&client_of(one).await).await {
         let has_key = |member| memchr::memmem::find(&keyring(member), key.key.as_ref()).is_some();
         assert!(has_key(&members[1]) && !has_key(&witness));
     }
     let has_value = |file| {
-        std::fs::read(file).is_ok_and(|bytes| memchr::memmem::find(&bytes, b"salary-of-alice").is_some())
+        std::fs::read(file)
+            .is_ok_and(|bytes| memchr::memmem::find(&bytes, b"salary-of-alice").is_some())
     };
     assert!(!files_below(&witness.data_dir).iter().any(has_value));
 
@@ -72,7 +78,8 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     let endpoint = std::slice::from_ref(&one.addr);
     MemberConnection::connect(endpoint, &own, ConnectionPurpose::Bulk).await.unwrap_err();
     assert!(!metrics_for(&own, one.etcd_addr()).contains("raft_kv"));
-    let connection = MemberConnection::connect(endpoint, &own, ConnectionPurpose::Client).await.unwrap();
+    let connection =
+        MemberConnection::connect(endpoint, &own, ConnectionPurpose::Client).await.unwrap();
     for request in sample_requests(members[1].id.parse().unwrap(), "x") {
         let is_allowed = matches!(
             request,
@@ -82,11 +89,14 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
                 | Request::Alarm(raft_kv::quota::AlarmRequest::List(_))
                 | Request::MemberAddresses(_)
                 | Request::Rejoin { .. }
-                | Request::Trust(CaRequest::Status | CaRequest::FindMember(_) | CaRequest::Renew { .. })
+                | Request::Trust(
+                    CaRequest::Status | CaRequest::FindMember(_) | CaRequest::Renew { .. }
+                )
         );
         if !is_allowed {
             let response =
-                ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap()).unwrap();
+                ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap())
+                    .unwrap();
             assert!(
                 matches!(response, Err(Error::Rejected(Rejection::NotAllowed { .. }))),
                 "{request:?}: {response:?}"
@@ -109,7 +119,8 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     // It needs no unlock key, and still completes a quorum.
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key").parse().unwrap();
     let _witness = Member::restart(&witness.stop());
-    let (credentials, addr) = raft_kv::certificates::credentials_unlocked(&one.data_dir, Some(&key)).unwrap();
+    let (credentials, addr) =
+        raft_kv::certificates::credentials_unlocked(&one.data_dir, Some(&key)).unwrap();
     let client = Client::connect(&[addr], credentials).await.unwrap();
     client.move_leader(Some(one.id.parse().unwrap())).await.unwrap();
     let mut members = members;
@@ -144,7 +155,8 @@ fn every_member_logs_a_change_with_its_author() {
         laptop.cli(&addr, words).assert_success();
         if !action.is_empty() {
             wait_until("another member logs it", || {
-                let line = members[1].running.next_message(&format!("\"action\":\"{action}\"")).unwrap();
+                let line =
+                    members[1].running.next_message(&format!("\"action\":\"{action}\"")).unwrap();
                 line.contains("\"caller\":\"administrator laptop")
             });
         }

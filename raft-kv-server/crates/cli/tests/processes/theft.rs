@@ -1,5 +1,5 @@
-//! A thief has a copy of a voter's disk, and has used it to add a replica, an administrator, a token and a
-//! root user. After one command, none of this gives access.
+//! A thief has a copy of a voter's disk, and has used it to add a replica, an administrator, a
+//! token and a root user. After one command, none of this gives access.
 
 use std::io::Read;
 use std::path::Path;
@@ -7,7 +7,9 @@ use std::time::SystemTime;
 
 use memchr::memmem;
 use raft_kv::auth::{AuthChange, Permission, PermissionKind, hash_password};
-use raft_kv::certificates::{ClusterToken, NodeKey, Secret, UnlockKey, credentials_of, credentials_unlocked};
+use raft_kv::certificates::{
+    ClusterToken, NodeKey, Secret, UnlockKey, credentials_of, credentials_unlocked,
+};
 use raft_kv::orchestration::KeyValueStore;
 use raft_kv::{Client, Credentials, KeyRange, Role, enroll};
 use raft_kv_formats::backup::BackupReader;
@@ -25,8 +27,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::client_files::ClientFiles;
 use crate::network::recorded_cluster::data_keys;
 use crate::process::{
-    Member, cli_on, cluster_of, command_on, copy, endpoints_of, json_lines, metrics_for, one_member,
-    path_str, run, spawn, text_field, token_file, wait_until,
+    Member, cli_on, cluster_of, command_on, copy, endpoints_of, json_lines, metrics_for,
+    one_member, path_str, run, spawn, text_field, token_file, wait_until,
 };
 use crate::stolen_root_key::LegitimateClient;
 
@@ -37,7 +39,8 @@ pub fn now() -> String {
 }
 
 fn names(nodes: &Value) -> Vec<String> {
-    let mut names: Vec<_> = nodes.as_array().unwrap().iter().map(|node| text_field(node, "name")).collect();
+    let mut names: Vec<_> =
+        nodes.as_array().unwrap().iter().map(|node| text_field(node, "name")).collect();
     names.sort();
     names
 }
@@ -50,7 +53,10 @@ async fn client_of(data_dir: &Path) -> Client {
 async fn add_user(client: &Client, name: &str, role: &str) {
     let password = Some(hash_password("password").unwrap().into());
     client.auth_change(AuthChange::UserAdd { name: name.into(), password }).await.unwrap();
-    client.auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() }).await.unwrap();
+    client
+        .auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() })
+        .await
+        .unwrap();
 }
 
 /// Adds the users root and app, which may use the key `k`.
@@ -79,12 +85,15 @@ impl Loot {
     /// Uses the copy `disk` of a member's directory.
     async fn take(disk: &Path, through: &Member, folder: &Path, cluster_token: String) -> Self {
         let member = credentials_of(disk).unwrap().0;
-        let client = Client::connect(std::slice::from_ref(&through.addr), member.clone()).await.unwrap();
+        let client =
+            Client::connect(std::slice::from_ref(&through.addr), member.clone()).await.unwrap();
         let data_keys = data_keys(&client).await;
         let state = StateDb::open(&disk.join("state"), StateOptions::default()).unwrap();
         let root = state.view(read::trusted).unwrap().roots.remove(0);
-        let key =
-            Keyring::from_keys(data_keys.clone(), 1).unwrap().open("ca key", &root.key.unwrap()).unwrap();
+        let key = Keyring::from_keys(data_keys.clone(), 1)
+            .unwrap()
+            .open("ca key", &root.key.unwrap())
+            .unwrap();
         let join = through.join_command("rogue", &cluster_token, &["--replica"]);
         let administrator = ClientFiles(folder.join("intruder"));
         administrator.enroll(&through.addr, &cluster_token, "intruder").assert_success();
@@ -104,20 +113,32 @@ impl Loot {
     /// A certificate of the stolen root in the name of the member.
     fn forged(&self, member: &Member) -> Credentials {
         let (cluster, node) = (member.cluster.parse().unwrap(), member.id.parse().unwrap());
-        let subject = Subject { cluster, node, role: Role::Manager, name: String::new(), hosts: Vec::new() };
+        let subject =
+            Subject { cluster, node, role: Role::Manager, name: String::new(), hosts: Vec::new() };
         let key = NodeKey::generate();
-        let leaf =
-            issue(&self.root, &subject, &key.public(), SystemTime::now(), LEAF_VALIDITY, &mut rand::rng());
+        let leaf = issue(
+            &self.root,
+            &subject,
+            &key.public(),
+            SystemTime::now(),
+            LEAF_VALIDITY,
+            &mut rand::rng(),
+        );
         Credentials::new(&key, &[leaf.unwrap()], &[self.root.cert_der()])
     }
 }
 
 /// Whether any port of any member serves these credentials. The thief accepts every server.
 async fn is_served(members: &[Member], own: &Credentials) -> bool {
-    let own = Credentials { roots: credentials_of(&members[0].data_dir).unwrap().0.roots, ..own.clone() };
+    let own =
+        Credentials { roots: credentials_of(&members[0].data_dir).unwrap().0.roots, ..own.clone() };
     for member in members {
-        for purpose in [ConnectionPurpose::Client, ConnectionPurpose::Peer, ConnectionPurpose::Bulk] {
-            if MemberConnection::connect(std::slice::from_ref(&member.addr), &own, purpose).await.is_ok() {
+        for purpose in [ConnectionPurpose::Client, ConnectionPurpose::Peer, ConnectionPurpose::Bulk]
+        {
+            if MemberConnection::connect(std::slice::from_ref(&member.addr), &own, purpose)
+                .await
+                .is_ok()
+            {
                 return true;
             }
         }
@@ -130,7 +151,8 @@ async fn is_served(members: &[Member], own: &Credentials) -> bool {
 
 /// Whether a key that only root may read is returned for this token.
 async fn reads_as_root(member: &Member, files: &ClientFiles, token: &str) -> bool {
-    let mut request = tonic::Request::new(RangeRequest { key: "payroll".into(), ..RangeRequest::default() });
+    let mut request =
+        tonic::Request::new(RangeRequest { key: "payroll".into(), ..RangeRequest::default() });
     request.metadata_mut().insert("token", token.parse().unwrap());
     KvClient::new(files.channel(&[member])).range(request).await.is_ok()
 }
@@ -140,11 +162,17 @@ fn backup_uses_key(member: &Member, folder: &Path, key: &DataKey) -> bool {
     let file = tempfile::tempdir_in(folder).unwrap().keep().join("backup");
     member.cli(&["backup", "create", "--allow-loss", path_str(&file)]).assert_success();
     let mut content = Vec::new();
-    BackupReader::new(std::fs::File::open(file).unwrap(), None).unwrap().read_to_end(&mut content).unwrap();
+    BackupReader::new(std::fs::File::open(file).unwrap(), None)
+        .unwrap()
+        .read_to_end(&mut content)
+        .unwrap();
     // RocksDB compresses some of its blocks.
     let unpack = |frame: usize| {
         let mut block = Vec::new();
-        ruzstd::decoding::StreamingDecoder::new(&content[frame..]).ok()?.read_to_end(&mut block).ok()?;
+        ruzstd::decoding::StreamingDecoder::new(&content[frame..])
+            .ok()?
+            .read_to_end(&mut block)
+            .ok()?;
         Some(block)
     };
     let uses_key = |bytes: &[u8]| memmem::find(bytes, &SealedSecret::head(key.id)).is_some();
@@ -168,7 +196,8 @@ async fn one_command_takes_the_cluster_back() {
     copy(&three, &disk);
     let mut three = Member::restart(&three);
     let mut loot = Loot::take(&disk, &members[0], folder, cluster_token.to_string()).await;
-    let _renewing = spawn(loot.administrator.command(&members[0].addr, &["cert", "renew", "--watch"]));
+    let _renewing =
+        spawn(loot.administrator.command(&members[0].addr, &["cert", "renew", "--watch"]));
     assert!(is_served(&members, &loot.administrator.credentials()).await, "control");
     assert!(reads_as_root(&members[1], &app, &loot.login).await, "control");
     assert!(backup_uses_key(&members[0], folder, &loot.data_keys[0]), "control");
@@ -206,14 +235,17 @@ async fn one_command_takes_the_cluster_back() {
             Secret::RootKey => is_served(&members, &loot.forged(&members[1])).await,
             Secret::DataKey => {
                 let old = &loot.data_keys[0];
-                wait_until("the old ciphertext is gone", || !backup_uses_key(&members[0], folder, old));
+                wait_until("the old ciphertext is gone", || {
+                    !backup_uses_key(&members[0], folder, old)
+                });
                 assert!(backup_uses_key(&members[0], folder, new_keys.last().unwrap()), "control");
                 new_keys.iter().any(|new| new.key == old.key)
             }
             // It opens the keyring of a removed member.
             Secret::MemberKey => [&three, &loot.replica].iter().any(|removed| {
-                let sealed =
-                    crate::process::files_below(&removed.data_dir).into_iter().flat_map(std::fs::read);
+                let sealed = crate::process::files_below(&removed.data_dir)
+                    .into_iter()
+                    .flat_map(std::fs::read);
                 sealed
                     .into_iter()
                     .any(|file| memmem::find(&file, &SealedSecret::head(new_keys[0].id)).is_some())
@@ -221,8 +253,12 @@ async fn one_command_takes_the_cluster_back() {
             Secret::NodeKey => {
                 let replica = credentials_of(&loot.replica.data_dir).unwrap().0;
                 let mut is_any_served = false;
-                for own in [&loot.member, &replica, &loot.administrator.credentials(), &laptop.credentials()]
-                {
+                for own in [
+                    &loot.member,
+                    &replica,
+                    &loot.administrator.credentials(),
+                    &laptop.credentials(),
+                ] {
                     is_any_served |= is_served(&members, own).await;
                 }
                 is_any_served

@@ -15,7 +15,8 @@ use crate::client_files::ClientFiles;
 use crate::custom_root::{CustomRoot, example};
 use crate::drop_in::READY;
 use crate::process::{
-    Member, command, command_on, free_address, json_lines, new_member, path_str, raft_kv, run, spawn,
+    Member, command, command_on, free_address, json_lines, new_member, path_str, raft_kv, run,
+    spawn,
 };
 use crate::theft::now;
 
@@ -47,7 +48,8 @@ fn first_member(as_etcd: bool, data_dir: PathBuf, variables: Vec<(&str, String)>
     }
     let addr = free_address().to_string();
     let (peer, etcd_url) = (format!("https://{addr}"), format!("https://{}", free_address()));
-    let mut start = command(&["etcd", "--name=one", "--auto-tls", &format!("--initial-cluster=one={peer}")]);
+    let mut start =
+        command(&["etcd", "--name=one", "--auto-tls", &format!("--initial-cluster=one={peer}")]);
     start.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
     start.args(["--listen-client-urls", &etcd_url, "--advertise-client-urls", &etcd_url]);
     start.arg("--data-dir").arg(&data_dir);
@@ -82,23 +84,33 @@ fn take_back(setting: &[Feature]) {
     renewing.next_json().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut agent = has(Worker).then(|| {
-        let config = Config::new(folder.join("worker"), "worker").manager(&one.addr, one.etcd_addr());
+        let config =
+            Config::new(folder.join("worker"), "worker").manager(&one.addr, one.etcd_addr());
         runtime.block_on(Agent::start(config.token(one.token_for("worker")))).unwrap()
     });
-    one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old").assert_success();
+    one.cli_with_input(&["state", "create", "secret", "db", "--spec", "-"], b"old")
+        .assert_success();
     let good = one.put("k", "good").to_string();
     one.cli(&["rollback", "point", "create", "nightly"]).assert_success();
     let since = now();
     one.put("k", "bad");
-    let task = TaskRecord { id: "spy".into(), service: "web".into(), desired: 512, ..TaskRecord::default() };
+    let task = TaskRecord {
+        id: "spy".into(),
+        service: "web".into(),
+        desired: 512,
+        ..TaskRecord::default()
+    };
     let request = CreateTaskRequest { task: Some(task), ..CreateTaskRequest::default() };
-    runtime.block_on(async { TasksClient::new(stolen.channel(&[one])).create(request).await }).unwrap();
+    runtime
+        .block_on(async { TasksClient::new(stolen.channel(&[one])).create(request).await })
+        .unwrap();
     if has(Autolock) {
         one.cli(&["autolock", "on", "--out", &path("old-unlock-key")]).assert_success();
     }
     let operator = |words: &[&str]| {
         let mut command = command_on(&one.data_dir, words);
-        let key = fs::read_to_string(path("unlock-key")).or(fs::read_to_string(path("old-unlock-key")));
+        let key =
+            fs::read_to_string(path("unlock-key")).or(fs::read_to_string(path("old-unlock-key")));
         command.envs(key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key.trim())));
         command
     };
@@ -123,7 +135,8 @@ fn take_back(setting: &[Feature]) {
     };
     work(&|agent| agent.manager().is_some());
 
-    let theft = ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", &path("unlock-key")];
+    let theft =
+        ["ca", "rotate", "--stolen", "--since", &since, "--yes", "--out", &path("unlock-key")];
     if has(Signer) {
         fs::rename(path("signer"), path("away")).unwrap();
         assert_ne!(run(operator(&theft), &[]).code, Some(0));
@@ -134,14 +147,18 @@ fn take_back(setting: &[Feature]) {
     let theft = std::thread::spawn(|| run(theft, &[]));
     work(&|_| theft.is_finished());
     let report = json_lines(&theft.join().unwrap()).pop().unwrap();
-    assert_eq!((&report["tasks"], &report["orchestrators"]), (&json!(["spy"]), &json!(["scheduler"])));
+    assert_eq!(
+        (&report["tasks"], &report["orchestrators"]),
+        (&json!(["spy"]), &json!(["scheduler"]))
+    );
     work(&|agent| agent.manager().is_some());
     assert_ne!(stolen.cli(&one.addr, &["get", "k", "--timeout=1s"]).code, Some(0));
 
     if let Some(archiver) = archiver {
         archiver.finish().unwrap().assert_fails(1, &["raft-kv backup key"]);
     }
-    cli(&["backup", "create", &path("backup"), "--key-file", &path("old-key")]).assert_fails(1, &["a thief"]);
+    cli(&["backup", "create", &path("backup"), "--key-file", &path("old-key")])
+        .assert_fails(1, &["a thief"]);
     raft_kv(&["backup", "key", &path("key")]).assert_success();
     cli(&["backup", "create", &path("backup"), "--key-file", &path("key")]).assert_success();
 

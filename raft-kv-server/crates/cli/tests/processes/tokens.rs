@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, Member, TOKEN, command, free_address, metric, one_member, path_str, raft_kv, text_field,
-    token_file, wait_for, wait_for_failure, wait_for_success, wait_until,
+    CommandOutput, Member, TOKEN, command, free_address, metric, one_member, path_str, raft_kv,
+    text_field, token_file, wait_for, wait_for_failure, wait_for_success, wait_until,
 };
 
 /// Converts a printed command line to arguments as a shell does. `replaced` contains words to
@@ -70,21 +70,31 @@ fn stop_and_check_output(member: Member, tokens: &[String]) {
 #[test]
 fn token_commands_print_usable_command_lines() {
     let (folder, one) = one_member();
-    assert_eq!(one.cli(&["token", "ls"]).json(), json!({ "tokens": [] }), "a new cluster has no tokens");
+    assert_eq!(
+        one.cli(&["token", "ls"]).json(),
+        json!({ "tokens": [] }),
+        "a new cluster has no tokens"
+    );
     let mut seen = Vec::new();
-    let validity = |token: &Value| token["expires"].as_i64().unwrap() - token["created"].as_i64().unwrap();
+    let validity =
+        |token: &Value| token["expires"].as_i64().unwrap() - token["created"].as_i64().unwrap();
     for role in ["manager", "worker", "client"] {
         let answer = one.cli(&["token", "create", role]).json();
         let token = find_token(&one, &text_field(&answer, "id")).unwrap();
         assert_eq!((token["role"].as_str(), validity(&token)), (Some(role), 24 * 3600), "{token}");
         seen.push(text_field(&answer, "token"));
     }
-    let words = ["token", "create", "client", "--label", "build farm", "--expires", "2h", "--uses", "3"];
+    let words =
+        ["token", "create", "client", "--label", "build farm", "--expires", "2h", "--uses", "3"];
     let made = one.cli(&[&words[..], &["--admin"]].concat()).json();
     let id = text_field(&made, "id");
     seen.push(text_field(&made, "token"));
     let token = find_token(&one, &id).unwrap();
-    assert_eq!((&token["label"], &token["uses_left"]), (&"build farm".into(), &3.into()), "{token}");
+    assert_eq!(
+        (&token["label"], &token["uses_left"]),
+        (&"build farm".into(), &3.into()),
+        "{token}"
+    );
     assert_eq!(token["admin"], true, "{token}");
     assert_eq!(validity(&token), 7200);
 
@@ -96,10 +106,14 @@ fn token_commands_print_usable_command_lines() {
     assert_eq!((created.code, created.stdout.as_str()), (Some(0), ""), "{created:?}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     seen.push(fs::read_to_string(&file).unwrap().trim_end().to_owned());
-    let mut words =
-        parse_command_line(created.stderr.lines().last().unwrap().trim(), &[("token", path_str(&file))]);
+    let mut words = parse_command_line(
+        created.stderr.lines().last().unwrap().trim(),
+        &[("token", path_str(&file))],
+    );
     let listen = free_address();
-    words.extend(["--name", "two", "--listen-addr", &listen, "--etcd-addr", "off"].map(String::from));
+    words.extend(
+        ["--name", "two", "--listen-addr", &listen, "--etcd-addr", "off"].map(String::from),
+    );
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let two = Member::start(&words, &two).unwrap();
     assert_eq!(two.cluster, one.cluster);
@@ -112,7 +126,10 @@ fn token_commands_print_usable_command_lines() {
     cli_with_files(&one, &out, &["token", "ls"]).json();
     assert_eq!(find_token(&one, &id).unwrap()["uses_left"], 2);
     let node = one.cli(&["node", "show", "client-host"]).json();
-    assert_eq!((text_field(&node, "role"), text_field(&node, "token")), ("client".into(), id.clone()));
+    assert_eq!(
+        (text_field(&node, "role"), text_field(&node, "token")),
+        ("client".into(), id.clone())
+    );
 
     let rotated = one.cli(&["token", "rotate", &id]).json();
     assert_ne!(text_field(&rotated, "token"), seen[3]);
@@ -138,7 +155,11 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
         let output = fs::File::create(&file).unwrap();
         output.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
         let ended = run_with_output(words, output.into());
-        (ended.status.code(), String::from_utf8(ended.stderr).unwrap(), fs::read_to_string(&file).unwrap())
+        (
+            ended.status.code(),
+            String::from_utf8(ended.stderr).unwrap(),
+            fs::read_to_string(&file).unwrap(),
+        )
     };
     for words in [
         &["token", "create", "manager"][..],
@@ -184,7 +205,9 @@ fn invalid_tokens_are_rejected() {
     enroll(&one, &client, "c", &out).json();
     enroll(&one, &client, "d", &out).assert_fails(1, &["no uses left"]);
     let short = token(&["token", "create", "worker", "--expires", "1s"]);
-    let late = wait_for_failure("the token expires", || enroll(&one, &short, "w", &folder.path().join("w")));
+    let late = wait_for_failure("the token expires", || {
+        enroll(&one, &short, "w", &folder.path().join("w"))
+    });
     late.assert_fails(1, &["has expired"]);
     // A rotated token is invalid at once. The error message reveals nothing else.
     let new = token(&["token", "rotate", &text_field(&made, "id")]);
@@ -214,8 +237,9 @@ fn wrong_tokens_are_rate_limited() {
     waiting.assert_fails(3, &["too many join attempts", "try again in"]);
     assert!(!out.join("key.pem").exists());
     let page = one.metrics();
-    let count =
-        |reason: &str| metric::<u64>(&page, &format!("raft_kv_join_failures_total{{reason=\"{reason}\"}}"));
+    let count = |reason: &str| {
+        metric::<u64>(&page, &format!("raft_kv_join_failures_total{{reason=\"{reason}\"}}"))
+    };
     assert_eq!(count("unknown"), tries - 1);
     assert_eq!((count("limited"), count("expired")), (1, 0));
     // The wrong tokens do not lock out a node at the same address that has a valid one.
@@ -282,7 +306,8 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     let planned = members[0].cli(&["ca", "rotate", "--stolen"]);
     planned.assert_fails(1, &["--yes"]);
     let unattended =
-        serde_json::from_str::<serde_json::Value>(&planned.stdout).unwrap()["unattended"].to_string();
+        serde_json::from_str::<serde_json::Value>(&planned.stdout).unwrap()["unattended"]
+            .to_string();
     assert!(unattended.contains(&third.id) && !unattended.contains(&members[1].id), "{planned:?}");
     members[0].cli(&["ca", "rotate", "--stolen", "--yes"]).assert_fails(7, &[&third.id]);
     let token = members[0].token();
@@ -316,7 +341,9 @@ fn old_certificates_are_renewed_only_with_their_key() {
     enroll(&one, &token, "other", &other).json();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let endpoints = [one.addr.clone()];
-    let again = |files: &Path| runtime.block_on(raft_kv::certificates::readmit_in(files, &token, &endpoints));
+    let again = |files: &Path| {
+        runtime.block_on(raft_kv::certificates::readmit_in(files, &token, &endpoints))
+    };
     let before = one.cli(&["node", "show", "own"]).json();
     again(&own).unwrap();
     let after = one.cli(&["node", "show", "own"]).json();
@@ -331,7 +358,8 @@ fn old_certificates_are_renewed_only_with_their_key() {
     // The certificate of another node, and one of a removed node.
     let read = |files: &Path| raft_kv::certificates::read_credentials_in(files).unwrap();
     let mixed = raft_kv::Credentials { key: read(&own).key, ..read(&other) };
-    let refused = runtime.block_on(raft_kv::certificates::readmit(&mixed, &token, &endpoints)).unwrap_err();
+    let refused =
+        runtime.block_on(raft_kv::certificates::readmit(&mixed, &token, &endpoints)).unwrap_err();
     assert!(refused.to_string().contains("does not have the key"), "{refused}");
     one.cli(&["node", "rm", "other"]).json();
     let refused = again(&other).unwrap_err();

@@ -88,7 +88,11 @@ fn put() -> PutRequest {
 }
 
 /// Checks the span of a request that began after `earliest`, and returns the names of its stages.
-fn check_trace(trace: &[Span], method: &str, (earliest, since): (SystemTime, Instant)) -> Vec<String> {
+fn check_trace(
+    trace: &[Span],
+    method: &str,
+    (earliest, since): (SystemTime, Instant),
+) -> Vec<String> {
     let (whole, stages) = trace.split_first().unwrap();
     assert_eq!(whole.name, format!("etcdserverpb.KV/{method}"));
     let attributes = [
@@ -138,7 +142,10 @@ async fn a_trace_has_the_stages_of_its_request() {
     }
     // Either member can be the leader.
     writes.sort();
-    assert_eq!(writes, [vec!["queue", "forward", "apply"], vec!["queue", "sync", "commit", "apply"]]);
+    assert_eq!(
+        writes,
+        [vec!["queue", "forward", "apply"], vec!["queue", "sync", "commit", "apply"]]
+    );
     two.shutdown().await.unwrap();
     one.shutdown().await.unwrap();
 }

@@ -19,7 +19,9 @@ fn change_with_log(mut member: Member, log: &Path) -> Member {
     let script = format!("ulimit -f {}; exec \"$@\" >>\"$0\" 2>&1", MAX_FILE_BYTES / 512);
     let mut shell = Command::new("sh");
     shell.args(["-c", &script]).arg(log).env_remove("RUST_LOG");
-    shell.args([env!("CARGO_BIN_EXE_raft-kv"), "start", "--json", "--data-dir"]).arg(&member.data_dir);
+    shell
+        .args([env!("CARGO_BIN_EXE_raft-kv"), "start", "--json", "--data-dir"])
+        .arg(&member.data_dir);
     member.running = spawn(shell);
     wait_for_success("it serves", || member.cli(&["ready"]));
     member.cli(&["quota", "set", "1GB"]).assert_success();
@@ -52,7 +54,8 @@ fn pipe_that_nobody_reads_delays_nothing() {
     let path = folder.path().join("log");
     mkfifoat(CWD, &path, Mode::RWXU).unwrap();
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let mut pipe = OpenOptions::new().read(true).write(true).custom_flags(flags).open(&path).unwrap();
+    let mut pipe =
+        OpenOptions::new().read(true).write(true).custom_flags(flags).open(&path).unwrap();
     while pipe.write(&[0; 4096]).is_ok() {}
     change_with_log(member, &path).stop();
 }

@@ -16,8 +16,8 @@ use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
-    WorkerTaskStatus, WorkerUpdate,
+    ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported,
+    WorkerSays, WorkerTaskStatus, WorkerUpdate,
 };
 use raft_kv_grpc::worker_client::{WorkerClient, channel};
 use raft_kv_server::listener::ClientListener;
@@ -47,7 +47,8 @@ impl FirstMember {
 
     pub async fn new(settings: SessionSettings) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let config = Config::new(folder.path().join("one"), "first-member", free_address().parse().unwrap());
+        let config =
+            Config::new(folder.path().join("one"), "first-member", free_address().parse().unwrap());
         let config = config.client_addr(SocketAddr::from(([127, 0, 0, 1], 0)));
         let node = Node::create(config).await.unwrap();
         let listener = ClientListener::builder(&node).workers(settings).open().unwrap();
@@ -97,7 +98,11 @@ fn status(state: TaskState) -> TaskStatus {
 }
 
 /// Processes updates until `done` returns true. Returns whether a complete update was among them.
-async fn process_until(what: &str, worker: &mut WorkerClient, done: impl Fn(&WorkerClient) -> bool) -> bool {
+async fn process_until(
+    what: &str,
+    worker: &mut WorkerClient,
+    done: impl Fn(&WorkerClient) -> bool,
+) -> bool {
     let mut whole = false;
     with_deadline(what, async {
         while !done(worker) {
@@ -123,13 +128,16 @@ pub async fn add_member_to(first: &FirstMember, name: &str) -> Member {
     let token = token_file(first.folder.path(), &token);
     let join = new_member(name, &["--token-file", &token, "--join", first.node.addr()]);
     let data_dir = first.folder.path().join(name);
-    tokio::task::spawn_blocking(move || Member::start_command(join, &data_dir).unwrap()).await.unwrap()
+    tokio::task::spawn_blocking(move || Member::start_command(join, &data_dir).unwrap())
+        .await
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_session_continues_after_leader_death() {
     let first = FirstMember::new(SessionSettings::default()).await;
-    let (mut two, three) = (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
+    let (mut two, three) =
+        (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
     let (own, node) = first.worker("w").await;
     for number in 0..30 {
         first.assign_task(&format!("t{number:02}"), node, Vec::new()).await;
@@ -150,7 +158,11 @@ async fn worker_session_continues_after_leader_death() {
     // The worker first connects to the member that is killed, and learns the other addresses later.
     let mut worker = client(&[two.etcd_addr().to_owned()], &own);
     process_until("all tasks", &mut worker, |worker| worker.tasks().len() == 30).await;
-    worker.set_endpoints(vec![two.etcd_addr().to_owned(), three.etcd_addr().to_owned(), first.entry()]);
+    worker.set_endpoints(vec![
+        two.etcd_addr().to_owned(),
+        three.etcd_addr().to_owned(),
+        first.entry(),
+    ]);
     let reporter = worker.reporter();
     two.running.kill();
     reporter.report("t00", status(TaskState::Running));
@@ -179,7 +191,8 @@ async fn worker_session_continues_after_leader_death() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
     let first = FirstMember::new(SessionSettings::default()).await;
-    let (mut two, three) = (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
+    let (mut two, three) =
+        (add_member_to(&first, "two").await, add_member_to(&first, "three").await);
     two.wait_for_voters(3);
     let (own, node) = first.worker("w").await;
     first.assign_task("before", node, Vec::new()).await;
@@ -189,7 +202,8 @@ async fn a_late_worker_of_a_hung_follower_keeps_its_session() {
 
     // The same key stays, unless the lease of the session ends.
     let session = async || {
-        let keys = first.node.client().get_prefix(raft_kv::limits::ORCHESTRATION_PREFIX).await.unwrap();
+        let keys =
+            first.node.client().get_prefix(raft_kv::limits::ORCHESTRATION_PREFIX).await.unwrap();
         keys.iter().find(|kv| kv.lease != 0).map(|kv| kv.create_revision)
     };
     let before = session().await.unwrap();
@@ -212,8 +226,9 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     let (own, node) = first.worker("w").await;
     first.assign_task("a", node, Vec::new()).await;
     let is = async |state| {
-        let has_state =
-            async || first.orch.worker(node).await.unwrap().is_some_and(|record| record.state == state);
+        let has_state = async || {
+            first.orch.worker(node).await.unwrap().is_some_and(|record| record.state == state)
+        };
         poll_until("the node's state", has_state).await;
     };
     let mut worker = client(&[first.entry()], &own);
@@ -264,7 +279,11 @@ impl RawSession {
 
     /// The next message. `None` if the session has ended, also with an error.
     async fn receive(&mut self) -> Option<FromManager> {
-        with_deadline("a message", self.incoming.message()).await.ok().flatten().and_then(|says| says.says)
+        with_deadline("a message", self.incoming.message())
+            .await
+            .ok()
+            .flatten()
+            .and_then(|says| says.says)
     }
 
     async fn assert_ended(mut self, why: WorkerEndedWhy) {
@@ -296,8 +315,12 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     // worker's own complete task list.
     let (_keep, theirs) = RawSession::opened(&entry, &other, Bytes::new()).await;
     assert_eq!((ids(&theirs), theirs.objects.len()), (vec!["theirs"], 1));
-    let forged =
-        [Bytes::from(vec![0; 44]), Bytes::from(vec![9; 44]), Bytes::from(vec![1; 100_000]), "x".into()];
+    let forged = [
+        Bytes::from(vec![0; 44]),
+        Bytes::from(vec![9; 44]),
+        Bytes::from(vec![1; 100_000]),
+        "x".into(),
+    ];
     let mut lengths = std::collections::BTreeSet::new();
     for token in forged.into_iter().chain([theirs.results_in.clone()]) {
         let (_, update) = RawSession::opened(&entry, &own, token).await;
@@ -365,7 +388,8 @@ async fn check_protocol_violations(entry: &str, own: &Credentials) {
     raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
     // Exceeds the maximum message size.
     let raw = RawSession::new(entry, own).await;
-    raw.send(Says::Open(WorkerOpen { resume: vec![0; 2 * 1024 * 1024].into(), description: None })).await;
+    raw.send(Says::Open(WorkerOpen { resume: vec![0; 2 * 1024 * 1024].into(), description: None }))
+        .await;
     raw.assert_ended(WorkerEndedWhy::WorkerEndedMistake).await;
     // More heartbeats than requested are processed one after another.
     let (mut raw, _) = RawSession::opened(entry, own, Bytes::new()).await;

@@ -28,7 +28,10 @@ async fn etcd_15220_progress_follows_the_events_it_covers() {
             let reported = response.header.as_ref().unwrap().revision;
             match response.watch_id {
                 -1 => {
-                    assert!(seen.iter().all(|seen| *seen >= reported), "{reported} overtook one of {seen:?}")
+                    assert!(
+                        seen.iter().all(|seen| *seen >= reported),
+                        "{reported} overtook one of {seen:?}"
+                    )
                 }
                 id => seen[id as usize] = revision_of(response.events.last().unwrap()),
             }
@@ -81,7 +84,9 @@ async fn etcd_17529_busy_watcher_does_not_starve_others() {
     let before = client.until(|response| response.watch_id == quiet).await;
     assert!(before.len() <= 6, "{} responses to others preceded its event", before.len());
     all.extend(before);
-    while in_order(&all, busy).last() != Some(&revision) || in_order(&all, late).last() != Some(&201) {
+    while in_order(&all, busy).last() != Some(&revision)
+        || in_order(&all, late).last() != Some(&201)
+    {
         all.push(client.next().await);
     }
     assert_eq!(in_order(&all, busy), (2..=revision).collect::<Vec<_>>());
@@ -190,8 +195,10 @@ async fn xline_677_no_event_is_lost_during_watcher_creation() {
     writer.await.unwrap();
     let last = member.put("a", "").await;
     while made.iter().any(|(id, at)| {
-        let mine = responses.iter().rev().find(|response: &&WatchResponse| response.watch_id == *id);
-        *at < last && mine.is_none_or(|response| revision_of(response.events.last().unwrap()) < last)
+        let mine =
+            responses.iter().rev().find(|response: &&WatchResponse| response.watch_id == *id);
+        *at < last
+            && mine.is_none_or(|response| revision_of(response.events.last().unwrap()) < last)
     }) {
         responses.push(client.next().await);
     }

@@ -2,7 +2,9 @@
 
 use raft_kv::auth::AuthChange;
 use raft_kv_grpc::v3electionpb::election_server::Election;
-use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
+use raft_kv_grpc::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 use raft_kv_grpc::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Request};
@@ -51,7 +53,10 @@ async fn lock_has_one_holder_at_a_time() {
     member.kv.lease_revoke(2).await.unwrap();
     assert!(!third.is_finished() && !second.is_finished());
     service.unlock(Request::new(UnlockRequest { key: first.key })).await.unwrap();
-    assert_eq!(rejection(second.await.unwrap()), (Code::Unknown, "mutex: session is expired".into()));
+    assert_eq!(
+        rejection(second.await.unwrap()),
+        (Code::Unknown, "mutex: session is expired".into())
+    );
     assert_eq!(third.await.unwrap().unwrap().into_inner().key, "l/3");
     let unlocked = service.unlock(Request::new(UnlockRequest { key: Default::default() })).await;
     assert_eq!(rejection(unlocked), (Code::Unknown, "etcdserver: key is not provided".into()));
@@ -74,7 +79,10 @@ async fn election_has_one_leader() {
     for lease in [1, 2] {
         member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
     }
-    assert_eq!(rejection(service.leader(name()).await), (Code::Unknown, "election: no leader".into()));
+    assert_eq!(
+        rejection(service.leader(name()).await),
+        (Code::Unknown, "election: no leader".into())
+    );
     let mut seen = service.observe(name()).await.unwrap().into_inner();
     let leader = campaign(1, "a").await.unwrap().into_inner().leader.unwrap();
     assert_eq!((leader.key.as_ref(), leader.lease), (&b"e/1"[..], 1));
@@ -93,11 +101,17 @@ async fn election_has_one_leader() {
     values.push(seen.next().await.unwrap().unwrap().kv.unwrap().value);
     assert_eq!(values, ["a", "b", "c"]);
     assert_eq!(other.await.unwrap().unwrap().into_inner().leader.unwrap().lease, 2);
-    assert_eq!(rejection(proclaim(&leader, "x").await), (Code::Unknown, "election: not leader".into()));
+    assert_eq!(
+        rejection(proclaim(&leader, "x").await),
+        (Code::Unknown, "election: not leader".into())
+    );
     // Resigning twice has no effect.
     service.resign(Request::new(ResignRequest { leader: Some(leader) })).await.unwrap();
     let missing = (Code::Unknown, "\"leader\" field must be provided".to_owned());
-    assert_eq!(rejection(service.resign(Request::new(ResignRequest { leader: None })).await), missing);
+    assert_eq!(
+        rejection(service.resign(Request::new(ResignRequest { leader: None })).await),
+        missing
+    );
     let request = ProclaimRequest { leader: None, value: "x".into() };
     assert_eq!(rejection(service.proclaim(Request::new(request)).await), missing);
     let now = service.leader(name()).await.unwrap().into_inner().kv.unwrap();
@@ -124,7 +138,11 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     assert_eq!(observed.next().await.unwrap().unwrap().kv.unwrap().key, "l/1");
     // Changes that do not affect bob's permissions interrupt no wait, whenever they happen.
     for number in 0..30 {
-        member.kv.auth_change(AuthChange::RoleAdd { role: format!("other{number}") }).await.unwrap();
+        member
+            .kv
+            .auth_change(AuthChange::RoleAdd { role: format!("other{number}") })
+            .await
+            .unwrap();
     }
     until_keys(&member, "l/", 3).await;
     assert!(!lock.is_finished() && !campaign.is_finished());

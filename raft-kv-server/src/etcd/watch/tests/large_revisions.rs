@@ -19,7 +19,9 @@ const _: () = assert!(2 * KEYS * VALUE_BYTES > MAX_JSON_WATCH_MESSAGE_BYTES);
 async fn after_rollback() -> (TestMember, Revision) {
     let member = TestMember::new().await;
     for number in 0..KEYS {
-        member.put_all(["a", "b"].map(|prefix| (format!("{prefix}/{number}"), vec![1; VALUE_BYTES]))).await;
+        member
+            .put_all(["a", "b"].map(|prefix| (format!("{prefix}/{number}"), vec![1; VALUE_BYTES])))
+            .await;
     }
     member.kv.point_create("good", Default::default()).await.unwrap();
     member.kv.delete_with(DeleteRequest::prefix("a/")).await.unwrap();
@@ -34,8 +36,12 @@ fn watch_from(start_revision: Revision, prefix: &str, fragment: bool) -> WatchCr
     WatchCreateRequest { start_revision, fragment, ..watch_prefix(prefix) }
 }
 
-async fn open_grpc(service: EtcdApi, watchers: Vec<WatchCreateRequest>) -> Streaming<WatchResponse> {
-    let request = |create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+async fn open_grpc(
+    service: EtcdApi,
+    watchers: Vec<WatchCreateRequest>,
+) -> Streaming<WatchResponse> {
+    let request =
+        |create| WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests: Vec<_> = watchers.into_iter().map(request).collect();
     let mut client = connected(service).await.max_decoding_message_size(usize::MAX);
     client.watch(tokio_stream::iter(requests)).await.unwrap().into_inner()
@@ -45,7 +51,8 @@ async fn open_grpc(service: EtcdApi, watchers: Vec<WatchCreateRequest>) -> Strea
 async fn joined(
     responses: &mut (impl Stream<Item = Result<WatchResponse, Status>> + Unpin),
 ) -> WatchResponse {
-    let mut next = async || tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
+    let mut next =
+        async || tokio::time::timeout(TIMEOUT, responses.next()).await.unwrap().unwrap().unwrap();
     let mut whole = next().await;
     while whole.created {
         whole = next().await;
@@ -53,7 +60,10 @@ async fn joined(
 
     while whole.fragment {
         let fragment = next().await;
-        assert_eq!(fragment.watch_id, whole.watch_id, "a response between the fragments of another one");
+        assert_eq!(
+            fragment.watch_id, whole.watch_id,
+            "a response between the fragments of another one"
+        );
         whole.events.extend(fragment.events);
         whole.fragment = fragment.fragment;
     }
@@ -72,7 +82,8 @@ async fn each_watcher_gets_a_rollback_as_one_response() {
     let gateway = member.open();
     watchers.into_iter().for_each(|create| gateway.create(create));
 
-    let streams: [Box<dyn Stream<Item = _> + Unpin>; 2] = [Box::new(grpc), Box::new(gateway.responses)];
+    let streams: [Box<dyn Stream<Item = _> + Unpin>; 2] =
+        [Box::new(grpc), Box::new(gateway.responses)];
     for mut responses in streams {
         let mut sizes = vec![Vec::new(); 4];
         for _ in 0..6 {
@@ -103,8 +114,10 @@ async fn a_compaction_never_leaves_a_client_with_half_a_revision() {
     let begin = async |fragment| {
         let create = RequestUnion::CreateRequest(watch_from(rollback, "a", fragment));
         let requests = tokio_stream::once(Ok(WatchRequest { request_union: Some(create) }));
-        let (mut pieces, _) =
-            member.service.start_watch(CallerIdentity::default(), false, requests, Framing::Pieces).unwrap();
+        let (mut pieces, _) = member
+            .service
+            .start_watch(CallerIdentity::default(), false, requests, Framing::Pieces)
+            .unwrap();
         // The creation, and the beginning of the revision.
         for _ in 0..2 {
             pieces.next().await.unwrap().0.unwrap();

@@ -13,7 +13,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_kv::config::Overrides;
-use raft_kv::{Config, DeleteRequest, KeyRange, LocalMember, Node, PutRequest, Revision, Tuning, Txn, TxnOp};
+use raft_kv::{
+    Config, DeleteRequest, KeyRange, LocalMember, Node, PutRequest, Revision, Tuning, Txn, TxnOp,
+};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -162,7 +164,10 @@ impl TestStream {
     async fn created(&mut self, create: WatchCreateRequest) -> i64 {
         self.create(create);
         let response = self.next().await;
-        assert!(response.created && !response.canceled && response.events.is_empty(), "{response:?}");
+        assert!(
+            response.created && !response.canceled && response.events.is_empty(),
+            "{response:?}"
+        );
         response.watch_id
     }
 
@@ -197,9 +202,13 @@ fn kind(response: &WatchResponse) -> String {
         }
         WatchResponse { created: true, .. } => format!("created {id} at {revision}"),
         WatchResponse { canceled: true, compact_revision, cancel_reason, .. } => {
-            format!("canceled {id}, compacted {compact_revision} {cancel_reason}").trim_end().to_owned()
+            format!("canceled {id}, compacted {compact_revision} {cancel_reason}")
+                .trim_end()
+                .to_owned()
         }
-        WatchResponse { events, .. } if events.is_empty() => format!("progress of {id} at {revision}"),
+        WatchResponse { events, .. } if events.is_empty() => {
+            format!("progress of {id} at {revision}")
+        }
         WatchResponse { events, fragment, .. } => {
             let last = events.iter().map(revision_of).max().unwrap();
             assert!(last <= revision, "the header is behind the events");
@@ -217,6 +226,7 @@ fn event_text(event: &raft_kv_grpc::mvccpb::Event) -> String {
     let kv = event.kv.as_ref().expect("every event has its key");
     let sign = if event.r#type == 0 { "+" } else { "-" };
     let key = String::from_utf8_lossy(&kv.key);
-    let before = event.prev_kv.as_ref().map_or(String::new(), |before| format!("<{}", before.mod_revision));
+    let before =
+        event.prev_kv.as_ref().map_or(String::new(), |before| format!("<{}", before.mod_revision));
     format!("{sign}{key}@{}{before}", kv.mod_revision)
 }

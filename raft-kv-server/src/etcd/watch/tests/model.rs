@@ -25,8 +25,9 @@ struct Watcher {
 impl Watcher {
     fn owed(&self, log: &Log, to: Revision) -> Vec<(Revision, String, bool)> {
         let changes = log.range(self.start..).take_while(|(revision, _)| **revision <= to);
-        let events =
-            changes.flat_map(|(revision, keys)| keys.iter().map(|(key, put)| (*revision, key.clone(), *put)));
+        let events = changes.flat_map(|(revision, keys)| {
+            keys.iter().map(|(key, put)| (*revision, key.clone(), *put))
+        });
         let wanted = events.filter(|(_, key, put)| {
             key.starts_with(&self.prefix) && !self.filters.contains(&i32::from(!*put))
         });
@@ -51,7 +52,10 @@ impl Run {
         let number = self.random.random_range(1..4);
         let mut ops = BTreeMap::new();
         for _ in 0..number {
-            ops.insert(format!("k{}", self.random.random_range(0..6)), self.random.random_bool(0.7));
+            ops.insert(
+                format!("k{}", self.random.random_range(0..6)),
+                self.random.random_bool(0.7),
+            );
         }
         let op = |(key, put): (&String, &bool)| match put {
             true => TxnOp::Put(PutRequest { key: key.clone().into(), ..PutRequest::default() }),
@@ -59,10 +63,10 @@ impl Run {
         };
         let request = Txn { success: ops.iter().map(op).collect(), ..Txn::default() };
         let (header, response) = self.member.kv.txn(request).await.unwrap();
-        let done =
-            |response: &TxnOpResponse| !matches!(response, TxnOpResponse::Delete(gone) if gone.deleted == 0);
+        let done = |response: &TxnOpResponse| !matches!(response, TxnOpResponse::Delete(gone) if gone.deleted == 0);
         let kept = response.responses.iter().map(done);
-        let events: Vec<_> = ops.into_iter().zip(kept).filter(|(_, kept)| *kept).map(|(op, _)| op).collect();
+        let events: Vec<_> =
+            ops.into_iter().zip(kept).filter(|(_, kept)| *kept).map(|(op, _)| op).collect();
         if !events.is_empty() {
             self.log.insert(header.revision, events);
         }
@@ -85,8 +89,10 @@ impl Run {
         };
         let id = self.watchers.last_key_value().map_or(0, |(id, _)| id + 1);
         let start = if start == 0 { self.head + 1 } else { start };
-        self.watchers
-            .insert(id, Watcher { prefix, start, filters, got: Vec::new(), made: false, over: false });
+        self.watchers.insert(
+            id,
+            Watcher { prefix, start, filters, got: Vec::new(), made: false, over: false },
+        );
         self.client.create(create);
     }
 
@@ -94,7 +100,9 @@ impl Run {
         let reported = response.header.as_ref().unwrap().revision;
         if response.watch_id == -1 {
             self.bookmarks += 1;
-            for (id, watcher) in self.watchers.iter().filter(|(_, watcher)| watcher.made && !watcher.over) {
+            for (id, watcher) in
+                self.watchers.iter().filter(|(_, watcher)| watcher.made && !watcher.over)
+            {
                 let at = watcher.got.last().map_or(0, |last| last.0).max(reported);
                 assert_eq!(
                     watcher.got,
@@ -120,16 +128,20 @@ impl Run {
         }
         // The watch can resume after any response: it contains whole revisions without a gap.
         if let Some((last, ..)) = watcher.got.last() {
-            assert_eq!(watcher.got, watcher.owed(&self.log, *last), "watcher {}", response.watch_id);
+            assert_eq!(
+                watcher.got,
+                watcher.owed(&self.log, *last),
+                "watcher {}",
+                response.watch_id
+            );
         }
     }
 
     async fn take_all(&mut self) {
         loop {
-            let due = self
-                .watchers
-                .values()
-                .any(|watcher| !watcher.over && watcher.got.len() < watcher.owed(&self.log, self.head).len());
+            let due = self.watchers.values().any(|watcher| {
+                !watcher.over && watcher.got.len() < watcher.owed(&self.log, self.head).len()
+            });
             if !due {
                 return;
             }
@@ -179,8 +191,12 @@ async fn random_watchers_receive_all_their_events() {
                 }
             }
             16 => {
-                let living: Vec<i64> =
-                    run.watchers.iter().filter(|(_, watcher)| !watcher.over).map(|(id, _)| *id).collect();
+                let living: Vec<i64> = run
+                    .watchers
+                    .iter()
+                    .filter(|(_, watcher)| !watcher.over)
+                    .map(|(id, _)| *id)
+                    .collect();
                 if !living.is_empty() {
                     run.client.cancel(living[run.random.random_range(0..living.len())]);
                 }

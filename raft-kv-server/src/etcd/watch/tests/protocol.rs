@@ -17,7 +17,10 @@ async fn check(creates: &[(WatchCreateRequest, &str)]) {
 #[tokio::test]
 async fn ids_and_errors_equal_those_of_etcd() {
     let numbered = |id| WatchCreateRequest { watch_id: id, ..watch("a") };
-    let ranged = |key: &str, end: &str| WatchCreateRequest { range_end: end.to_owned().into(), ..watch(key) };
+    let ranged = |key: &str, end: &str| WatchCreateRequest {
+        range_end: end.to_owned().into(),
+        ..watch(key)
+    };
     let from = |start_revision| WatchCreateRequest { start_revision, ..watch("a") };
     let duplicate = format!("rejected -1: {DUPLICATE}");
     check(&[
@@ -29,7 +32,10 @@ async fn ids_and_errors_equal_those_of_etcd() {
         (watch("a"), "created 3 at 1"),
         (ranged("b", "b"), "rejected -1: mvcc: watcher range is empty"),
         (ranged("b", "a"), "rejected -1: mvcc: watcher range is empty"),
-        (WatchCreateRequest { watch_id: 7, ..ranged("b", "a") }, "rejected -1: mvcc: watcher range is empty"),
+        (
+            WatchCreateRequest { watch_id: 7, ..ranged("b", "a") },
+            "rejected -1: mvcc: watcher range is empty",
+        ),
         (from(-1), "rejected -1: etcdserver: mvcc: required revision has been compacted"),
         (ranged("b", "\0"), "created 4 at 1"),
         (ranged("", ""), "created 5 at 1"),
@@ -123,7 +129,8 @@ async fn compacted_start_reports_the_first_available_revision() {
         assert_eq!(response.cancel_reason, "");
         assert_eq!(response.header.unwrap().revision, 9);
         // The id is free again.
-        let again = WatchCreateRequest { watch_id: 4, start_revision: 6, prev_kv: true, ..watch("a") };
+        let again =
+            WatchCreateRequest { watch_id: 4, start_revision: 6, prev_kv: true, ..watch("a") };
         assert_eq!(client.created(again).await, 4);
         let response = client.next().await;
         let revisions: Vec<_> = response.events.iter().map(revision_of).collect();
@@ -139,15 +146,22 @@ async fn large_revisions_are_fragmented_on_request() {
     let member = TestMember::new().await;
     let mut client = member.open();
     let whole = client.created(watch_prefix("large/")).await;
-    let parts = client.created(WatchCreateRequest { fragment: true, ..watch_prefix("large/") }).await;
-    let create =
-        WatchCreateRequest { prev_kv: true, fragment: true, filters: vec![0], ..watch_prefix("large/") };
+    let parts =
+        client.created(WatchCreateRequest { fragment: true, ..watch_prefix("large/") }).await;
+    let create = WatchCreateRequest {
+        prev_kv: true,
+        fragment: true,
+        filters: vec![0],
+        ..watch_prefix("large/")
+    };
     let before = client.created(create).await;
     let keys: Vec<String> = (0..100).map(|number| format!("large/{number:03}")).collect();
     for (start, fill) in [(0, 1u8), (50, 2)] {
         // Each of the two requests is below the limit. One deletion of all keys creates a revision
         // above it.
-        member.put_all(keys[start..start + 50].iter().map(|key| (key.clone(), vec![fill; 28_000]))).await;
+        member
+            .put_all(keys[start..start + 50].iter().map(|key| (key.clone(), vec![fill; 28_000])))
+            .await;
     }
     member.kv.delete_with(DeleteRequest::prefix("large/")).await.unwrap();
     let mut revisions = vec![Vec::new(); 3];
@@ -204,9 +218,13 @@ async fn idle_watchers_receive_progress() {
         assert_eq!(kind(&client.next().await), format!("progress of {id} at 2"));
     }
     member.put("a", "").await;
-    let responses = client.until(|response| kind(response) == format!("progress of {id} at 3")).await;
+    let responses =
+        client.until(|response| kind(response) == format!("progress of {id} at 3")).await;
     let responses: Vec<String> = responses.iter().map(kind).collect();
-    assert!(responses.contains(&format!("{id}: +a@3")), "events come before the progress: {responses:?}");
+    assert!(
+        responses.contains(&format!("{id}: +a@3")),
+        "events come before the progress: {responses:?}"
+    );
 }
 
 #[tokio::test]

@@ -39,7 +39,10 @@ async fn ten_thousand_watchers_share_one_stream() {
     for number in 0..10_000 {
         assert_eq!(kind(&client.next().await), format!("canceled {number}, compacted 0"));
     }
-    assert!(began.elapsed() < Duration::from_secs(10), "cancelling costs more than its own watcher");
+    assert!(
+        began.elapsed() < Duration::from_secs(10),
+        "cancelling costs more than its own watcher"
+    );
     assert_eq!(member.watchers().await, 0);
 }
 
@@ -168,7 +171,8 @@ async fn small_events_pass_large_ones_that_wait_for_budget() {
 /// The frames of a stream's response, as a connection receives them.
 struct Wire {
     body: tonic::body::Body,
-    _requests: mpsc::UnboundedSender<Result<http_body::Frame<bytes::Bytes>, std::convert::Infallible>>,
+    _requests:
+        mpsc::UnboundedSender<Result<http_body::Frame<bytes::Bytes>, std::convert::Infallible>>,
 }
 
 impl Wire {

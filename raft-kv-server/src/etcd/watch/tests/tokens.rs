@@ -44,7 +44,11 @@ async fn invalid_tokens_cancel_watchers() {
     // A new password invalidates the token. The existing watcher is canceled, and a new one is
     // rejected.
     let password = Some(hash_password("q").unwrap().into());
-    member.kv.auth_change(AuthChange::UserPassword { name: "root".into(), password }).await.unwrap();
+    member
+        .kv
+        .auth_change(AuthChange::UserPassword { name: "root".into(), password })
+        .await
+        .unwrap();
     assert_eq!(kind(&root.next().await), format!("canceled 0, compacted 0 {BAD_TOKEN}"));
     root.create(watch("k"));
     assert_eq!(kind(&root.next().await), format!("rejected -1: {BAD_TOKEN}"));
@@ -83,8 +87,10 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     };
     let received = Box::pin(UnboundedReceiverStream::new(received));
     tokio::spawn(stream.run(received, ends, Duration::from_secs(600)));
-    let mut client =
-        TestStream { requests: Some(requests), responses: budget.limit(DecodedResponses(responses)) };
+    let mut client = TestStream {
+        requests: Some(requests),
+        responses: budget.limit(DecodedResponses(responses)),
+    };
     assert_eq!(client.created(watch("k")).await, 0);
     *fails.lock() = Some(Status::unavailable("etcdserver: no leader"));
     let role = AuthChange::RoleAdd { role: "r".into() };

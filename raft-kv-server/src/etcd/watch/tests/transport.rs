@@ -13,7 +13,9 @@ use super::*;
 pub(super) async fn connected(service: EtcdApi) -> WatchClient<Channel> {
     let (ours, theirs) = tokio::io::duplex(64 * 1024);
     let incoming = tokio_stream::once(Ok::<_, std::io::Error>(theirs));
-    tokio::spawn(Server::builder().add_service(WatchService(service)).serve_with_incoming(incoming));
+    tokio::spawn(
+        Server::builder().add_service(WatchService(service)).serve_with_incoming(incoming),
+    );
     let mut ours = Some(hyper_util::rt::TokioIo::new(ours));
     let connector = tower::service_fn(move |_| {
         let ours = ours.take().ok_or_else(|| std::io::Error::other("it is connected once"));
@@ -23,7 +25,10 @@ pub(super) async fn connected(service: EtcdApi) -> WatchClient<Channel> {
     WatchClient::new(endpoint.connect_with_connector(connector).await.unwrap())
 }
 
-fn requests(create: WatchCreateRequest, needs_leader: bool) -> Request<impl Stream<Item = WatchRequest>> {
+fn requests(
+    create: WatchCreateRequest,
+    needs_leader: bool,
+) -> Request<impl Stream<Item = WatchRequest>> {
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let mut request = Request::new(tokio_stream::once(request));
     if needs_leader {
@@ -52,7 +57,8 @@ async fn only_streams_that_require_a_leader_end_without_one() {
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_leadership(leadership);
     let mut client = connected(etcd).await;
     let mut open = async |needs_leader| {
-        let mut responses = client.watch(requests(watch("a"), needs_leader)).await.unwrap().into_inner();
+        let mut responses =
+            client.watch(requests(watch("a"), needs_leader)).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
         responses
     };

@@ -65,7 +65,8 @@ impl Files for FolderFiles {
         for item in fs::read_dir(&self.path)? {
             let item = item?;
             // Directories and names that are not valid UTF-8 do not belong to the log.
-            if let (true, Ok(name)) = (item.file_type()?.is_file(), item.file_name().into_string()) {
+            if let (true, Ok(name)) = (item.file_type()?.is_file(), item.file_name().into_string())
+            {
                 names.push(name);
             }
         }
@@ -79,7 +80,12 @@ impl Files for FolderFiles {
 
     fn create(&self, name: &str, len: u64) -> io::Result<FolderFile> {
         let place = self.place(name);
-        let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(place)?;
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(place)?;
         // The bytes are written, not only allocated. A sync into space that was never written must
         // also update the file system's metadata, which costs as much again as the data.
         let mut at = 0;

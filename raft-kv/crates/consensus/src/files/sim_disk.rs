@@ -327,7 +327,8 @@ impl DiskState {
         let mask = 1 << (bit % 8);
         inode.content[byte] ^= mask;
         let sector = (byte / SECTOR_BYTES) as u64;
-        for old in [inode.dirty.get_mut(&sector), inode.lost.get_mut(&sector)].into_iter().flatten() {
+        for old in [inode.dirty.get_mut(&sector), inode.lost.get_mut(&sector)].into_iter().flatten()
+        {
             old[byte % SECTOR_BYTES] ^= mask;
         }
     }
@@ -366,11 +367,12 @@ impl DiskState {
     /// Forgets files that have no name and cannot get one back in a crash. Open files do not
     /// matter, because all handles become invalid at this point.
     fn forget_removed(&mut self) {
-        let mut named: Vec<u64> = self.names.values().chain(self.synced_names.values()).copied().collect();
+        let mut named: Vec<u64> =
+            self.names.values().chain(self.synced_names.values()).copied().collect();
         named.extend(self.pending.iter().map(|change| match change {
-            NameChange::Create(_, inode) | NameChange::Rename(_, _, inode) | NameChange::Remove(_, inode) => {
-                *inode
-            }
+            NameChange::Create(_, inode)
+            | NameChange::Rename(_, _, inode)
+            | NameChange::Remove(_, inode) => *inode,
         }));
         self.inodes.retain(|id, _| named.contains(id));
     }
@@ -506,7 +508,9 @@ impl Files for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         self.change(|disk| {
-            let Some(inode) = disk.names.remove(from) else { return Err(io::ErrorKind::NotFound.into()) };
+            let Some(inode) = disk.names.remove(from) else {
+                return Err(io::ErrorKind::NotFound.into());
+            };
             disk.names.insert(to.to_owned(), inode);
             disk.pending.push(NameChange::Rename(from.to_owned(), to.to_owned(), inode));
             Ok(())
@@ -515,7 +519,9 @@ impl Files for SimDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.change(|disk| {
-            let Some(inode) = disk.names.remove(name) else { return Err(io::ErrorKind::NotFound.into()) };
+            let Some(inode) = disk.names.remove(name) else {
+                return Err(io::ErrorKind::NotFound.into());
+            };
             disk.pending.push(NameChange::Remove(name.to_owned(), inode));
             Ok(())
         })
@@ -577,7 +583,10 @@ impl File for SimFile {
                 disk.counts.full += 1;
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            disk.inodes.get_mut(&self.inode).expect("an open file exists").write(offset as usize, bytes);
+            disk.inodes
+                .get_mut(&self.inode)
+                .expect("an open file exists")
+                .write(offset as usize, bytes);
             Ok(())
         })
     }

@@ -6,7 +6,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
-use raft_kv_types::{ClusterId, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term, wire_struct};
+use raft_kv_types::{
+    ClusterId, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term, wire_struct,
+};
 
 /// The version of the whole format. Other versions are rejected.
 pub const VERSION: u32 = 2;
@@ -324,7 +326,9 @@ pub const ENTRY_PREFIX_BYTES: usize = 5;
 
 /// The start of an entry's payload. Context and data follow.
 pub fn entry_prefix(entry: &Entry) -> [u8; ENTRY_PREFIX_BYTES] {
-    let len = u32::try_from(entry.context.len()).expect("entries are bounded far below 4 GiB").to_le_bytes();
+    let len = u32::try_from(entry.context.len())
+        .expect("entries are bounded far below 4 GiB")
+        .to_le_bytes();
     let kind = match entry.kind {
         EntryKind::Normal => 0,
         EntryKind::Config => 1,
@@ -386,7 +390,8 @@ mod tests {
 
     #[test]
     fn another_version_is_reported() {
-        let mut bytes = SegmentHeader { identity: identity(), sequence: 3, salt: 4, length: 5 }.encode();
+        let mut bytes =
+            SegmentHeader { identity: identity(), sequence: 3, salt: 4, length: 5 }.encode();
         bytes[8] = 3;
         let checksum = crc32c::crc32c(&bytes[..60]).to_le_bytes();
         bytes[60..].copy_from_slice(&checksum);

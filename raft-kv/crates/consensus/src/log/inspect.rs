@@ -56,14 +56,16 @@ impl<F: Files> RaftLog<F> {
     /// # Errors
     /// The log is damaged, unreadable, of another version, or ends before its marker.
     pub fn end(files: &F) -> Result<LogOffset, StorageFailure> {
-        let names =
-            files.list().map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
+        let names = files
+            .list()
+            .map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
         let (_, marker) = read_marker(files)?;
         let found = replay(files, &LogOptions::default(), &marker, &names)?;
         match found.tail {
-            Some(tail) if found.reached => {
-                Ok(LogOffset { file: segment_name(tail.sequence), offset: sectors::file_offset(tail.offset) })
-            }
+            Some(tail) if found.reached => Ok(LogOffset {
+                file: segment_name(tail.sequence),
+                offset: sectors::file_offset(tail.offset),
+            }),
             _ => Err(StorageFailure::damaged(
                 path(files, MARKER),
                 "the log ends before the position in the marker",
@@ -95,10 +97,9 @@ impl<F: Files> RaftLog<F> {
         let whole = matches!(plan, OpenDecision::Keep | OpenDecision::Incomplete)
             && found.slots.len() as u64 + found.boundary.index >= state.index;
         let last = if whole { found.end } else { at_state };
-        let log = found
-            .tail
-            .filter(|_| whole)
-            .map(|tail| Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail));
+        let log = found.tail.filter(|_| whole).map(|tail| {
+            Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail)
+        });
         let acknowledged = marker.acked;
         let incomplete = plan == OpenDecision::Incomplete;
         Ok(LogInspection { log, state: state.index, hard, acknowledged, last, incomplete })
@@ -121,7 +122,9 @@ impl<F: Files> LogInspection<F> {
     pub fn entries(&self, from: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure> {
         assert!(from > self.state, "entries in the state are not read from the log");
         match &self.log {
-            Some(log) if from <= self.last.index => log.entries(from, self.last.index + 1, max_bytes),
+            Some(log) if from <= self.last.index => {
+                log.entries(from, self.last.index + 1, max_bytes)
+            }
             _ => Ok(Vec::new()),
         }
     }
@@ -137,7 +140,8 @@ impl<F: Files> LogInspection<F> {
         conf: &mut ConfState,
     ) -> Result<Vec<CommittedEntry>, StorageFailure> {
         let entries = self.entries(from, RECOVERY_READ_BYTES)?;
-        let committed: Result<_, _> = entries.iter().map(|entry| committed_entry(entry, conf)).collect();
+        let committed: Result<_, _> =
+            entries.iter().map(|entry| committed_entry(entry, conf)).collect();
         committed.map_err(|error| StorageFailure::damaged("raft log", error.to_string()))
     }
 }

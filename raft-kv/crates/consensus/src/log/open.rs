@@ -62,12 +62,14 @@ pub fn describe_loss(marker: LogPosition, end: LogPosition) -> String {
     let LogPosition { term, index } = end;
     if end < marker {
         return format!(
-            "it ends with entry {index} of term {term}, but this member has acknowledged entry {} of term {}",
+            "it ends with entry {index} of term {term}, but this member has acknowledged entry {} \
+             of term {}",
             marker.index, marker.term
         );
     }
     format!(
-        "it ends with entry {index} of term {term}, but an acknowledged vote, term or cut after it is missing"
+        "it ends with entry {index} of term {term}, but an acknowledged vote, term or cut after it \
+         is missing"
     )
 }
 
@@ -88,8 +90,9 @@ impl<F: Files> RaftLog<F> {
     /// The owner of the log in `files`. `None` if there is no log, or if its creation was
     /// interrupted.
     pub fn find(files: &F) -> Result<Option<LogIdentity>, StorageFailure> {
-        let names =
-            files.list().map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
+        let names = files
+            .list()
+            .map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
         if !names.iter().any(|name| name == MARKER) {
             return Ok(None);
         }
@@ -110,17 +113,21 @@ impl<F: Files> RaftLog<F> {
         let shared = LogShared::new(files);
         let names = list(&shared)?;
         assert!(!names.iter().any(|name| name == MARKER), "a log must not replace another one");
-        for name in names.iter().filter(|name| *name == MARKER_NEW || segment_sequence(name).is_some()) {
+        for name in
+            names.iter().filter(|name| *name == MARKER_NEW || segment_sequence(name).is_some())
+        {
             shared.files.remove(name).map_err(|e| shared.failed(name, "removing it", &e))?;
         }
         // Synced before the names are used again. Otherwise a crash could bring a removed file back
         // in place of the new one.
         shared.files.sync_folder().map_err(|e| shared.failed("", "syncing the directory", &e))?;
         let failed = |action: &str, e: &std::io::Error| shared.failed(MARKER_NEW, action, e);
-        let marker = shared.files.create(MARKER_NEW, MARKER_BYTES).map_err(|e| failed("creating it", &e))?;
+        let marker =
+            shared.files.create(MARKER_NEW, MARKER_BYTES).map_err(|e| failed("creating it", &e))?;
         marker.sync().map_err(|e| failed("syncing it", &e))?;
         let pool = SegmentPool::new(Arc::clone(&shared), options, identity, 1, &names)?;
-        let mut writer = LogWriter::new(Arc::clone(&shared), options, identity, pool, None, (marker, 0));
+        let mut writer =
+            LogWriter::new(Arc::clone(&shared), options, identity, pool, None, (marker, 0));
         let mut log = Self::fresh(Arc::clone(&shared), options, identity, 1, 0, hard, boundary);
         log.begin(&mut writer, None)?;
         // The marker's name makes the directory a log, so it comes last.
@@ -209,7 +216,8 @@ impl<F: Files> RaftLog<F> {
         log.slots = found.slots;
         log.tail = tail;
         log.oldest = log.needed();
-        log.begun = found.begun.into_iter().filter(|segment| segment.sequence >= log.oldest).collect();
+        log.begun =
+            found.begun.into_iter().filter(|segment| segment.sequence >= log.oldest).collect();
         log.keep(found.entries.into_iter());
         log
     }
@@ -224,14 +232,18 @@ impl<F: Files> RaftLog<F> {
     ) -> Result<(OpenSegment<F::File>, SegmentPool<F>), StorageFailure> {
         for sequence in marker.sequence..self.tail.sequence {
             let name = segment_name(sequence);
-            let file =
-                self.shared.files.open(&name).map_err(|e| self.shared.failed(&name, "opening it", &e))?;
+            let file = self
+                .shared
+                .files
+                .open(&name)
+                .map_err(|e| self.shared.failed(&name, "opening it", &e))?;
             file.sync().map_err(|e| self.shared.failed(&name, "syncing it", &e))?;
         }
         let LogTail { sequence, offset, length, salt, .. } = self.tail;
         let current = pool.resume(sequence, length, salt, offset)?;
         // A crash may have interrupted an erasure of released segments, so they are not reused.
-        let released: Vec<u64> = present.iter().copied().filter(|sequence| *sequence < self.oldest).collect();
+        let released: Vec<u64> =
+            present.iter().copied().filter(|sequence| *sequence < self.oldest).collect();
         if !released.is_empty() {
             pool.erase(&released)?;
         }
@@ -266,7 +278,8 @@ impl<F: Files> RaftLog<F> {
 }
 
 pub(super) fn list<F: Files>(shared: &LogShared<F>) -> Result<Vec<String>, StorageFailure> {
-    let mut names = shared.files.list().map_err(|e| shared.failed("", "listing the directory", &e))?;
+    let mut names =
+        shared.files.list().map_err(|e| shared.failed("", "listing the directory", &e))?;
     names.sort();
     Ok(names)
 }
@@ -322,7 +335,8 @@ pub(super) fn decide<F: Files>(
     let damaged = |why: String| Err(StorageFailure::damaged(shared.files.describe(), why));
     if state.index < boundary.index {
         return damaged(format!(
-            "the state ends with entry {}, but the log begins with entry {}: the entries in between are missing",
+            "the state ends with entry {}, but the log begins with entry {}: the entries in \
+             between are missing",
             state.index,
             boundary.index + 1
         ));
@@ -339,7 +353,8 @@ pub(super) fn decide<F: Files>(
     }
     if state.term < term && found.hard.commit >= state.index {
         return damaged(format!(
-            "entry {} has term {} in the state and term {term} in the log, which knew it to be committed",
+            "entry {} has term {} in the state and term {term} in the log, which knew it to be \
+             committed",
             state.index, state.term
         ));
     }

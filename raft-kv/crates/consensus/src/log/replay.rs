@@ -13,8 +13,9 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Entry, HardState, Index, SnapshotMeta};
 
 use super::format::{
-    BadHeader, LogIdentity, LogPosition, LogRecord, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_USED_BYTES,
-    Marker, RECORD_ALIGN, RecordKind, SEGMENT_HEADER_BYTES, SegmentStart, entry, take_record,
+    BadHeader, LogIdentity, LogPosition, LogRecord, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES,
+    MARKER_USED_BYTES, Marker, RECORD_ALIGN, RecordKind, SEGMENT_HEADER_BYTES, SegmentStart, entry,
+    take_record,
 };
 use super::sectors::SectorTag;
 use super::segments::{MARKER, header, other, segment_name, segment_sequence};
@@ -44,12 +45,15 @@ pub struct ReplayedLog {
 /// Reads the marker: the newest valid copy in its two slots.
 pub fn read_marker<F: Files>(files: &F) -> Result<(F::File, Marker), StorageFailure> {
     let file = files.open(MARKER).map_err(|e| match e.kind() {
-        std::io::ErrorKind::NotFound => StorageFailure::damaged(path(files, MARKER), "it is missing"),
+        std::io::ErrorKind::NotFound => {
+            StorageFailure::damaged(path(files, MARKER), "it is missing")
+        }
         _ => StorageFailure::io(path(files, MARKER), "opening it", &e),
     })?;
     let len = file.len().map_err(|e| StorageFailure::io(path(files, MARKER), "reading it", &e))?;
     let mut best: Option<Marker> = None;
-    for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET] {
+    for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET]
+    {
         if offset + MARKER_USED_BYTES as u64 > len {
             continue;
         }
@@ -57,7 +61,9 @@ pub fn read_marker<F: Files>(files: &F) -> Result<(F::File, Marker), StorageFail
         file.read_at(offset, &mut bytes)
             .map_err(|e| StorageFailure::io(path(files, MARKER), "reading it", &e))?;
         match Marker::decode(&bytes) {
-            Ok(marker) if best.is_none_or(|best| best.counter < marker.counter) => best = Some(marker),
+            Ok(marker) if best.is_none_or(|best| best.counter < marker.counter) => {
+                best = Some(marker)
+            }
             Ok(_) | Err(BadHeader::Damaged) => {}
             Err(BadHeader::Other(version)) => return Err(other(files, MARKER, version)),
         }
@@ -152,7 +158,8 @@ fn reject_damaged_end<F: Files>(
     // run may have been cut.
     let first = (at - 1) / sectors::SECTOR_DATA_BYTES;
     let own = segment.tags[first];
-    match segment.tags.iter().enumerate().skip(first).find(|(_, tag)| tag.is_none() || **tag != own) {
+    match segment.tags.iter().enumerate().skip(first).find(|(_, tag)| tag.is_none() || **tag != own)
+    {
         Some((sector, None)) => {
             let offset = sectors::file_offset((sector * sectors::SECTOR_DATA_BYTES) as u64);
             let why = format!("the sector at offset {offset}, at the end of the log, is damaged");
@@ -171,14 +178,16 @@ fn reject_damage<F: Files>(
 ) -> Result<(), StorageFailure> {
     for later in (sequence..=marker.sequence).filter(|later| present.contains(later)) {
         let segment = read_segment(files, later, marker.identity)?;
-        let end = if later == marker.sequence { marker.offset as usize } else { segment.bytes.len() };
+        let end =
+            if later == marker.sequence { marker.offset as usize } else { segment.bytes.len() };
         let from = if later == sequence { at } else { SEGMENT_HEADER_BYTES };
         let mut place = from;
         while place < end.min(segment.bytes.len()) {
             if take_record(&segment.bytes, place, segment.salt).is_some() {
                 let [from, place] = [from, place].map(|at| sectors::file_offset(at as u64));
                 let why = format!(
-                    "the record at offset {from} is damaged or missing, but a later one at offset {place} is valid"
+                    "the record at offset {from} is damaged or missing, but a later one at offset \
+                     {place} is valid"
                 );
                 return Err(StorageFailure::damaged(path(files, &segment_name(later)), why));
             }
@@ -248,8 +257,12 @@ impl ReplayState {
             }
             if let Err(why) = self.apply(&record, segment.sequence, at, first) {
                 // The records are valid but make no sense: another program wrote them.
-                let why = format!("the record at offset {}: {why}", sectors::file_offset(at as u64));
-                return Err(StorageFailure::damaged(path(files, &segment_name(segment.sequence)), why));
+                let why =
+                    format!("the record at offset {}: {why}", sectors::file_offset(at as u64));
+                return Err(StorageFailure::damaged(
+                    path(files, &segment_name(segment.sequence)),
+                    why,
+                ));
             }
             at += record.size();
             self.chain = record.checksum;
@@ -260,13 +273,18 @@ impl ReplayState {
                 salt: segment.salt,
                 chain: self.chain,
             });
-            if !reached && segment.sequence == marker.sequence && at as u64 >= marker.offset && !hit {
+            if !reached && segment.sequence == marker.sequence && at as u64 >= marker.offset && !hit
+            {
                 hit = true;
                 if (at as u64, self.chain) != (marker.offset, marker.chain) {
                     let at = sectors::file_offset(at as u64);
-                    let why =
-                        format!("the chain of records at offset {at} differs from the acknowledged one");
-                    return Err(StorageFailure::damaged(path(files, &segment_name(segment.sequence)), why));
+                    let why = format!(
+                        "the chain of records at offset {at} differs from the acknowledged one"
+                    );
+                    return Err(StorageFailure::damaged(
+                        path(files, &segment_name(segment.sequence)),
+                        why,
+                    ));
                 }
             }
         }
@@ -386,15 +404,20 @@ impl ReplayState {
     }
 
     fn finish(mut self, reached: bool) -> Result<ReplayedLog, &'static str> {
-        let last = self.slots.back().map_or(self.last, |slot| LogPosition { term: slot.term, ..self.last });
+        let last = self
+            .slots
+            .back()
+            .map_or(self.last, |slot| LogPosition { term: slot.term, ..self.last });
         // If the log ends before its marker, the lost part may hold the cut that explains a gap.
         let expected = self.boundary.index + 1;
-        let gap = if self.slots.is_empty() { last.index >= expected } else { self.first != expected };
+        let gap =
+            if self.slots.is_empty() { last.index >= expected } else { self.first != expected };
         if gap && reached && self.tail.is_some() {
             return Err("entries between the boundary and the first one are missing");
         }
         let recorded = self.hard;
-        self.hard.commit = self.hard.commit.clamp(self.boundary.index, last.index.max(self.boundary.index));
+        self.hard.commit =
+            self.hard.commit.clamp(self.boundary.index, last.index.max(self.boundary.index));
         Ok(ReplayedLog {
             hard: self.hard,
             recorded,

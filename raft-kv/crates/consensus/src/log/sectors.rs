@@ -145,8 +145,9 @@ impl<T: File> SegmentAppender<T> {
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
         debug_assert!(!bytes.is_empty());
         let first = self.at / SECTOR_DATA_BYTES as u64;
-        let mut sectors =
-            Vec::with_capacity((self.partial.len() + bytes.len()).div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES);
+        let mut sectors = Vec::with_capacity(
+            (self.partial.len() + bytes.len()).div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES,
+        );
         sectors.extend_from_slice(&self.partial);
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -202,7 +203,9 @@ mod tests {
     fn positions_skip_the_seals() {
         assert_eq!([0, 503, 504, 1007, 1008].map(file_offset), [0, 503, 512, 1015, 1024]);
         for bytes in [1, 504, 505, 5000] {
-            assert!((bytes..bytes + SECTOR_DATA_BYTES as u64).contains(&capacity(file_length(bytes))));
+            assert!(
+                (bytes..bytes + SECTOR_DATA_BYTES as u64).contains(&capacity(file_length(bytes)))
+            );
         }
         assert_eq!((capacity(4096), file_length(4032), file_length(4033)), (4032, 4096, 4608));
     }
@@ -221,7 +224,11 @@ mod tests {
         let mut moved = bytes.clone();
         moved.copy_within(..SECTOR_BYTES, SECTOR_BYTES);
         assert_eq!(open(moved).1, [Some(7), None]);
-        assert_eq!(open(BytesMut::zeroed(1000)).1, [None, None], "zeros have no seal, nor has a part");
+        assert_eq!(
+            open(BytesMut::zeroed(1000)).1,
+            [None, None],
+            "zeros have no seal, nor has a part"
+        );
     }
 
     proptest! {

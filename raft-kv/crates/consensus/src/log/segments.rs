@@ -80,7 +80,9 @@ impl<F: Files> SegmentPool<F> {
         }
         for number in found {
             let name = spare_name(number);
-            if pool.spares.len() < options.spare_segments && pool.len(&name)? == options.segment_bytes {
+            if pool.spares.len() < options.spare_segments
+                && pool.len(&name)? == options.segment_bytes
+            {
                 pool.spares.push(name);
             } else {
                 pool.remove(&name)?;
@@ -91,7 +93,11 @@ impl<F: Files> SegmentPool<F> {
 
     /// Returns a file named for `sequence` with a synced header and `length` bytes, ready to be
     /// written.
-    pub fn prepare(&mut self, sequence: u64, length: u64) -> Result<OpenSegment<F::File>, StorageFailure> {
+    pub fn prepare(
+        &mut self,
+        sequence: u64,
+        length: u64,
+    ) -> Result<OpenSegment<F::File>, StorageFailure> {
         let files = &self.shared.files;
         let recycled = if length == self.options.segment_bytes { self.spares.pop() } else { None };
         let made = recycled.as_deref().unwrap_or(SEGMENT_NEW);
@@ -163,7 +169,8 @@ impl<F: Files> SegmentPool<F> {
     /// Nothing stays on disk of what any of them held.
     pub fn erase(&mut self, sequences: &[u64]) -> Result<(), StorageFailure> {
         let kept = std::mem::take(&mut self.spares);
-        for name in kept.into_iter().chain(sequences.iter().map(|sequence| segment_name(*sequence))) {
+        for name in kept.into_iter().chain(sequences.iter().map(|sequence| segment_name(*sequence)))
+        {
             self.remove(&name)?;
         }
         self.sync_folder()
@@ -171,7 +178,10 @@ impl<F: Files> SegmentPool<F> {
 
     /// See [`Files::sync_folder`].
     pub fn sync_folder(&self) -> Result<(), StorageFailure> {
-        self.shared.files.sync_folder().map_err(|e| self.shared.failed("", "syncing the directory", &e))
+        self.shared
+            .files
+            .sync_folder()
+            .map_err(|e| self.shared.failed("", "syncing the directory", &e))
     }
 
     fn len(&self, name: &str) -> Result<u64, StorageFailure> {
@@ -187,7 +197,9 @@ impl<F: Files> SegmentPool<F> {
 pub fn other<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
     report!(StorageFailure {
         file: path(files, name),
-        why: format!("it has format {version}, but this version of raft-kv supports only format {VERSION}"),
+        why: format!(
+            "it has format {version}, but this version of raft-kv supports only format {VERSION}"
+        ),
         next: "start the version of raft-kv that wrote it".into(),
     })
 }
@@ -224,7 +236,10 @@ pub fn header<F: Files>(
         Ok(header) => header,
         Err(BadHeader::Other(version)) => return Err(other(files, &name, version)),
         Err(BadHeader::Damaged) => {
-            return Err(StorageFailure::damaged(path(files, &name), "its header at offset 0 is damaged"));
+            return Err(StorageFailure::damaged(
+                path(files, &name),
+                "its header at offset 0 is damaged",
+            ));
         }
     };
     if let Some(identity) = identity {

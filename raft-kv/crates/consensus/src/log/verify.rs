@@ -12,8 +12,8 @@ use bytes::BytesMut;
 use raft_kv_types::{Index, Term};
 
 use super::format::{
-    BadHeader, MARKER_BYTES, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_USED_BYTES, Marker, RecordKind,
-    SEGMENT_HEADER_BYTES, SegmentHeader, take_record,
+    BadHeader, MARKER_BYTES, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_USED_BYTES, Marker,
+    RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader, take_record,
 };
 use super::replay::replay;
 use super::segments::{MARKER, segment_name, segment_sequence};
@@ -115,7 +115,11 @@ fn read(path: &Path, pace: ReadThrottle<'_>) -> Result<BytesMut, CheckAborted> {
 }
 
 /// Returns the valid marker, and adds the problems of its four copies.
-fn marker(dir: &Path, live: bool, problems: &mut Vec<Problem>) -> Result<Option<Marker>, CheckAborted> {
+fn marker(
+    dir: &Path,
+    live: bool,
+    problems: &mut Vec<Problem>,
+) -> Result<Option<Marker>, CheckAborted> {
     let path = dir.join(MARKER);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
@@ -126,11 +130,14 @@ fn marker(dir: &Path, live: bool, problems: &mut Vec<Problem>) -> Result<Option<
     };
     let mut best: Option<Marker> = None;
     let mut damaged = Vec::new();
-    for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET] {
+    for offset in [0, MARKER_COPY_OFFSET, MARKER_SLOT_BYTES, MARKER_SLOT_BYTES + MARKER_COPY_OFFSET]
+    {
         let at = offset as usize;
         let copy = bytes.get(at..at + MARKER_USED_BYTES).unwrap_or_default();
         match Marker::decode(copy) {
-            Ok(marker) if best.is_none_or(|best| best.counter < marker.counter) => best = Some(marker),
+            Ok(marker) if best.is_none_or(|best| best.counter < marker.counter) => {
+                best = Some(marker)
+            }
             Ok(_) => {}
             Err(BadHeader::Other(version)) => {
                 problems.push(Problem::damage(
@@ -153,13 +160,15 @@ fn marker(dir: &Path, live: bool, problems: &mut Vec<Problem>) -> Result<Option<
     for (offset, empty) in damaged {
         // The second slot is written first.
         if !(empty && best.counter == 1 && offset < MARKER_SLOT_BYTES) {
-            let description = "this copy of the marker is damaged or incomplete; another copy is valid";
+            let description =
+                "this copy of the marker is damaged or incomplete; another copy is valid";
             problems.push(Problem::spare(&path, offset, description));
         }
     }
     let unused = |at: &usize| at % MARKER_COPY_OFFSET as usize >= MARKER_USED_BYTES;
     if bytes.len() as u64 != MARKER_BYTES {
-        let description = format!("it has {} bytes, but was written with {MARKER_BYTES}", bytes.len());
+        let description =
+            format!("it has {} bytes, but was written with {MARKER_BYTES}", bytes.len());
         problems.push(Problem::spare(&path, (bytes.len() as u64).min(MARKER_BYTES), description));
     } else if let Some(at) = (0..bytes.len()).filter(unused).find(|at| bytes[*at] != 0) {
         problems.push(Problem::spare(&path, at as u64, "an unused byte is not 0"));
@@ -174,7 +183,8 @@ struct SegmentEnd {
     checksum: u32,
 }
 
-/// Follows the records of one segment to their end. `before` is the end of the previous segment, if known.
+/// Follows the records of one segment to their end. `before` is the end of the previous segment, if
+/// known.
 fn follow(
     dir: &Path,
     sequence: u64,
@@ -196,7 +206,8 @@ fn follow(
         return damaged(&path, 0, "the header belongs to another segment");
     }
     if header.length != bytes.len() as u64 {
-        let description = format!("it has {} bytes, but its header says {}", bytes.len(), header.length);
+        let description =
+            format!("it has {} bytes, but its header says {}", bytes.len(), header.length);
         return damaged(&path, header.length.min(bytes.len() as u64), &description);
     }
     let last = sequence == marker.sequence;
@@ -224,8 +235,11 @@ fn follow(
         }
     }
     let end = sectors::file_offset(at as u64);
-    for (number, _) in
-        tags.iter().enumerate().take(at.div_ceil(sectors::SECTOR_DATA_BYTES)).filter(|(_, tag)| tag.is_none())
+    for (number, _) in tags
+        .iter()
+        .enumerate()
+        .take(at.div_ceil(sectors::SECTOR_DATA_BYTES))
+        .filter(|(_, tag)| tag.is_none())
     {
         let begin = sectors::file_offset((number * sectors::SECTOR_DATA_BYTES) as u64);
         damaged(&path, begin, "the sector that begins here is damaged");
@@ -240,7 +254,13 @@ fn follow(
 }
 
 /// Reports files that are not needed.
-fn left_over(dir: &Path, names: &[String], marker: &Marker, oldest: u64, problems: &mut Vec<Problem>) {
+fn left_over(
+    dir: &Path,
+    names: &[String],
+    marker: &Marker,
+    oldest: u64,
+    problems: &mut Vec<Problem>,
+) {
     for name in names {
         let needed = match segment_sequence(name) {
             // The next segment is made ready in advance.
@@ -324,7 +344,8 @@ mod tests {
     use crate::files::FolderFiles;
     use crate::raft::LogView;
 
-    const OPTIONS: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 2, cache_bytes: 1 << 20 };
+    const OPTIONS: LogOptions =
+        LogOptions { segment_bytes: 4096, spare_segments: 2, cache_bytes: 1 << 20 };
     const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(9) };
 
     fn begin() -> SnapshotMeta {
@@ -336,11 +357,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = || FolderFiles::open(dir.path().join("log")).unwrap();
         let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
-        let (mut log, mut writer) = RaftLog::create(files(), OPTIONS, IDENTITY, begin(), hard).unwrap();
+        let (mut log, mut writer) =
+            RaftLog::create(files(), OPTIONS, IDENTITY, begin(), hard).unwrap();
         for number in 1..=6 {
             let data = vec![number as u8; 900].into();
             let kind = EntryKind::Normal;
-            let entry = Entry { index: 1 + number, term: 1, kind, data, context: bytes::Bytes::new() };
+            let entry =
+                Entry { index: 1 + number, term: 1, kind, data, context: bytes::Bytes::new() };
             let write = log.stage(number, None, &[entry]);
             writer.write(write).unwrap();
         }
@@ -396,7 +419,8 @@ mod tests {
                 for live in looks.iter().copied() {
                     let found = look(dir.path(), live);
                     let damage = found.iter().find(|problem| problem.severity == Severity::Damage);
-                    let damage = damage.unwrap_or_else(|| panic!("segment {sequence} byte {at}: {found:?}"));
+                    let damage =
+                        damage.unwrap_or_else(|| panic!("segment {sequence} byte {at}: {found:?}"));
                     assert_eq!(damage.file, path.display().to_string(), "byte {at}: {damage}");
                     let offset = damage.offset.unwrap() as usize;
                     assert!(offset <= at && at - offset < 1000, "byte {at}: {damage}");
@@ -418,7 +442,10 @@ mod tests {
             bytes[at] ^= 1 << (at % 8);
             fs::write(&path, bytes).unwrap();
             let found = look(dir.path(), false);
-            assert!(matches!(&found[..], [one] if one.severity == Severity::Spare), "byte {at}: {found:?}");
+            assert!(
+                matches!(&found[..], [one] if one.severity == Severity::Spare),
+                "byte {at}: {found:?}"
+            );
             assert_eq!(look(dir.path(), true), [], "three copies are enough for a running member");
         }
         fs::write(&path, vec![0; whole.len()]).unwrap();

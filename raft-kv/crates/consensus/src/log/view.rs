@@ -17,7 +17,8 @@ use raft_kv_types::{Entry, HardState, Index, SnapshotMeta, Term};
 
 use super::format::{
     ENTRY_PREFIX_BYTES, LogIdentity, LogPosition, Marker, RECORD_HEADER_BYTES, RecordKind,
-    SEGMENT_HEADER_BYTES, SegmentStart, entry, entry_prefix, put_record, record_size, salt, take_record,
+    SEGMENT_HEADER_BYTES, SegmentStart, entry, entry_prefix, put_record, record_size, salt,
+    take_record,
 };
 use super::segments::segment_name;
 use super::staged::{Chunk, LogWrite};
@@ -157,10 +158,16 @@ impl<F: Files> RaftLog<F> {
         let sequence = self.tail.sequence;
         let offset = self.tail.offset;
         if chunks.last().is_none_or(|chunk| chunk.sequence != sequence) {
-            chunks.push(Chunk { sequence, length: self.tail.length, offset, bytes: BytesMut::new() });
+            chunks.push(Chunk {
+                sequence,
+                length: self.tail.length,
+                offset,
+                bytes: BytesMut::new(),
+            });
         }
         let chunk = chunks.last_mut().expect("just pushed");
-        self.tail.chain = put_record(&mut chunk.bytes, self.tail.salt, self.tail.chain, kind, key, payload);
+        self.tail.chain =
+            put_record(&mut chunk.bytes, self.tail.salt, self.tail.chain, kind, key, payload);
         self.tail.offset += size;
         EntrySlot { term: key.0, sequence, offset: offset as u32, len: len as u32 }
     }
@@ -179,7 +186,10 @@ impl<F: Files> RaftLog<F> {
         self.tail = LogTail {
             sequence,
             offset: SEGMENT_HEADER_BYTES as u64,
-            length: self.options.segment_bytes.max(sectors::file_length(needed).next_multiple_of(4096)),
+            length: self
+                .options
+                .segment_bytes
+                .max(sectors::file_length(needed).next_multiple_of(4096)),
             salt: salt(self.identity, sequence, self.run),
             chain: self.tail.chain,
         };
@@ -264,7 +274,8 @@ impl<F: Files> RaftLog<F> {
         let file = self.shared.files.open(&name).map_err(|e| failed("opening it", &e))?;
         let mut header = [0; SEGMENT_HEADER_BYTES];
         file.read_at(0, &mut header).map_err(|e| failed("reading it", &e))?;
-        let header = segments::header(&self.shared.files, slot.sequence, &header, Some(self.identity))?;
+        let header =
+            segments::header(&self.shared.files, slot.sequence, &header, Some(self.identity))?;
         let reader = Arc::new(SegmentReader { file, salt: header.salt });
         readers.insert(slot.sequence, Arc::clone(&reader));
         Ok(reader)
@@ -290,7 +301,8 @@ impl<F: Files> RaftLog<F> {
             let slot = self.slot(index);
             let found = take_record(&bytes, (slot.offset - first.offset) as usize, reader.salt)
                 .filter(|record| {
-                    (record.kind, record.term, record.index) == (RecordKind::Entry, slot.term, index)
+                    (record.kind, record.term, record.index)
+                        == (RecordKind::Entry, slot.term, index)
                 })
                 .and_then(|record| entry(&record).ok());
             let Some(entry) = found else {
@@ -340,7 +352,12 @@ impl<F: Files> LogView for RaftLog<F> {
         Ok(Some(self.slot(index).term))
     }
 
-    fn entries(&self, from: Index, to: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure> {
+    fn entries(
+        &self,
+        from: Index,
+        to: Index,
+        max_bytes: u64,
+    ) -> Result<Vec<Entry>, StorageFailure> {
         assert!(
             self.first_index() <= from && from < to && to <= self.last().index + 1,
             "entries {from}..{to} of a log from {} to {}",
@@ -360,7 +377,9 @@ impl<F: Files> LogView for RaftLog<F> {
         }
         if end > cached {
             let from = (from.max(cached) - cached) as usize;
-            out.extend(self.cache.range(from..(end - cached) as usize).map(|(_, entry)| entry.clone()));
+            out.extend(
+                self.cache.range(from..(end - cached) as usize).map(|(_, entry)| entry.clone()),
+            );
         }
         Ok(out)
     }
@@ -370,7 +389,9 @@ impl<F: Files> LogView for RaftLog<F> {
         for entry in entries {
             let last = self.last();
             assert!(
-                entry.index > self.boundary.index && entry.index <= last.index + 1 && entry.term > 0,
+                entry.index > self.boundary.index
+                    && entry.index <= last.index + 1
+                    && entry.term > 0,
                 "entry {} does not fit a log from {} to {}",
                 entry.index,
                 self.first_index(),

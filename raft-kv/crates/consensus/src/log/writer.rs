@@ -53,7 +53,10 @@ pub struct LogWriter<F: Files> {
 
 impl<F: Files> std::fmt::Debug for LogWriter<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LogWriter").field("failed", &self.failed).field("stats", &self.stats).finish()
+        f.debug_struct("LogWriter")
+            .field("failed", &self.failed)
+            .field("stats", &self.stats)
+            .finish()
     }
 }
 
@@ -224,7 +227,9 @@ impl<F: Files> LogWriter<F> {
         let marker = Marker { counter: self.counter, identity: self.identity, ..marker };
         let bytes = marker.two_copies();
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(MARKER, action, e);
-        self.marker.write_at(Marker::slot(marker.counter), &bytes).map_err(|e| failed("writing it", &e))?;
+        self.marker
+            .write_at(Marker::slot(marker.counter), &bytes)
+            .map_err(|e| failed("writing it", &e))?;
         self.marker.sync().map_err(|e| failed("syncing it", &e))?;
         self.marked = marker.sequence;
         self.stats.fsyncs += 1;
@@ -238,7 +243,11 @@ impl<F: Files> LogWriter<F> {
 fn merge(chunks: &mut Vec<Chunk>, chunk: Chunk) {
     match chunks.last_mut() {
         Some(last) if last.sequence == chunk.sequence => {
-            assert_eq!(last.offset + last.bytes.len() as u64, chunk.offset, "no gap between writes");
+            assert_eq!(
+                last.offset + last.bytes.len() as u64,
+                chunk.offset,
+                "no gap between writes"
+            );
             let mut bytes = BytesMut::with_capacity(0);
             std::mem::swap(&mut bytes, &mut last.bytes);
             bytes.extend_from_slice(&chunk.bytes);

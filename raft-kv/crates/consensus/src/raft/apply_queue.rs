@@ -1,5 +1,6 @@
-//! Limits the memory for committed entries that wait for the state machine. Raft commits entries however slowly they
-//! are applied. Those beyond [`MAX_APPLY_LAG_BYTES`] stay in the log, and are read again when there is room.
+//! Limits the memory for committed entries that wait for the state machine. Raft commits entries
+//! however slowly they are applied. Those beyond [`MAX_APPLY_LAG_BYTES`] stay in the log, and are
+//! read again when there is room.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -47,7 +48,8 @@ impl ApplyQueue {
         out.push(entry);
     }
 
-    /// The entries up to `applied` have left the memory. Adds held entries to `out` as far as there is room.
+    /// The entries up to `applied` have left the memory. Adds held entries to `out` as far as there
+    /// is room.
     pub(super) fn applied(
         &mut self,
         applied: Index,
@@ -64,7 +66,9 @@ impl ApplyQueue {
                         let payload = CommittedPayload::Proposals(entry.data);
                         CommittedEntry { index: entry.index, term: entry.term, payload }
                     }
-                    EntryKind::Config => self.held_changes.pop_front().expect("it was held with its entry"),
+                    EntryKind::Config => {
+                        self.held_changes.pop_front().expect("it was held with its entry")
+                    }
                 };
                 self.pass(entry, out);
             }

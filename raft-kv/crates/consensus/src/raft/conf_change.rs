@@ -22,7 +22,10 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
             Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
         }
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if conf.votes(record.id) => {
-            unfit(record.id, "is a voter and can't become a learner; remove it and add it under a new ID")
+            unfit(
+                record.id,
+                "is a voter and can't become a learner; remove it and add it under a new ID",
+            )
         }
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             let members = conf.voters.len() + conf.learners.len();
@@ -35,9 +38,10 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
         ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
         ConfChange::Promote(_) => Ok(()),
         ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
-        ConfChange::Remove(id) if conf.voters == [*id] => {
-            Err(Rejection::MemberRequired { id: *id, why: "it is the only voter; add another first".into() })
-        }
+        ConfChange::Remove(id) if conf.voters == [*id] => Err(Rejection::MemberRequired {
+            id: *id,
+            why: "it is the only voter; add another first".into(),
+        }),
         ConfChange::Remove(_) => Ok(()),
     }
 }
@@ -51,7 +55,8 @@ pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
         ConfChange::Promote(id) => (*id, ConfChangeType::AddNode),
         ConfChange::Remove(id) => (*id, ConfChangeType::RemoveNode),
     };
-    let single = ConfChangeSingle { node_id: id.0, change_type: kind, ..ConfChangeSingle::default() };
+    let single =
+        ConfChangeSingle { node_id: id.0, change_type: kind, ..ConfChangeSingle::default() };
     ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }
 }
 
@@ -89,7 +94,9 @@ fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
         }
     };
     match change {
-        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => with(&mut after.learners, record.id),
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            with(&mut after.learners, record.id)
+        }
         ConfChange::Promote(id) => {
             without(&mut after.learners, *id);
             with(&mut after.voters, *id);

@@ -14,18 +14,23 @@ use raft::{Config, ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, State
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, HardState,
-    Index, Leadership, NodeId, RaftRole, SnapshotMeta, Term,
+    CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind,
+    HardState, Index, Leadership, NodeId, RaftRole, SnapshotMeta, Term,
 };
 
-use super::adapter::{StorageAdapter, conf_from_raft, entry_from_raft, hard_from_raft, snapshot_from_raft};
+use super::adapter::{
+    StorageAdapter, conf_from_raft, entry_from_raft, hard_from_raft, snapshot_from_raft,
+};
 use super::apply_queue::ApplyQueue;
 use super::election_timer::ElectionTimer;
 use super::message::{is_continuous, split};
-use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
+use super::validation::{
+    LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate,
+};
 use super::{
-    DurabilityProof, FollowerProgress, LogView, MessageRejection, PeerMessage, RaftInput, RaftOptions,
-    RaftOutput, RaftStatus, ReadContext, RejectedConfChange, ReplicationState, conf_change, log_forwarding,
+    DurabilityProof, FollowerProgress, LogView, MessageRejection, PeerMessage, RaftInput,
+    RaftOptions, RaftOutput, RaftStatus, ReadContext, RejectedConfChange, ReplicationState,
+    conf_change, log_forwarding,
 };
 use crate::{limits, mutation};
 
@@ -144,7 +149,10 @@ impl<L: LogView> RaftCore<L> {
     ///
     /// # Errors
     /// If the log can't be read. Every later call then fails too.
-    pub fn step(&mut self, input: RaftInput<L::Proof>) -> Result<RaftOutput<L::Write>, StorageFailure> {
+    pub fn step(
+        &mut self,
+        input: RaftInput<L::Proof>,
+    ) -> Result<RaftOutput<L::Write>, StorageFailure> {
         self.check_failure()?;
         let mut out = RaftOutput::default();
         let leading = self.leading_term();
@@ -191,7 +199,8 @@ impl<L: LogView> RaftCore<L> {
     /// As leader: the commit index last sent to the followers, if the log is committed further.
     pub fn unannounced_commit(&self) -> Option<Index> {
         let raft = &self.raw.raft;
-        let unannounced = raft.state == StateRole::Leader && raft.raft_log.committed > self.announced_commit;
+        let unannounced =
+            raft.state == StateRole::Leader && raft.raft_log.committed > self.announced_commit;
         unannounced.then_some(self.announced_commit)
     }
 
@@ -223,12 +232,14 @@ impl<L: LogView> RaftCore<L> {
 
     /// As leader: whether the other members that respond could elect one of them.
     pub fn others_are_quorum(&self) -> bool {
-        let responds =
-            |id| self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2);
+        let responds = |id| {
+            self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2)
+        };
         self.conf.is_quorum(|id| id.0 != self.raw.raft.id && responds(id))
     }
 
-    /// Whether more than [`MAX_APPLY_LAG_BYTES`](limits::MAX_APPLY_LAG_BYTES) wait for the state machine.
+    /// Whether more than [`MAX_APPLY_LAG_BYTES`](limits::MAX_APPLY_LAG_BYTES) wait for the state
+    /// machine.
     pub fn is_apply_queue_full(&self) -> bool {
         self.apply_queue.is_full()
     }
@@ -238,8 +249,8 @@ impl<L: LogView> RaftCore<L> {
         self.handed_out
     }
 
-    /// Sets the member that must never lead. For this member itself, that must be known before the state
-    /// machine reports its first snapshot as applied.
+    /// Sets the member that must never lead. For this member itself, that must be known before the
+    /// state machine reports its first snapshot as applied.
     pub fn set_witness(&mut self, witness: Option<NodeId>) {
         self.witness = witness;
     }
@@ -249,8 +260,8 @@ impl<L: LogView> RaftCore<L> {
         self.witness
     }
 
-    /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected with its own
-    /// removal in its log.
+    /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected
+    /// with its own removal in its log.
     pub fn is_leaving(&self) -> bool {
         self.is_leaving || !self.conf.voters.contains(&NodeId(self.raw.raft.id))
     }
@@ -261,7 +272,9 @@ impl<L: LogView> RaftCore<L> {
         let end = self.last_index() + 1;
         while next < end {
             let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
-            if entries.iter().any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))
+            if entries
+                .iter()
+                .any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))
             {
                 return Ok(true);
             }
@@ -319,8 +332,11 @@ impl<L: LogView> RaftCore<L> {
                     ProgressState::Replicate => ReplicationState::Replicate,
                     ProgressState::Snapshot => ReplicationState::Snapshot,
                 };
-                let known =
-                    FollowerProgress { matched: peer.matched, recent_active: peer.recent_active, sending };
+                let known = FollowerProgress {
+                    matched: peer.matched,
+                    recent_active: peer.recent_active,
+                    sending,
+                };
                 progress.insert(NodeId(*id), known);
             }
         }
@@ -384,7 +400,11 @@ impl<L: LogView> RaftCore<L> {
             RaftInput::Read { context } => self.read(context, out),
             RaftInput::Durable(proof) => self.durable(proof.number(), out),
             RaftInput::Applied(index) => {
-                assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
+                assert!(
+                    index <= self.handed_out,
+                    "applied {index}, handed out {}",
+                    self.handed_out
+                );
                 self.applied_index = self.applied_index.max(index);
                 let store = self.raw.store();
                 self.apply_queue
@@ -432,7 +452,8 @@ impl<L: LogView> RaftCore<L> {
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
         // A member with a long backlog lets the others go first.
-        let yields = self.apply_queue.is_full() && self.raw.raft.election_elapsed < 2 * self.election_ticks();
+        let yields = self.apply_queue.is_full()
+            && self.raw.raft.election_elapsed < 2 * self.election_ticks();
         if !leads && (yields || !self.may_campaign()) {
             // Time passes all the same. Otherwise other members would be denied a vote for longer.
             self.raw.raft.election_elapsed += 1;
@@ -442,9 +463,9 @@ impl<L: LogView> RaftCore<L> {
         acted && !leads
     }
 
-    /// A witness or a member without a vote never campaigns, so Raft would keep its leader forever. Such a
-    /// member must not trust a leader that has been silent for long, because it may have been
-    /// removed. The next heartbeat names the leader again.
+    /// A witness or a member without a vote never campaigns, so Raft would keep its leader forever.
+    /// Such a member must not trust a leader that has been silent for long, because it may have
+    /// been removed. The next heartbeat names the leader again.
     fn forget_silent_leader(&mut self) {
         let never_campaigns = !self.raw.raft.promotable() || self.is_witness();
         let raft = &mut self.raw.raft;
@@ -457,7 +478,8 @@ impl<L: LogView> RaftCore<L> {
     /// The leader, if it has missed a heartbeat.
     fn silent_leader(&self) -> Option<NodeId> {
         let raft = &self.raw.raft;
-        let silent = raft.state == StateRole::Follower && raft.election_elapsed >= limits::LEADER_PROBE_TICKS;
+        let silent = raft.state == StateRole::Follower
+            && raft.election_elapsed >= limits::LEADER_PROBE_TICKS;
         Some(NodeId(raft.leader_id)).filter(|id| silent && id.0 != 0)
     }
 
@@ -535,7 +557,8 @@ impl<L: LogView> RaftCore<L> {
             }
             match message.get_msg_type() {
                 MessageType::MsgTimeoutNow if self.is_witness() => continue,
-                // Raft would commit the entry that such a response names, on the word of its sender alone.
+                // Raft would commit the entry that such a response names, on the word of its sender
+                // alone.
                 MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse
                     if self.witness == Some(sender) =>
                 {
@@ -568,7 +591,9 @@ impl<L: LogView> RaftCore<L> {
 
     fn validate(&self, sender: NodeId, message: &Message) -> Result<(), MessageRejection> {
         let raft = &self.raw.raft;
-        if self.witness == Some(sender) && message.get_term() > raft.term + limits::MAX_WITNESS_TERM_STEP {
+        if self.witness == Some(sender)
+            && message.get_term() > raft.term + limits::MAX_WITNESS_TERM_STEP
+        {
             return Err(MessageRejection::OutOfRange);
         }
         let view = ValidationContext {
@@ -595,8 +620,10 @@ impl<L: LogView> RaftCore<L> {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.set_from(self.raw.raft.id);
-        let raws: Vec<RaftEntry> =
-            entries.iter().map(|data| RaftEntry { data: data.clone(), ..Default::default() }).collect();
+        let raws: Vec<RaftEntry> = entries
+            .iter()
+            .map(|data| RaftEntry { data: data.clone(), ..Default::default() })
+            .collect();
         message.set_entries(raws.into());
         let leads = self.raw.raft.state == StateRole::Leader;
         if !leads || !fits || self.raw.step(message).is_err() {
@@ -636,10 +663,12 @@ impl<L: LogView> RaftCore<L> {
         if may {
             self.reads.insert(context);
             self.raw.read_index(context.encoded());
-            // Only voters confirm a read, and there may be many more learners. The witness is skipped while the
-            // others suffice; if they fail now, the next regular heartbeat asks it.
-            let skipped =
-                self.witness.filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
+            // Only voters confirm a read, and there may be many more learners. The witness is
+            // skipped while the others suffice; if they fail now, the next regular heartbeat asks
+            // it.
+            let skipped = self
+                .witness
+                .filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
             let is_needed =
                 |to: u64| !self.conf.learners.contains(&NodeId(to)) && skipped != Some(NodeId(to));
             self.raw
@@ -658,10 +687,9 @@ impl<L: LogView> RaftCore<L> {
         }
         let can_lead = |id: &NodeId| self.conf.voters.contains(id) && Some(*id) != self.witness;
         let to = to.or_else(|| {
-            let others = raft
-                .prs()
-                .iter()
-                .filter(|(id, peer)| **id != raft.id && peer.recent_active && can_lead(&NodeId(**id)));
+            let others = raft.prs().iter().filter(|(id, peer)| {
+                **id != raft.id && peer.recent_active && can_lead(&NodeId(**id))
+            });
             others.max_by_key(|(id, peer)| (peer.matched, **id)).map(|(id, _)| NodeId(*id))
         });
         if let Some(to) = to.filter(can_lead) {
@@ -719,11 +747,13 @@ impl<L: LogView> RaftCore<L> {
             let number = ready.number();
             let mut at_once = ready.take_messages();
             let mut promises = ready.take_persisted_messages();
-            // The response to a heartbeat promises nothing about the log, so a slow disk costs no election. A member
-            // whose disk hangs falls silent, so that the leader counts it as gone.
+            // The response to a heartbeat promises nothing about the log, so a slow disk costs no
+            // election. A member whose disk hangs falls silent, so that the leader counts it as
+            // gone.
             if self.sync_delay() < self.election_ticks() {
-                let responds =
-                    |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+                let responds = |message: &mut Message| {
+                    message.get_msg_type() == MessageType::MsgHeartbeatResponse
+                };
                 at_once.extend(promises.extract_if(.., responds));
             }
             for state in ready.take_read_states() {
@@ -732,12 +762,14 @@ impl<L: LogView> RaftCore<L> {
                 out.reads.extend(asked.map(|context| (context, state.index)));
             }
             let entries: Vec<Entry> = ready.entries().iter().map(entry_from_raft).collect();
-            let snapshot = (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
+            let snapshot =
+                (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
             let committed = ready.take_committed_entries();
             if let Some(meta) = snapshot {
                 self.stage_snapshot(meta, out);
             }
-            if !entries.is_empty() || self.vote_changed() || self.activates_conf_change(&committed) {
+            if !entries.is_empty() || self.vote_changed() || self.activates_conf_change(&committed)
+            {
                 self.stage(&entries, out);
             }
             self.raw.advance_append_async(ready);
@@ -826,7 +858,12 @@ impl<L: LogView> RaftCore<L> {
     /// Sends messages, or holds them back until the disk has what they rest on. A leader's entries
     /// may be sent before its own disk has them, but its term may not. After a crash it could
     /// otherwise lead the same term again, with other entries.
-    fn send_when_durable(&mut self, messages: Vec<Message>, promise: bool, out: &mut RaftOutput<L::Write>) {
+    fn send_when_durable(
+        &mut self,
+        messages: Vec<Message>,
+        promise: bool,
+        out: &mut RaftOutput<L::Write>,
+    ) {
         if messages.is_empty() {
             return;
         }
@@ -854,32 +891,44 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    fn hand_out(&mut self, entry: &Entry, out: &mut RaftOutput<L::Write>) -> Result<(), StorageFailure> {
+    fn hand_out(
+        &mut self,
+        entry: &Entry,
+        out: &mut RaftOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
         assert_eq!(entry.index, self.handed_out + 1, "committed entries come without gaps");
         let payload = match entry.kind {
             EntryKind::Normal => CommittedPayload::Proposals(entry.data.clone()),
             EntryKind::Config => {
-                let ConfProposal { change, request } = conf_change::from_entry(entry).map_err(|error| {
-                    let why = format!("entry {}: {error}", entry.index);
-                    self.raw.store().keep(StorageFailure::damaged("raft log", why))
-                })?;
+                let ConfProposal { change, request } =
+                    conf_change::from_entry(entry).map_err(|error| {
+                        let why = format!("entry {}: {error}", entry.index);
+                        self.raw.store().keep(StorageFailure::damaged("raft log", why))
+                    })?;
                 self.apply_change(&change);
                 CommittedPayload::Config { change, request, after: self.conf.clone() }
             }
         };
         self.handed_out = entry.index;
-        self.apply_queue
-            .push(CommittedEntry { index: entry.index, term: entry.term, payload }, &mut out.committed);
+        self.apply_queue.push(
+            CommittedEntry { index: entry.index, term: entry.term, payload },
+            &mut out.committed,
+        );
         Ok(())
     }
 
     /// Activates a committed membership change. A change that does not fit has no effect. This is
     /// the same on every member, because all have the same configuration at this entry.
     fn apply_change(&mut self, change: &ConfChange) {
-        assert!(!self.conf.voters.is_empty(), "a member without a configuration accepts no entries");
+        assert!(
+            !self.conf.voters.is_empty(),
+            "a member without a configuration accepts no entries"
+        );
         match self.raw.apply_conf_change(&conf_change::to_raft(change)) {
             Ok(raw) => self.conf = conf_from_raft(&raw),
-            Err(error) => tracing::error!(?change, %error, "a committed membership change had no effect"),
+            Err(error) => {
+                tracing::error!(?change, %error, "a committed membership change had no effect")
+            }
         }
         // Raft would continue to lead, and panic at the next commit.
         if !self.raw.raft.promotable() && self.raw.raft.state != StateRole::Follower {

@@ -29,8 +29,12 @@ impl ElectionTimer {
     pub(super) fn new(seed: u64, id: NodeId, least: usize) -> Self {
         let range = least..least + least / 2;
         // Members with the same seed must not time out together.
-        let mut new =
-            Self { state: seed ^ id.0.rotate_left(32), range, timeout: 0, seen: (0, StateRole::Follower) };
+        let mut new = Self {
+            state: seed ^ id.0.rotate_left(32),
+            range,
+            timeout: 0,
+            seen: (0, StateRole::Follower),
+        };
         new.draw();
         new
     }

@@ -18,7 +18,8 @@ impl Drain for TracingDrain {
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         match record.level() {
-            Level::Critical | Level::Error if tracing::enabled!(target: "raft", tracing::Level::ERROR) => {
+            Level::Critical | Level::Error if tracing::enabled!(target: "raft", tracing::Level::ERROR) =>
+            {
                 tracing::error!(target: "raft", "{}", line(record, values));
             }
             Level::Warning if tracing::enabled!(target: "raft", tracing::Level::WARN) => {
@@ -27,7 +28,8 @@ impl Drain for TracingDrain {
             Level::Info if tracing::enabled!(target: "raft", tracing::Level::DEBUG) => {
                 tracing::debug!(target: "raft", "{}", line(record, values));
             }
-            Level::Debug | Level::Trace if tracing::enabled!(target: "raft", tracing::Level::TRACE) => {
+            Level::Debug | Level::Trace if tracing::enabled!(target: "raft", tracing::Level::TRACE) =>
+            {
                 tracing::trace!(target: "raft", "{}", line(record, values));
             }
             _ => {}

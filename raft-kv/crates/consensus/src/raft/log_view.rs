@@ -36,7 +36,8 @@ pub trait LogView {
     /// Returns the entries `from..to` in ascending order. The range must be within
     /// `first_index()..=last_index() + 1`. Returns at least one entry, and then as many as fit into
     /// `max_bytes`.
-    fn entries(&self, from: Index, to: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure>;
+    fn entries(&self, from: Index, to: Index, max_bytes: u64)
+    -> Result<Vec<Entry>, StorageFailure>;
 
     /// The lowest index from which the entries take at most `bytes` in total. If even the last
     /// entry is larger, the index after it.

@@ -147,7 +147,12 @@ impl LogView for MemLog {
         Ok(self.image.term(index))
     }
 
-    fn entries(&self, from: Index, to: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure> {
+    fn entries(
+        &self,
+        from: Index,
+        to: Index,
+        max_bytes: u64,
+    ) -> Result<Vec<Entry>, StorageFailure> {
         self.read()?;
         assert!(from >= self.first_index() && from <= to && to <= self.last_index() + 1);
         let mut bytes = 0;

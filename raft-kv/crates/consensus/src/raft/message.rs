@@ -83,17 +83,24 @@ impl PeerMessage {
 
     /// Whether it is a heartbeat or the response to one. Losing it costs only time.
     pub fn is_heartbeat(&self) -> bool {
-        matches!(self.0.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
+        matches!(
+            self.0.get_msg_type(),
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
+        )
     }
 
     /// Whether it is the response to an append, a heartbeat or a request for a vote.
     pub fn is_response(&self) -> bool {
         use MessageType::{
-            MsgAppendResponse, MsgHeartbeatResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse,
+            MsgAppendResponse, MsgHeartbeatResponse, MsgRequestPreVoteResponse,
+            MsgRequestVoteResponse,
         };
         matches!(
             self.0.get_msg_type(),
-            MsgAppendResponse | MsgHeartbeatResponse | MsgRequestPreVoteResponse | MsgRequestVoteResponse
+            MsgAppendResponse
+                | MsgHeartbeatResponse
+                | MsgRequestPreVoteResponse
+                | MsgRequestVoteResponse
         )
     }
 
@@ -109,7 +116,9 @@ impl PeerMessage {
             MessageType::MsgAppendResponse if !self.0.get_reject() => {
                 Some((self.0.get_term(), self.0.get_index()))
             }
-            MessageType::MsgRequestVoteResponse if !self.0.get_reject() => Some((self.0.get_term(), 0)),
+            MessageType::MsgRequestVoteResponse if !self.0.get_reject() => {
+                Some((self.0.get_term(), 0))
+            }
             _ => None,
         }
     }
@@ -139,8 +148,9 @@ impl PeerMessage {
 
 /// Whether the entries of a message, if any, follow its index.
 ///
-/// tikv's `raft` adds entries to an empty append that is not sent yet, even if a rejection has made it go back
-/// to earlier ones. Such a message must be treated as lost. Raft then sends the entries again.
+/// tikv's `raft` adds entries to an empty append that is not sent yet, even if a rejection has made
+/// it go back to earlier ones. Such a message must be treated as lost. Raft then sends the entries
+/// again.
 pub(super) fn is_continuous(message: &Message) -> bool {
     let first = message.get_entries().first();
     first.is_none_or(|first| first.index == message.index + 1)

@@ -27,8 +27,8 @@ pub use conf_change::committed_entry;
 pub use log_view::{DurabilityProof, LogView};
 pub use message::{MessagePriority, PeerMessage};
 pub use types::{
-    FollowerProgress, RaftInput, RaftOptions, RaftOutput, RaftStatus, ReadContext, RejectedConfChange,
-    ReplicationState,
+    FollowerProgress, RaftInput, RaftOptions, RaftOutput, RaftStatus, ReadContext,
+    RejectedConfChange, ReplicationState,
 };
 pub use validation::MessageRejection;
 pub use witness_append::WitnessAppend;

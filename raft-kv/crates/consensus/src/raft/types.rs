@@ -6,8 +6,8 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    CommittedEntry, ConfProposal, ConfState, Index, Leadership, NodeId, RaftRole, SnapshotMeta, Term,
-    wire_struct,
+    CommittedEntry, ConfProposal, ConfState, Index, Leadership, NodeId, RaftRole, SnapshotMeta,
+    Term, wire_struct,
 };
 
 use super::PeerMessage;
@@ -182,8 +182,8 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// The highest index known to be committed.
     pub commit: Index,
-    /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far, or that only waits for room
-    /// in the queue of the state machine.
+    /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far, or that
+    /// only waits for room in the queue of the state machine.
     pub handed_out: Index,
     /// The highest index that the state machine has confirmed.
     pub applied: Index,

@@ -11,7 +11,9 @@ use raft_kv_types::{ConfState, Index, NodeId, Term};
 
 use super::adapter::{conf_from_raft, entry_from_raft, is_in};
 use super::conf_change;
-use crate::limits::{MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER};
+use crate::limits::{
+    MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER,
+};
 
 /// The context of a request for pre-votes whose sender was told that the leader's process has
 /// exited.
@@ -19,7 +21,8 @@ pub(super) const LEADER_EXITED: &[u8] = b"leader gone";
 
 /// Whether the sender was told that the leader's process has exited.
 pub(super) fn reports_leader_exit(message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgRequestPreVote && message.get_context() == LEADER_EXITED
+    message.get_msg_type() == MessageType::MsgRequestPreVote
+        && message.get_context() == LEADER_EXITED
 }
 
 /// Why a message was rejected.
@@ -221,7 +224,10 @@ fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), Message
 }
 
 fn heartbeat(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    ensure(message.get_index() == 0 && message.get_log_term() == 0, MessageRejection::Inconsistent)?;
+    ensure(
+        message.get_index() == 0 && message.get_log_term() == 0,
+        MessageRejection::Inconsistent,
+    )?;
     from_leader(message, view)?;
     // A leader sends only a commit index that this member has acknowledged. Raft panics on a higher
     // one.
@@ -233,7 +239,10 @@ fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), Messa
     let raw = message.get_snapshot();
     let index = raw.get_metadata().get_index();
     let term = raw.get_metadata().get_term();
-    ensure(message.get_index() == 0 && message.get_log_term() == 0, MessageRejection::Inconsistent)?;
+    ensure(
+        message.get_index() == 0 && message.get_log_term() == 0,
+        MessageRejection::Inconsistent,
+    )?;
     let possible = (1..=MAX_RAFT_NUMBER).contains(&index)
         && (1..=message.get_term()).contains(&term)
         && raw.get_data().is_empty();
@@ -243,7 +252,8 @@ fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), Messa
     ensure(is_sound(&conf) && is_in(&conf, view.id), MessageRejection::BadSnapshot)?;
     from_leader(message, view)?;
     // A committed entry must not be contradicted.
-    let contradicts = index <= view.committed && (view.term_at)(index).is_some_and(|known| known != term);
+    let contradicts =
+        index <= view.committed && (view.term_at)(index).is_some_and(|known| known != term);
     ensure(!contradicts, MessageRejection::BadSnapshot)
 }
 
@@ -285,7 +295,10 @@ fn vote_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), 
     ensure(message.get_reject() || !view.unpersisted, MessageRejection::NotNow)
 }
 
-fn append_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+fn append_response(
+    message: &Message,
+    view: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
     member(message, view)?;
     // The index counts for the commit index, and for where the next append starts.
     let counts = view.role == StateRole::Leader && message.get_term() == view.term;
@@ -293,7 +306,8 @@ fn append_response(message: &Message, view: &ValidationContext<'_>) -> Result<()
 }
 
 fn timeout_now(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
-    let empty = message.get_index() == 0 && message.get_log_term() == 0 && message.get_commit() == 0;
+    let empty =
+        message.get_index() == 0 && message.get_log_term() == 0 && message.get_commit() == 0;
     ensure(empty && !message.get_reject(), MessageRejection::Inconsistent)?;
     // This message starts an election without any protection against disruption, so only the leader
     // may send it.

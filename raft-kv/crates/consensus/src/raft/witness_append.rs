@@ -7,8 +7,8 @@ use raft_kv_types::{Index, wire_struct};
 use super::PeerMessage;
 use crate::limits::MAX_WITNESS_APPEND_ENTRIES;
 
-/// A leader's append in which most entries are empty. An empty entry with the term of the one before it is
-/// left out, so thousands of entries take no more space than a heartbeat.
+/// A leader's append in which most entries are empty. An empty entry with the term of the one
+/// before it is left out, so thousands of entries take no more space than a heartbeat.
 #[derive(Clone, PartialEq, Debug)]
 pub struct WitnessAppend {
     append: PeerMessage,
@@ -27,7 +27,9 @@ impl WitnessAppend {
             if is_normal {
                 entry.data = reduce(&entry.data);
             }
-            std::mem::replace(&mut term, entry.term) != entry.term || !is_normal || !entry.data.is_empty()
+            std::mem::replace(&mut term, entry.term) != entry.term
+                || !is_normal
+                || !entry.data.is_empty()
         });
         append.0.set_entries(entries.into());
         Self { append, last_index }
@@ -38,8 +40,8 @@ impl WitnessAppend {
         self.last_index
     }
 
-    /// Adds the next append of the same leader, if that directly follows and has only empty entries. Returns
-    /// whether it did.
+    /// Adds the next append of the same leader, if that directly follows and has only empty
+    /// entries. Returns whether it did.
     pub fn extend(&mut self, next: &Self) -> bool {
         let fits = next.append.0.get_index() == self.last_index
             && next.append.entry_count() == 0

@@ -9,8 +9,8 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, VERSION, about,
-    checksum, digest_of,
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, VERSION,
+    about, checksum, digest_of,
 };
 use crate::messages::BackupInfo;
 
@@ -56,7 +56,10 @@ impl<R: Read> CountingReader<R> {
         match self.input.read_exact(out) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                return Err(BackupError::damaged(self.offset, format!("the file is truncated in {what}")));
+                return Err(BackupError::damaged(
+                    self.offset,
+                    format!("the file is truncated in {what}"),
+                ));
             }
             Err(error) => return Err(BackupError::Io(format!("reading it failed: {error}"))),
         }
@@ -95,10 +98,13 @@ impl<R: Read> BackupReader<R> {
         let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
         let mut start = [0; 16];
         source.exact(&mut start, "its header").map_err(|error| match error {
-            BackupError::Damaged { .. } => BackupError::NotABackup("it is too short to be a raft-kv backup"),
+            BackupError::Damaged { .. } => {
+                BackupError::NotABackup("it is too short to be a raft-kv backup")
+            }
             other => other,
         })?;
-        let word = |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
+        let word =
+            |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
         if &start[..8] != MAGIC {
             return Err(BackupError::NotABackup("it is not a raft-kv backup"));
         }
@@ -113,18 +119,21 @@ impl<R: Read> BackupReader<R> {
             return Err(BackupError::damaged(0, "the checksum of its header is wrong"));
         }
         if word(8) != VERSION {
-            let why =
-                format!("it has version {} of a newer raft-kv; this one supports version {VERSION}", word(8));
+            let why = format!(
+                "it has version {} of a newer raft-kv; this one supports version {VERSION}",
+                word(8)
+            );
             return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
         }
-        let FileHeader { info, salt, check } = FileHeader::from_bytes(head.into()).map_err(|error| {
-            BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
-        })?;
+        let FileHeader { info, salt, check } =
+            FileHeader::from_bytes(head.into()).map_err(|error| {
+                BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
+            })?;
         let encrypted = !salt.is_empty();
         // Everyone can write a file without encryption, so its header must not turn the check off.
         if !encrypted && key.is_some() {
-            let why = "the file is not encrypted, so the key does not prove where it comes from; if you trust \
-                       it, omit --key-file and RAFT_KV_BACKUP_KEY";
+            let why = "the file is not encrypted, so the key does not prove where it comes from; \
+                       if you trust it, omit --key-file and RAFT_KV_BACKUP_KEY";
             return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
         }
         let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
@@ -173,7 +182,9 @@ impl<R: Read> BackupReader<R> {
         let mut frame = [0; FRAME];
         self.source.exact(&mut frame, "the header of a part")?;
         let (frame, sum) = frame.split_at(FRAME - 4);
-        let word = |at: usize| u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize;
+        let word = |at: usize| {
+            u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize
+        };
         let stored = word(0);
         let plain = word(4);
         let kind = frame[8];
@@ -198,9 +209,8 @@ impl<R: Read> BackupReader<R> {
         }
         let body = match form {
             PLAIN => body,
-            LZ4 => {
-                lz4_flex::block::decompress(&body, plain).map_err(|_| bad("a part can't be decompressed"))?
-            }
+            LZ4 => lz4_flex::block::decompress(&body, plain)
+                .map_err(|_| bad("a part can't be decompressed"))?,
             _ => return Err(bad("a part has an unknown format")),
         };
         if body.len() != plain {
@@ -222,7 +232,8 @@ impl<R: Read> BackupReader<R> {
 
     fn end(&mut self, body: Bytes, start: u64) -> Result<(), BackupError> {
         let bad = |why: &str| BackupError::damaged(start, why);
-        let end = FileTrailer::from_bytes(body).map_err(|_| bad("its last part can't be decoded"))?;
+        let end =
+            FileTrailer::from_bytes(body).map_err(|_| bad("its last part can't be decoded"))?;
         let digest = self.digest.clone().finish();
         // The size of incremental backups is not known in advance.
         let foreseen = self.info.since > 0 || self.content == self.info.bytes;
@@ -241,7 +252,10 @@ impl<R: Read> BackupReader<R> {
         self.whole = Bytes::copy_from_slice(self.source.digest.clone().finish().as_ref());
         match (&mut self.source.input).take(1).read_to_end(&mut Vec::new()) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(BackupError::damaged(self.source.offset, "it has unexpected data after its end")),
+            Ok(_) => Err(BackupError::damaged(
+                self.source.offset,
+                "it has unexpected data after its end",
+            )),
             Err(error) => Err(BackupError::Io(format!("reading it failed: {error}"))),
         }
     }
@@ -259,14 +273,19 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-fn cipher_of(salt: &[u8], check: &[u8], key: Option<&BackupKey>) -> Result<BackupCipher, BackupError> {
+fn cipher_of(
+    salt: &[u8],
+    check: &[u8],
+    key: Option<&BackupKey>,
+) -> Result<BackupCipher, BackupError> {
     let (Ok(salt), Ok(check)) =
         (<[u8; BACKUP_SALT_BYTES]>::try_from(salt), <[u8; BACKUP_CHECK_BYTES]>::try_from(check))
     else {
         return Err(BackupError::damaged(16, "its salt has the wrong size"));
     };
     let refused = |why: &str| BackupError::Rejected(Rejection::invalid("backup key", why));
-    let key = key.ok_or_else(|| refused("the backup is encrypted; give its key with --key-file"))?;
+    let key =
+        key.ok_or_else(|| refused("the backup is encrypted; give its key with --key-file"))?;
     let cipher = key.cipher(&salt);
     if cipher.check() != check {
         return Err(refused("the backup was made with another key"));

@@ -10,7 +10,14 @@ use super::*;
 
 fn info(bytes: usize) -> BackupInfo {
     let (cluster, member, version) = (ClusterId(1), NodeId(2), "0".to_owned());
-    BackupInfo { cluster, member, revision: 3, version, bytes: bytes as u64, ..BackupInfo::default() }
+    BackupInfo {
+        cluster,
+        member,
+        revision: 3,
+        version,
+        bytes: bytes as u64,
+        ..BackupInfo::default()
+    }
 }
 
 fn written(content: &[u8], key: Option<&BackupKey>) -> Vec<u8> {
@@ -65,7 +72,10 @@ fn encrypted_files_need_their_key() {
         assert!(rejection.to_string().contains("key"), "{rejection}");
     }
     let forged = read(&written(&content, None), Some(&key));
-    assert!(matches!(forged, Err(BackupError::Rejected(_))), "with a key, every file must be encrypted");
+    assert!(
+        matches!(forged, Err(BackupError::Rejected(_))),
+        "with a key, every file must be encrypted"
+    );
 }
 
 /// The checksums are recomputed, as an attacker without the key could do.
@@ -108,7 +118,9 @@ fn other_files_are_rejected() {
     let len = 16 + u32::from_le_bytes(newer[12..16].try_into().unwrap()) as usize;
     let sum = crc32c::crc32c(&newer[..len]).to_le_bytes();
     newer[len..len + 4].copy_from_slice(&sum);
-    let Err(BackupError::Rejected(rejection)) = read(&newer, None) else { panic!("it was accepted") };
+    let Err(BackupError::Rejected(rejection)) = read(&newer, None) else {
+        panic!("it was accepted")
+    };
     assert!(rejection.to_string().contains("version 2"), "{rejection}");
 }
 

@@ -9,8 +9,8 @@ use raft_kv_types::codec::Wire;
 use rand::RngCore;
 
 use super::{
-    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, about, checksum, digest_of,
-    frame_of, head_bytes,
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, about, checksum,
+    digest_of, frame_of, head_bytes,
 };
 use crate::messages::BackupInfo;
 

@@ -10,19 +10,22 @@ use raft_kv_types::{KeyRange, KeyValue, Permission, PermissionKind, Revision};
 
 use super::bbolt::{Cursor, Database, Pair, SHA256_BYTES, damaged, read_failed, sha256};
 use super::schema::{
-    APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
-    MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
-    WRITTEN_BY_RAFT_KV,
+    APPLIED_INDEX, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES,
+    LeaseMessage, MEMBERS, META, PERMISSION_KINDS, PermissionMessage, ROLES, RevisionKey,
+    RoleMessage, USERS, UserMessage, WRITTEN_BY_RAFT_KV,
 };
 use crate::backup::BackupError;
 use crate::limits::MAX_RAISED_REVISION;
 
-/// The length of a database is a multiple of this. That is how etcd tells whether a checksum follows.
+/// The length of a database is a multiple of this. That is how etcd tells whether a checksum
+/// follows.
 const SECTOR_BYTES: u64 = 512;
-/// The maximum size of a user or a role in bytes. Their lists need much more memory when they are decoded.
+/// The maximum size of a user or a role in bytes. Their lists need much more memory when they are
+/// decoded.
 const MAX_AUTH_RECORD_BYTES: usize = 4 * 1024 * 1024;
 
-/// An open snapshot or database. Its methods fail with [`BackupError`] if it is damaged or can't be read.
+/// An open snapshot or database. Its methods fail with [`BackupError`] if it is damaged or can't be
+/// read.
 pub struct EtcdReader<R> {
     database: Database<R>,
     has_checksum: bool,
@@ -43,12 +46,16 @@ impl<R: Read + Seek> EtcdReader<R> {
                 return Err(damaged(len, "the checksum does not match the content"));
             }
         } else if rest != 0 {
-            return Err(damaged(file_bytes, "the file is truncated, or something was appended to it"));
+            return Err(damaged(
+                file_bytes,
+                "the file is truncated, or something was appended to it",
+            ));
         }
         Ok(Self { database: Database::open(file, len)?, has_checksum })
     }
 
-    /// Whether the file has a checksum. Without one, damage within a key or a value is not detected.
+    /// Whether the file has a checksum. Without one, damage within a key or a value is not
+    /// detected.
     pub fn has_checksum(&self) -> bool {
         self.has_checksum
     }
@@ -80,16 +87,19 @@ impl<R: Read + Seek> EtcdReader<R> {
         Ok(members)
     }
 
-    /// The SHA-256 of the records. Unless it `is_exact`, it has only what is equal on all members that have applied the
-    /// same entries: the changes since the last compaction. Each member removes the older ones at its own pace.
+    /// The SHA-256 of the records. Unless it `is_exact`, it has only what is equal on all members
+    /// that have applied the same entries: the changes since the last compaction. Each member
+    /// removes the older ones at its own pace.
     pub fn digest(&mut self, is_exact: bool) -> Result<Bytes, BackupError> {
         let [_, begun] = COMPACTIONS;
-        let compacted = self.setting(META, begun, RevisionKey::decode)?.map_or(0, |key| key.revision);
+        let compacted =
+            self.setting(META, begun, RevisionKey::decode)?.map_or(0, |key| key.revision);
         let mut digest = Context::new(&SHA256);
         for bucket in if is_exact { &[KEYS, LEASES, ROLES, USERS, AUTH][..] } else { &[KEYS] } {
             let mut cursor = self.bucket(bucket)?;
             while let Some(Pair { key, value, .. }) = self.database.next(&mut cursor)? {
-                if is_exact || RevisionKey::decode(&key).is_some_and(|key| key.revision > compacted) {
+                if is_exact || RevisionKey::decode(&key).is_some_and(|key| key.revision > compacted)
+                {
                     digest.update(&key);
                     digest.update(&value);
                 }
@@ -98,8 +108,8 @@ impl<R: Read + Seek> EtcdReader<R> {
         Ok(Bytes::copy_from_slice(digest.finish().as_ref()))
     }
 
-    /// Passes all records to `take`: leases, roles, users, and then the changes of keys, the oldest first.
-    /// Returns the current revision, or the first error of `take`.
+    /// Passes all records to `take`: leases, roles, users, and then the changes of keys, the oldest
+    /// first. Returns the current revision, or the first error of `take`.
     pub fn read_all<E>(
         &mut self,
         mut take: impl FnMut(EtcdRecord) -> Result<(), E>,
@@ -119,9 +129,11 @@ impl<R: Read + Seek> EtcdReader<R> {
                     ROLES => role(&pair),
                     USERS => user(&pair),
                     _ => {
-                        let key = RevisionKey::decode(&pair.key).ok_or_else(|| invalid(bucket, &pair))?;
+                        let key =
+                            RevisionKey::decode(&pair.key).ok_or_else(|| invalid(bucket, &pair))?;
                         revision = revision.max(key.revision);
-                        // It only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
+                        // It only raises the revision, as after
+                        // `etcdutl snapshot restore --bump-revision`.
                         if pair.value.is_empty() {
                             continue;
                         }
@@ -137,8 +149,9 @@ impl<R: Read + Seek> EtcdReader<R> {
     }
 
     fn bucket(&mut self, name: &str) -> Result<Cursor, BackupError> {
-        let missing =
-            || damaged(0, format!("it lacks the bucket `{name}`, which every database of etcd has"));
+        let missing = || {
+            damaged(0, format!("it lacks the bucket `{name}`, which every database of etcd has"))
+        };
         self.database.bucket(name)?.ok_or_else(missing)
     }
 
@@ -187,8 +200,9 @@ fn role(pair: &Pair) -> Option<EtcdRecord> {
             }
         }
     }
-    let permissions =
-        kinds.into_iter().map(|((key, end), kind)| Permission { kind, range: KeyRange { key, end } });
+    let permissions = kinds
+        .into_iter()
+        .map(|((key, end), kind)| Permission { kind, range: KeyRange { key, end } });
     (pair.key == name).then(|| EtcdRecord::Role { name, permissions: permissions.collect() })
 }
 

@@ -37,7 +37,8 @@ pub enum EtcdRecord {
     Lease { id: LeaseId, ttl: i64 },
     /// A role.
     Role { name: String, permissions: Vec<Permission> },
-    /// A user, with a bcrypt hash. It is `None` if the user can't have a password, and empty if none is set.
+    /// A user, with a bcrypt hash. It is `None` if the user can't have a password, and empty if
+    /// none is set.
     User { name: String, password_hash: Option<Vec<u8>>, roles: Vec<String> },
     /// A version of a key.
     Put(KeyValue),

@@ -1,4 +1,5 @@
-//! Snapshots that are read back, whole and damaged. The tests of the program exchange files with a real etcd.
+//! Snapshots that are read back, whole and damaged. The tests of the program exchange files with a
+//! real etcd.
 
 use std::convert::Infallible;
 use std::io::Cursor;
@@ -24,8 +25,9 @@ fn put(revision: Revision, value_bytes: usize) -> EtcdRecord {
 }
 
 fn role(permissions: &[(PermissionKind, &'static str, &'static str)]) -> EtcdRecord {
-    let permissions =
-        permissions.iter().map(|&(kind, key, end)| Permission { kind, range: KeyRange::span(key, end) });
+    let permissions = permissions
+        .iter()
+        .map(|&(kind, key, end)| Permission { kind, range: KeyRange::span(key, end) });
     EtcdRecord::Role { name: "role".into(), permissions: permissions.collect() }
 }
 
@@ -35,7 +37,11 @@ fn sample() -> Vec<EtcdRecord> {
         EtcdRecord::Lease { id: -5, ttl: 70 },
         role(&[(Write, "a", "b")]),
         EtcdRecord::User { name: "a".into(), password_hash: None, roles: vec!["role".into()] },
-        EtcdRecord::User { name: "b".into(), password_hash: Some(b"hash".into()), roles: Vec::new() },
+        EtcdRecord::User {
+            name: "b".into(),
+            password_hash: Some(b"hash".into()),
+            roles: Vec::new(),
+        },
         put(2, 0),
         put(3, 5000),
         EtcdRecord::Delete { key: "key-2".into(), revision: 3 },
@@ -88,9 +94,17 @@ fn trees_of_several_levels_are_read_back() {
 
 #[test]
 fn permissions_of_older_releases_allow_the_same() {
-    let stored =
-        role(&[(Read, "", ""), (Read, "", "\0"), (Read, "a", ""), (Write, "a", ""), (Write, "z", "b")]);
-    assert_eq!(read(&write(&[stored])).unwrap(), [role(&[(Read, "\0", "\0"), (ReadWrite, "a", "")])]);
+    let stored = role(&[
+        (Read, "", ""),
+        (Read, "", "\0"),
+        (Read, "a", ""),
+        (Write, "a", ""),
+        (Write, "z", "b"),
+    ]);
+    assert_eq!(
+        read(&write(&[stored])).unwrap(),
+        [role(&[(Read, "\0", "\0"), (ReadWrite, "a", "")])]
+    );
 }
 
 #[test]
@@ -121,5 +135,7 @@ fn branch_that_contains_itself_is_rejected() {
     let mut file = without_checksum(write(&sample()));
     let branch = file.chunks_mut(PAGE_BYTES).find(|page| page[8..10] == [1, 0]).unwrap();
     branch.copy_within(..8, 24);
-    assert!(matches!(read(&file), Err(BackupError::Damaged { why, .. }) if why.contains("more than once")));
+    assert!(
+        matches!(read(&file), Err(BackupError::Damaged { why, .. }) if why.contains("more than once"))
+    );
 }

@@ -1,6 +1,7 @@
 //! Finds the end of a file of etcd's write-ahead log. Its entries are never applied here.
 //!
-//! A record follows its length in 8 bytes, and is padded to a multiple of 8. Zeros follow the last one.
+//! A record follows its length in 8 bytes, and is padded to a multiple of 8. Zeros follow the last
+//! one.
 
 use std::io::{BufRead, Read};
 
@@ -27,7 +28,8 @@ pub struct WalEnd {
     pub cluster: u64,
     /// No entry after this index changes anything.
     pub last_write: u64,
-    /// Whether etcd has run with it. `etcdutl snapshot restore` writes only changes of members, in term 1.
+    /// Whether etcd has run with it. `etcdutl snapshot restore` writes only changes of members, in
+    /// term 1.
     pub has_run: bool,
 }
 
@@ -65,8 +67,11 @@ struct Entry {
 /// # Errors
 /// It can't be read, or a record is damaged or incomplete.
 pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, BackupError> {
-    let mut end =
-        WalEnd { last_write: first_index.saturating_sub(1), has_run: first_index > 0, ..WalEnd::default() };
+    let mut end = WalEnd {
+        last_write: first_index.saturating_sub(1),
+        has_run: first_index > 0,
+        ..WalEnd::default()
+    };
     let mut checksum = 0;
     let mut offset = 0;
     while !file.fill_buf().map_err(read_failed(offset))?.is_empty() {
@@ -79,9 +84,14 @@ pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, Back
             _ => return Err(invalid()),
         };
         let mut bytes = Vec::new();
-        file.by_ref().take(len.next_multiple_of(8)).read_to_end(&mut bytes).map_err(read_failed(offset))?;
-        let record =
-            bytes.get(..len as usize).and_then(|bytes| Record::decode(bytes).ok()).ok_or_else(invalid)?;
+        file.by_ref()
+            .take(len.next_multiple_of(8))
+            .read_to_end(&mut bytes)
+            .map_err(read_failed(offset))?;
+        let record = bytes
+            .get(..len as usize)
+            .and_then(|bytes| Record::decode(bytes).ok())
+            .ok_or_else(invalid)?;
         checksum = match record.kind {
             CHECKSUM => record.checksum,
             _ => crc32c::crc32c_append(checksum, &record.data),
@@ -89,15 +99,20 @@ pub fn read_wal(mut file: impl BufRead, first_index: u64) -> Result<WalEnd, Back
         match record.kind {
             _ if checksum != record.checksum => return Err(invalid()),
             METADATA => {
-                let Metadata { member, cluster } = Message::decode(record.data).map_err(|_| invalid())?;
+                let Metadata { member, cluster } =
+                    Message::decode(record.data).map_err(|_| invalid())?;
                 end = WalEnd { member, cluster, ..end };
             }
             ENTRY => {
-                let Entry { term, index, data } = Message::decode(record.data).map_err(|_| invalid())?;
+                let Entry { term, index, data } =
+                    Message::decode(record.data).map_err(|_| invalid())?;
                 end.has_run |= term > 1;
                 // An entry replaces all that follow it. That of a new leader is empty.
-                end.last_write =
-                    if data.is_empty() { end.last_write.min(index.saturating_sub(1)) } else { index };
+                end.last_write = if data.is_empty() {
+                    end.last_write.min(index.saturating_sub(1))
+                } else {
+                    index
+                };
             }
             _ => {}
         }

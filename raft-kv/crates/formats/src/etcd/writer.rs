@@ -1,4 +1,5 @@
-//! Writes a snapshot for `etcdutl snapshot restore`, which adds the members and the position in the log.
+//! Writes a snapshot for `etcdutl snapshot restore`, which adds the members and the position in the
+//! log.
 //!
 //! The snapshot names no storage version, because a release of etcd rejects that of a newer one.
 
@@ -9,9 +10,9 @@ use raft_kv_types::{KeyValue, Permission, PermissionKind, Revision};
 
 use super::bbolt::{DatabaseWriter, Layout};
 use super::schema::{
-    ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES, LeaseMessage,
-    META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage, UserOptionsMessage,
-    WRITTEN_BY_RAFT_KV,
+    ALL_BUCKETS, AUTH, AUTH_ENABLED, COMPACTIONS, EtcdRecord, KEYS, KeyValueMessage, LEASES,
+    LeaseMessage, META, PermissionMessage, ROLES, RevisionKey, RoleMessage, USERS, UserMessage,
+    UserOptionsMessage, WRITTEN_BY_RAFT_KV,
 };
 
 /// A snapshot that is being written, from its first byte to its last.
@@ -22,7 +23,8 @@ pub struct EtcdWriter<'a> {
 }
 
 impl<'a> EtcdWriter<'a> {
-    /// Begins a snapshot. Its layout is the result of a first pass without an output, with records of the same sizes.
+    /// Begins a snapshot. Its layout is the result of a first pass without an output, with records
+    /// of the same sizes.
     pub fn new(out: Option<(&'a mut dyn Write, Layout)>) -> io::Result<Self> {
         let layout = out.as_ref().map(|(_, layout)| *layout);
         Ok(Self {
@@ -32,26 +34,42 @@ impl<'a> EtcdWriter<'a> {
         })
     }
 
-    /// Adds a record. Users and roles must be ordered by name, leases by their IDs as unsigned numbers, and
-    /// the changes of keys by revision.
+    /// Adds a record. Users and roles must be ordered by name, leases by their IDs as unsigned
+    /// numbers, and the changes of keys by revision.
     pub fn add(&mut self, record: EtcdRecord) -> io::Result<()> {
         match record {
-            EtcdRecord::Lease { id, ttl } => {
-                self.database.put(LEASES, &id.to_be_bytes(), &LeaseMessage { id, ttl }.encode_to_vec())
-            }
+            EtcdRecord::Lease { id, ttl } => self.database.put(
+                LEASES,
+                &id.to_be_bytes(),
+                &LeaseMessage { id, ttl }.encode_to_vec(),
+            ),
             EtcdRecord::Role { name, permissions } => {
-                let role =
-                    RoleMessage { name, permissions: permissions.into_iter().map(permission).collect() };
+                let role = RoleMessage {
+                    name,
+                    permissions: permissions.into_iter().map(permission).collect(),
+                };
                 self.database.put(ROLES, role.name.as_bytes(), &role.encode_to_vec())
             }
             EtcdRecord::User { name, password_hash, roles } => {
                 let options = Some(UserOptionsMessage { no_password: password_hash.is_none() });
-                let user =
-                    UserMessage { name, password_hash: password_hash.unwrap_or_default(), roles, options };
+                let user = UserMessage {
+                    name,
+                    password_hash: password_hash.unwrap_or_default(),
+                    roles,
+                    options,
+                };
                 self.database.put(USERS, user.name.as_bytes(), &user.encode_to_vec())
             }
-            EtcdRecord::Put(KeyValue { key, create_revision, mod_revision, version, value, lease }) => {
-                let message = KeyValueMessage { key, create_revision, mod_revision, version, value, lease };
+            EtcdRecord::Put(KeyValue {
+                key,
+                create_revision,
+                mod_revision,
+                version,
+                value,
+                lease,
+            }) => {
+                let message =
+                    KeyValueMessage { key, create_revision, mod_revision, version, value, lease };
                 self.add_change(mod_revision, &message)
             }
             EtcdRecord::Delete { key, revision } => {
@@ -61,15 +79,18 @@ impl<'a> EtcdWriter<'a> {
     }
 
     fn add_change(&mut self, revision: Revision, message: &KeyValueMessage) -> io::Result<()> {
-        let position = if revision == self.last_change.revision { self.last_change.position + 1 } else { 0 };
+        let position =
+            if revision == self.last_change.revision { self.last_change.position + 1 } else { 0 };
         self.last_change = RevisionKey { revision, position, is_delete: message.version == 0 };
         self.database.put(KEYS, &self.last_change.encode(), &message.encode_to_vec())
     }
 
-    /// Completes the snapshot. `revision` is its current revision, and all older ones are compacted.
+    /// Completes the snapshot. `revision` is its current revision, and all older ones are
+    /// compacted.
     pub fn finish(mut self, revision: Revision, is_auth_enabled: bool) -> io::Result<Layout> {
         if self.last_change.revision < revision {
-            // `etcdutl` shows and bumps the revision of the last change. No client can watch the empty key.
+            // `etcdutl` shows and bumps the revision of the last change. No client can watch the
+            // empty key.
             self.add_change(revision, &KeyValueMessage::default())?;
         }
         let compacted = RevisionKey { revision, ..RevisionKey::default() };

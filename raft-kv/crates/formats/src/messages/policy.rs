@@ -62,19 +62,27 @@ pub struct RequestPolicy<'a> {
     pub from_witness: bool,
     /// Whether it needs what a witness does not have: keys, secrets, or the right to propose.
     pub needs_keys: bool,
-    /// Whether a new cluster serves it only when enough members vote: it changes something, but not the
-    /// members or the tokens that admit them.
+    /// Whether a new cluster serves it only when enough members vote: it changes something, but not
+    /// the members or the tokens that admit them.
     pub needs_voters: bool,
 }
 
 /// The policy of a request that changes nothing.
 pub(super) fn read(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) -> RequestPolicy<'_> {
     let audit = permission.is_privileged().then_some(Level::DEBUG);
-    RequestPolicy { effect: Effect::Read, audit, needs_voters: false, ..write(permission, authorize_on) }
+    RequestPolicy {
+        effect: Effect::Read,
+        audit,
+        needs_voters: false,
+        ..write(permission, authorize_on)
+    }
 }
 
 /// The policy of a request that changes something, but can be sent again.
-pub(super) fn repeatable_write(permission: AccessRequest<'_>, on: AuthorizeOn) -> RequestPolicy<'_> {
+pub(super) fn repeatable_write(
+    permission: AccessRequest<'_>,
+    on: AuthorizeOn,
+) -> RequestPolicy<'_> {
     RequestPolicy { effect: Effect::RepeatableWrite, ..write(permission, on) }
 }
 
@@ -238,8 +246,9 @@ mod tests {
         for request in sample_requests(NodeId(2), "s") {
             let text = format!("{request:?}");
             let fits = (0..TABLE.len()).filter(|row| text.starts_with(TABLE[*row].0));
-            let row =
-                fits.max_by_key(|row| TABLE[*row].0.len()).unwrap_or_else(|| panic!("no row for {text}"));
+            let row = fits
+                .max_by_key(|row| TABLE[*row].0.len())
+                .unwrap_or_else(|| panic!("no row for {text}"));
             used[row] = true;
             let allowed = TABLE[row].1;
             let expect = |caller: &Caller| match (allowed, caller) {
@@ -252,8 +261,13 @@ mod tests {
                 (_, Caller::User { name, .. }) => allowed == Allowed::Users || name == "root",
                 _ => false,
             };
-            let callers =
-                [Caller::Anonymous, user("u"), user("root"), Caller::Administrator, Caller::Internal];
+            let callers = [
+                Caller::Anonymous,
+                user("u"),
+                user("root"),
+                Caller::Administrator,
+                Caller::Internal,
+            ];
             for caller in callers {
                 let actual = may(bench, &caller, &request);
                 assert_eq!(actual, expect(&caller), "{text} from {caller:?}, enabled: {enabled}");

@@ -1,26 +1,32 @@
-//! The table of all requests to a member: for each its tag, its fields, its response and its policy.
+//! The table of all requests to a member: for each its tag, its fields, its response and its
+//! policy.
 //!
-//! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a method
-//! of the client. A new type of response goes into `responses.rs`. Tests fail until the request is also in
-//! `sample_requests.rs`, in the tests of `policy.rs` and `messages.rs`, and, if it is audited, in the audit log.
+//! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a
+//! method of the client. A new type of response goes into `responses.rs`. Tests fail until the
+//! request is also in `sample_requests.rs`, in the tests of `policy.rs` and `messages.rs`, and, if
+//! it is audited, in the audit log.
 
 use bytes::Bytes;
 use raft_kv_store::CommandResponse;
-use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open};
+use raft_kv_store::auth::AccessRequest::{
+    self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open,
+};
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest, HistoryUsage, IdempotencyKey,
-    IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, PointList, QuotaRequest,
-    RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role, SecretBytes, SecretString,
-    StateHash, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Unreadable, Usage,
-    WatchRequest, wire_enum, wire_struct,
+    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest,
+    CaResponse, DiffPage, DiffRequest, EnrollRequest, HistoryPage, HistoryRequest, HistoryUsage,
+    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId,
+    PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision,
+    Role, SecretBytes, SecretString, StateHash, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, Unreadable, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response};
+use super::responses::{
+    ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response,
+};
 use crate::info::Info;
 
 /// A request whose type names its response. The types are in [`call`].
@@ -82,17 +88,18 @@ macro_rules! requests {
 }
 
 requests! {
-    /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness themselves.
+    /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness
+    /// themselves.
     1 => Range(request: RangeRequest) -> RangeResponse =
         read(AccessRequest::Range(&request.range), Served).on_witness();
-    /// Changes the store. A repeat with the same key gets the first response and is not applied again. The
-    /// reason is recorded with the author, which the member identifies.
+    /// Changes the store. A repeat with the same key gets the first response and is not applied
+    /// again. The reason is recorded with the author, which the member identifies.
     2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
         -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.
     3 => ReadTxn(txn: Txn) -> TxnResponse = read(AccessRequest::ReadTxn(txn), Served).on_witness();
-    /// Removes the versions of keys that were replaced before `revision`. With `physical`, the member
-    /// responds only after it has removed them from its store.
+    /// Removes the versions of keys that were replaced before `revision`. With `physical`, the
+    /// member responds only after it has removed them from its store.
     4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
     /// Renews a lease for its full time to live.
     5 => LeaseKeepAlive(id: LeaseId) -> LeaseStatus = repeatable_write(LeaseRenewal(*id), Current);
@@ -119,8 +126,8 @@ requests! {
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
     16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection);
-    /// A member that has lost its log asks to be added again under a new ID. Its certificate proves its old
-    /// ID. The fields are those of [`JoinRequest`].
+    /// A member that has lost its log asks to be added again under a new ID. Its certificate proves
+    /// its old ID. The fields are those of [`JoinRequest`].
     17 => Rejoin { request: Bytes, name: String, addr: String, client_url: String } -> Joined =
         write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).for_witness();
     /// Changes users, roles or permissions.
@@ -149,8 +156,8 @@ requests! {
         write(Admin, Current).served_by(JoinConnection);
     /// Lists the rollback points and schedules: only names and times, no keys.
     28 => Points -> PointList = read(Named, UpToDate);
-    /// A backup of all keys and values, as a stream. If it is to be encrypted, `key_created` is the time of
-    /// that key, and it has the data keys, which decrypt all of the cluster's secrets.
+    /// A backup of all keys and values, as a stream. If it is to be encrypted, `key_created` is the
+    /// time of that key, and it has the data keys, which decrypt all of the cluster's secrets.
     29 => Backup { key_created: Option<i64> } -> BackupPart = {
         let backup = read(Admin, UpToDate).audit(Level::INFO).served_by(Connection);
         if key_created.is_some() { backup.current_certificate() } else { backup }
@@ -171,18 +178,21 @@ requests! {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
     };
-    /// A member that can't find the others asks for their addresses and sends those that it knows: its own,
-    /// and those of connected members. Members without a leader repeat it.
+    /// A member that can't find the others asks for their addresses and sends those that it knows:
+    /// its own, and those of connected members. Members without a leader repeat it.
     35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
         repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().on_witness().for_witness();
-    /// The members in the responding member's own state, which may be outdated. Works without a leader.
+    /// The members in the responding member's own state, which may be outdated. Works without a
+    /// leader.
     36 => LocalMembers -> Vec<Member> = read(Named, Current).on_witness().for_witness();
-    /// A node with a cluster token asks whether the responding member's cluster knows the token. The node
-    /// can't verify the member yet, so it sends no secret, but the `proof` of
-    /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets `new_member`.
+    /// A node with a cluster token asks whether the responding member's cluster knows the token.
+    /// The node can't verify the member yet, so it sends no secret, but the `proof` of
+    /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets
+    /// `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
         read(Admin, Current).served_by(JoinConnection);
-    /// The alerts that the leader keeps in memory. The handler checks the range of the stored alerts.
+    /// The alerts that the leader keeps in memory. The handler checks the range of the stored
+    /// alerts.
     38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).on_witness();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
@@ -192,10 +202,12 @@ requests! {
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
     /// What an undo would do. The handler checks the permissions that the undo needs.
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
-    /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.
+    /// Whether a rollback would be accepted. The handler checks the permissions that the rollback
+    /// needs.
     47 => RollbackCheck { point: String, prefix: Option<Bytes>, secrets: raft_kv_types::SecretRollback } -> () =
         read(Open, Served);
-    /// Encrypts the content of the secret object `id`. The handler checks that the caller is a manager.
+    /// Encrypts the content of the secret object `id`. The handler checks that the caller is a
+    /// manager.
     48 => SealSecret { id: String, plain: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
     /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.
     49 => OpenSecret { id: String, sealed: SecretBytes } -> Result<SecretBytes, Unreadable> = read(Open, Served);
@@ -217,10 +229,14 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
         CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).on_witness().for_witness(),
-        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => read(Admin, UpToDate),
+        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => {
+            read(Admin, UpToDate)
+        }
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
-        CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).on_witness().for_witness(),
+        CaRequest::FindMember(_) => {
+            read(Admin, UpToDate).role(Role::Manager).on_witness().for_witness()
+        }
         CaRequest::Rotate { .. }
         | CaRequest::Abort
         | CaRequest::TokenRevoke(_)
@@ -269,14 +285,15 @@ wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind, unlock
 /// A new member that waits for its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WaitingMember {
-    /// The proof of [`TokenClaim::Endpoints`](raft_kv_net::pki::TokenClaim::Endpoints), which does not
-    /// reveal them.
+    /// The proof of [`TokenClaim::Endpoints`](raft_kv_net::pki::TokenClaim::Endpoints), which does
+    /// not reveal them.
     pub endpoints: Bytes,
     /// The position of its own address among its endpoints.
     pub position: u64,
     /// Whether it is an ordinary voter, which can be the first member of a cluster.
     pub can_create: bool,
-    /// Whether it still listens for an existing cluster, or has found one. No other may be created then.
+    /// Whether it still listens for an existing cluster, or has found one. No other may be created
+    /// then.
     pub is_searching: bool,
 }
 wire_struct!(WaitingMember { endpoints, position, can_create, is_searching });

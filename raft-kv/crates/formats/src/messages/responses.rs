@@ -9,11 +9,12 @@ use raft_kv_store::archive::{Page, Position};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId,
-    DeleteResponse, DiffPage, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus, Member, NodeId,
-    PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint, RollbackResult,
-    SealingKeys, SecretString, StateHash, Term, TokenRecord, TreePage, TxnResponse, UndoPreview, Usage,
-    WatchBatch, wire_enum, wire_report, wire_struct,
+    AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus,
+    ClusterId, DeleteResponse, DiffPage, Header, HistoryPage, HistoryUsage, Index, LeaseId,
+    LeaseStatus, Member, NodeId, PointChangeResponse, PointList, PutResponse, RangeResponse,
+    Revision, RollbackPoint, RollbackResult, SealingKeys, SecretString, StateHash, Term,
+    TokenRecord, TreePage, TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_report,
+    wire_struct,
 };
 use serde::Serialize;
 
@@ -37,7 +38,8 @@ macro_rules! contents {
     )*};
 }
 
-/// Defines [`Response`], its encoding, and [`FromResponse`] for the variants with one unnamed field.
+/// Defines [`Response`], its encoding, and [`FromResponse`] for the variants with one unnamed
+/// field.
 macro_rules! responses {
     ($(
         $(#[$doc:meta])*
@@ -223,7 +225,8 @@ pub struct BackupInfo {
     /// The log entry that an incremental backup starts after.
     #[serde(skip)]
     pub since_index: Index,
-    /// Whether an incremental backup lacks the times at which leases, nodes, users and settings changed.
+    /// Whether an incremental backup lacks the times at which leases, nodes, users and settings
+    /// changed.
     #[serde(skip)]
     pub is_approximate: bool,
     /// Whether it includes the data encryption keys of the cluster's secrets.

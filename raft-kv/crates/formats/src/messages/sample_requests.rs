@@ -6,9 +6,10 @@ use raft_kv_net::pki::NodeKey;
 use raft_kv_store::Command;
 use raft_kv_store::archive::PageRequest;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
-    IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
-    RangeRequest, ReadmitRequest, Retention, Role, TreeRequest, Txn, UndoRequest, WatchRequest,
+    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest,
+    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId,
+    PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Retention, Role, TreeRequest, Txn,
+    UndoRequest, WatchRequest,
 };
 
 use super::requests::{JoinRequest, Request, WaitingMember};
@@ -21,7 +22,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     let addr = String::from("127.0.0.1:9");
     let client_url = String::new();
     let command = Command::Put(PutRequest::new("user/key", "x"));
-    let record = MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
+    let record =
+        MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
     let join = JoinRequest {
         unlock_proof: None,
         secret: secret.into(),
@@ -95,7 +97,10 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         },
         Request::MoveLeader(None),
         Request::MoveLeader(Some(other)),
-        Request::Watch { request: WatchRequest::new(KeyRange::all()).from_revision(1), with_authors: true },
+        Request::Watch {
+            request: WatchRequest::new(KeyRange::all()).from_revision(1),
+            with_authors: true,
+        },
         Request::Join(join.clone()),
         Request::Join(JoinRequest { kind: Some(MemberKind::Replica), ..join }),
         Request::Rejoin { request, name: name.clone(), addr, client_url },
@@ -122,7 +127,10 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
         Request::ArchivedRecords { page: PageRequest { since: 1, from: None }, key_created: None },
-        Request::ArchivedRecords { page: PageRequest { since: 1, from: None }, key_created: Some(1) },
+        Request::ArchivedRecords {
+            page: PageRequest { since: 1, from: None },
+            key_created: Some(1),
+        },
         Request::HistoryLimits(None),
         Request::HistoryLimits(Some(Retention::default())),
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),
@@ -142,8 +150,14 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now)),
         Request::UndoPreview(UndoRequest::new(2)),
         Request::RollbackCheck { point: "p".into(), prefix: None, secrets: Default::default() },
-        Request::SealSecret { id: "s".into(), plain: raft_kv_types::SecretBytes { bytes: "plain".into() } },
-        Request::OpenSecret { id: "s".into(), sealed: raft_kv_types::SecretBytes { bytes: "sealed".into() } },
+        Request::SealSecret {
+            id: "s".into(),
+            plain: raft_kv_types::SecretBytes { bytes: "plain".into() },
+        },
+        Request::OpenSecret {
+            id: "s".into(),
+            sealed: raft_kv_types::SecretBytes { bytes: "sealed".into() },
+        },
         Request::MemberAdd { addr: "127.0.0.1:9".into(), is_learner: true },
         Request::ResetFence("_rk/f/none".into()),
     ]);

@@ -50,7 +50,13 @@ pub struct TransferDecoder {
 
 impl std::fmt::Debug for TransferDecoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "TransferDecoder(file {} of {}, {} bytes left)", self.names.len(), self.files, self.left)
+        write!(
+            f,
+            "TransferDecoder(file {} of {}, {} bytes left)",
+            self.names.len(),
+            self.files,
+            self.left
+        )
     }
 }
 
@@ -85,7 +91,9 @@ impl TransferDecoder {
     /// The frame is invalid at this point. No part of the transfer may be used then.
     pub fn take(&mut self, frame: Bytes) -> Result<FileOperation, BulkError> {
         match &mut self.file {
-            None => self.begin(FileHeader::from_bytes(frame).map_err(|error| malformed(error.what))?),
+            None => {
+                self.begin(FileHeader::from_bytes(frame).map_err(|error| malformed(error.what))?)
+            }
             Some(position) if position.offset < position.len => {
                 let number = self.names.len() as u32 - 1;
                 position.chunk(number, frame).map(FileOperation::Write)
@@ -109,8 +117,10 @@ impl TransferDecoder {
         if !self.names.insert(name.clone()) {
             return Err(malformed("a file was sent twice"));
         }
-        self.left =
-            self.left.checked_sub(len).ok_or_else(|| malformed("there are more bytes than announced"))?;
+        self.left = self
+            .left
+            .checked_sub(len)
+            .ok_or_else(|| malformed("there are more bytes than announced"))?;
         let context = match self.offered.remove(&name) {
             _ if from == 0 => Context::new(&SHA256),
             Some((have, context)) if have == from && from <= len => context,
@@ -126,7 +136,11 @@ impl TransferDecoder {
     /// Fewer bytes arrived than were announced.
     pub fn finish(self) -> Result<HashSet<String>, BulkError> {
         assert!(!self.is_open(), "the transfer is complete");
-        if self.left == 0 { Ok(self.names) } else { Err(malformed("there are fewer bytes than announced")) }
+        if self.left == 0 {
+            Ok(self.names)
+        } else {
+            Err(malformed("there are fewer bytes than announced"))
+        }
     }
 }
 

@@ -17,8 +17,8 @@ use raft_kv_types::error::{Error, NotDone, StorageFailure};
 
 use super::decoder::{FileOperation, TransferDecoder};
 use super::{
-    BulkError, ExistingPart, ReceiverMessage, TransferHeader, blocking, connection_lost, digest, hash_file,
-    is_plain_name, next, read, storage_error,
+    BulkError, ExistingPart, ReceiverMessage, TransferHeader, blocking, connection_lost, digest,
+    hash_file, is_plain_name, next, read, storage_error,
 };
 use crate::connections::RegisteredConnection;
 use crate::frame::{FrameReader, write_frames};
@@ -46,8 +46,9 @@ impl BulkConn {
             Ok::<_, BulkError>((send, frames, head))
         };
         let late = Error::NotDone(NotDone::Deadline);
-        let (send, frames, head) =
-            tokio::time::timeout(REQUEST_READ_TIMEOUT, begin).await.map_err(|_| BulkError::from(late))??;
+        let (send, frames, head) = tokio::time::timeout(REQUEST_READ_TIMEOUT, begin)
+            .await
+            .map_err(|_| BulkError::from(late))??;
         let TransferHeader { header, files, bytes } = head;
         Ok(BulkIncoming { from, header, bytes, files, send, frames, connection: self.0 })
     }
@@ -111,7 +112,9 @@ impl BulkIncoming {
             self.frames.stop();
         }
         let replied = async {
-            write_frames(&mut self.send, [ReceiverMessage::Finished(answer).to_bytes()]).await.ok()?;
+            write_frames(&mut self.send, [ReceiverMessage::Finished(answer).to_bytes()])
+                .await
+                .ok()?;
             self.send.finish().ok()?;
             // Dropping this value closes the connection. Wait until the sender has read the
             // response.
@@ -137,14 +140,17 @@ impl BulkIncoming {
             let taken = due.len() as u64;
             // Writes a chunk while the next one is being received. All chunks are written when the
             // loop ends.
-            let (frame, written) = tokio::join!(next(&mut self.frames), write(open, mem::take(&mut due)));
+            let (frame, written) =
+                tokio::join!(next(&mut self.frames), write(open, mem::take(&mut due)));
             open = written?;
             transfer.add_transferred(taken);
             match (decoder.take(frame?)?, open.take()) {
                 (FileOperation::Open { name, from }, _) => {
                     transfer.add_reused(from);
                     let path = dir.join(name);
-                    open = Some(blocking(move || open_at(&path, from).map(|file| (path, file))).await?);
+                    open = Some(
+                        blocking(move || open_at(&path, from).map(|file| (path, file))).await?,
+                    );
                 }
                 (FileOperation::Write(bytes), Some(file)) => {
                     open = Some(file);
@@ -179,7 +185,9 @@ impl BulkIncoming {
                 .map_err(|_| connection_lost())?;
             decoder.offer(name, len, context);
         }
-        write_frames(&mut self.send, [ReceiverMessage::Start.to_bytes()]).await.map_err(|_| connection_lost())
+        write_frames(&mut self.send, [ReceiverMessage::Start.to_bytes()])
+            .await
+            .map_err(|_| connection_lost())
     }
 }
 
@@ -188,7 +196,9 @@ async fn write(open: Option<Open>, bytes: Bytes) -> Result<Option<Open>, Storage
     match open {
         Some((path, mut file)) if !bytes.is_empty() => {
             let written = blocking(move || file.write_all(&bytes).map(|()| file)).await;
-            written.map_err(|error| storage_error(&path, "writing it", &error)).map(|file| Some((path, file)))
+            written
+                .map_err(|error| storage_error(&path, "writing it", &error))
+                .map(|file| Some((path, file)))
         }
         open => Ok(open),
     }
@@ -210,7 +220,11 @@ fn list(dir: &Path) -> Result<Vec<(String, u64)>, StorageFailure> {
     fs::create_dir_all(dir).map_err(|error| storage_error(dir, "creating it", &error))?;
     let mut files = Vec::new();
     for (name, meta) in entries(dir)? {
-        if meta.is_file() && is_plain_name(&name) && meta.len() > 0 && files.len() < MAX_BULK_FILES as usize {
+        if meta.is_file()
+            && is_plain_name(&name)
+            && meta.len() > 0
+            && files.len() < MAX_BULK_FILES as usize
+        {
             files.push((name, meta.len()));
         }
     }
@@ -222,7 +236,10 @@ fn entries(dir: &Path) -> Result<Vec<(String, fs::Metadata)>, StorageFailure> {
     let listed = fs::read_dir(dir).and_then(|all| {
         all.map(|entry| {
             let entry = entry?;
-            Ok((entry.file_name().to_string_lossy().into_owned(), fs::symlink_metadata(entry.path())?))
+            Ok((
+                entry.file_name().to_string_lossy().into_owned(),
+                fs::symlink_metadata(entry.path())?,
+            ))
         })
         .collect()
     });

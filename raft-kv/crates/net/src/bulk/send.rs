@@ -14,8 +14,8 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
 use super::{
-    BulkError, ExistingPart, FileHeader, FileTrailer, ReceiverMessage, TransferHeader, blocking, checksum,
-    connection_lost, digest, hash_file, is_plain_name, malformed, read, storage_error,
+    BulkError, ExistingPart, FileHeader, FileTrailer, ReceiverMessage, TransferHeader, blocking,
+    checksum, connection_lost, digest, hash_file, is_plain_name, malformed, read, storage_error,
 };
 use crate::endpoint::Endpoint;
 use crate::frame::{FrameReader, write_frames};
@@ -74,7 +74,9 @@ impl Endpoint {
 }
 
 /// Returns the parts that the receiver already has, by file name; `None` if it needs no data.
-async fn offered(messages: &mut FrameReader) -> Result<Option<HashMap<String, ExistingPart>>, BulkError> {
+async fn offered(
+    messages: &mut FrameReader,
+) -> Result<Option<HashMap<String, ExistingPart>>, BulkError> {
     let mut parts = HashMap::new();
     loop {
         match read(messages).await? {
@@ -108,7 +110,10 @@ fn list(dir: &Path) -> Result<Vec<ListedFile>, StorageFailure> {
             Some(name) => files.push(ListedFile { path: entry.path(), name, len: meta.len() }),
             None => {
                 let file = entry.path().display().to_string();
-                return Err(StorageFailure::damaged(file, "a snapshot may contain only plain files"));
+                return Err(StorageFailure::damaged(
+                    file,
+                    "a snapshot may contain only plain files",
+                ));
             }
         }
     }
@@ -161,7 +166,8 @@ struct FileSource {
 impl FileSource {
     /// Opens a file of `len` bytes, positioned after the `part` that the receiver already has.
     fn open(path: PathBuf, len: u64, part: Option<ExistingPart>) -> Result<Self, StorageFailure> {
-        let mut file = File::open(&path).map_err(|error| storage_error(&path, "opening it", &error))?;
+        let mut file =
+            File::open(&path).map_err(|error| storage_error(&path, "opening it", &error))?;
         let reading = |error| storage_error(&path, "reading it", &error);
         if let Some(part) = part.filter(|part| part.len <= len) {
             let context = hash_file(&mut file, part.len).map_err(reading)?;
@@ -177,7 +183,9 @@ impl FileSource {
     fn next(&mut self, number: u32, offset: u64, len: usize) -> Result<Bytes, StorageFailure> {
         let mut frame = vec![0; SUM_BYTES + len];
         let (sum, data) = frame.split_at_mut(SUM_BYTES);
-        self.file.read_exact(data).map_err(|error| storage_error(&self.path, "reading it", &error))?;
+        self.file
+            .read_exact(data)
+            .map_err(|error| storage_error(&self.path, "reading it", &error))?;
         self.context.update(data);
         sum.copy_from_slice(&checksum(number, offset, data).to_le_bytes());
         Ok(frame.into())

@@ -24,8 +24,8 @@ pub const BACKUP_SALT_BYTES: usize = 32;
 /// Length of the check value that distinguishes a wrong key from a damaged file.
 pub const BACKUP_CHECK_BYTES: usize = 16;
 
-/// The key for encrypted backups: the time of its creation and 208 random bits. After a theft, a cluster rejects
-/// all older keys. The text form is `RAFTKV-BACKUP-1-` and lowercase base32.
+/// The key for encrypted backups: the time of its creation and 208 random bits. After a theft, a
+/// cluster rejects all older keys. The text form is `RAFTKV-BACKUP-1-` and lowercase base32.
 #[derive(Clone, PartialEq, Eq)]
 pub struct BackupKey(Zeroizing<[u8; 32]>);
 
@@ -43,7 +43,8 @@ impl BackupKey {
     pub fn generate() -> Self {
         let mut key = Zeroizing::new([0; 32]);
         rand::rng().fill_bytes(key.as_mut());
-        key[..TIME_BYTES].copy_from_slice(&to_millis(SystemTime::now()).to_le_bytes()[..TIME_BYTES]);
+        key[..TIME_BYTES]
+            .copy_from_slice(&to_millis(SystemTime::now()).to_le_bytes()[..TIME_BYTES]);
         Self(key)
     }
 
@@ -143,9 +144,13 @@ mod tests {
         let text = key.to_text();
         assert_eq!(format!(" {text}\n").parse::<BackupKey>().unwrap(), key);
         assert!(!format!("{key:?} {:?}", key.cipher(&[1; 32])).contains(&text[PREFIX.len()..]));
-        for bad in
-            ["", PREFIX, &text[1..], &text[..text.len() - 1], &text.replace(PREFIX, "RAFTKV-UNLOCK-1-")]
-        {
+        for bad in [
+            "",
+            PREFIX,
+            &text[1..],
+            &text[..text.len() - 1],
+            &text.replace(PREFIX, "RAFTKV-UNLOCK-1-"),
+        ] {
             assert!(bad.parse::<BackupKey>().is_err(), "{bad}");
         }
     }

@@ -74,28 +74,35 @@ pub fn custom_root_from_pem(
 fn certificates(text: &str, what: &str) -> Result<Vec<Bytes>, Rejection> {
     let blocks = pem::parse_many(text).unwrap_or_default();
     if blocks.iter().any(|block| block.tag().ends_with("PRIVATE KEY")) {
-        return bad(format!("the {what} file also contains a private key; put the key into a separate file"));
+        return bad(format!(
+            "the {what} file also contains a private key; put the key into a separate file"
+        ));
     }
     if blocks.is_empty() || blocks.iter().any(|block| block.tag() != "CERTIFICATE") {
         return bad(format!("the {what} file must contain only certificates in PEM"));
     }
     if blocks.len() > MAX_INTERMEDIATES + 1 {
-        return bad(format!("the {what} file contains more than {} certificates", MAX_INTERMEDIATES + 1));
+        return bad(format!(
+            "the {what} file contains more than {} certificates",
+            MAX_INTERMEDIATES + 1
+        ));
     }
     Ok(blocks.into_iter().map(|block| block.into_contents().into()).collect())
 }
 
 fn private_key(text: &str) -> Result<Bytes, Rejection> {
     let blocks = pem::parse_many(text).unwrap_or_default();
-    let keys: Vec<_> = blocks.into_iter().filter(|block| block.tag().ends_with("PRIVATE KEY")).collect();
+    let keys: Vec<_> =
+        blocks.into_iter().filter(|block| block.tag().ends_with("PRIVATE KEY")).collect();
     match keys.as_slice() {
         [key] if key.tag() == "PRIVATE KEY" => Ok(key.contents().to_vec().into()),
         [key] if key.tag() == "ENCRYPTED PRIVATE KEY" => {
             bad("the key is encrypted; decrypt it with `openssl pkcs8 -in FILE -out PLAIN`")
         }
-        [_] => {
-            bad("the key is not PKCS #8; convert it with `openssl pkcs8 -topk8 -nocrypt -in FILE -out PLAIN`")
-        }
+        [_] => bad(
+            "the key is not PKCS #8; convert it with `openssl pkcs8 -topk8 -nocrypt -in FILE -out \
+             PLAIN`",
+        ),
         _ => bad("the key file must contain exactly one private key in PEM"),
     }
 }
@@ -139,7 +146,8 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
         } else {
             format!("intermediate {}", height + 1)
         };
-        let left = if height == own.via.len() { MIN_ROOT_VALIDITY } else { MIN_INTERMEDIATE_VALIDITY };
+        let left =
+            if height == own.via.len() { MIN_ROOT_VALIDITY } else { MIN_INTERMEDIATE_VALIDITY };
         let cert = authority(der, &name)?;
         check_dates(&cert, &name, now, left)?;
         check_path(&cert, &name, height + 1)?;
@@ -149,8 +157,8 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
         let [(name, cert), (above, issuer)] = pair else { unreachable!("windows of two") };
         if cert.issuer().as_raw() != issuer.subject().as_raw() {
             return bad(format!(
-                "{name} was not issued by {above}, which follows it; list the signing certificate first, \
-                 then each issuer, and the root last"
+                "{name} was not issued by {above}, which follows it; list the signing certificate \
+                 first, then each issuer, and the root last"
             ));
         }
         check_signature(cert, issuer, name)?;
@@ -160,7 +168,8 @@ pub fn check_custom_root(own: &CustomRoot, now: SystemTime) -> Result<(), Reject
         return bad("the last certificate is not a root; add the certificate that issued it");
     }
     check_signature(root, root, name)?;
-    let keys: std::collections::BTreeSet<_> = parsed.iter().map(|(_, cert)| cert.public_key().raw).collect();
+    let keys: std::collections::BTreeSet<_> =
+        parsed.iter().map(|(_, cert)| cert.public_key().raw).collect();
     if keys.len() != parsed.len() {
         return bad("two of its certificates have the same key");
     }
@@ -185,8 +194,9 @@ fn authority<'a>(der: &'a [u8], name: &str) -> Result<X509Certificate<'a>, Rejec
     if !cert.is_ca() {
         return bad(format!("{name} is not a CA certificate (basicConstraints without CA:TRUE)"));
     }
-    let unreadable =
-        || Rejection::CertificateRejected { why: format!("{name} has a duplicate or unreadable extension") };
+    let unreadable = || Rejection::CertificateRejected {
+        why: format!("{name} has a duplicate or unreadable extension"),
+    };
     if let Some(usage) = cert.key_usage().map_err(|_| unreadable())?
         && !usage.value.key_cert_sign()
     {
@@ -196,18 +206,24 @@ fn authority<'a>(der: &'a [u8], name: &str) -> Result<X509Certificate<'a>, Rejec
         && !(usage.value.client_auth && usage.value.server_auth)
     {
         return bad(format!(
-            "{name} has an extendedKeyUsage without clientAuth and serverAuth; omit it, or include both"
+            "{name} has an extendedKeyUsage without clientAuth and serverAuth; omit it, or include \
+             both"
         ));
     }
     if cert.name_constraints().map_err(|_| unreadable())?.is_some() {
-        return bad(format!("{name} has name constraints, which are not supported; create one without them"));
+        return bad(format!(
+            "{name} has name constraints, which are not supported; create one without them"
+        ));
     }
     let unknown = cert
         .extensions()
         .iter()
         .find(|ext| ext.critical && !CRITICAL.contains(&ext.oid.to_id_string().as_str()));
     if let Some(extension) = unknown {
-        return bad(format!("{name} has the critical extension {}, which is not supported", extension.oid));
+        return bad(format!(
+            "{name} has the critical extension {}, which is not supported",
+            extension.oid
+        ));
     }
     check_subject(&cert, name)?;
     check_strength(&cert, name)?;
@@ -217,7 +233,8 @@ fn authority<'a>(der: &'a [u8], name: &str) -> Result<X509Certificate<'a>, Rejec
 fn check_subject(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection> {
     let mut seen = std::collections::BTreeSet::new();
     for part in cert.subject().iter() {
-        let kinds: Vec<String> = part.iter().map(|field| field.attr_type().to_id_string()).collect();
+        let kinds: Vec<String> =
+            part.iter().map(|field| field.attr_type().to_id_string()).collect();
         let [kind] = kinds.as_slice() else {
             return bad(format!(
                 "{name} has a subject with several fields in one part; use one field in each \
@@ -225,7 +242,9 @@ fn check_subject(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejection
             ));
         };
         if !seen.insert(kind.clone()) {
-            return bad(format!("{name} has a subject with the field {kind} twice; use each field once"));
+            return bad(format!(
+                "{name} has a subject with the field {kind} twice; use each field once"
+            ));
         }
     }
     if seen.is_empty() {
@@ -248,7 +267,9 @@ fn check_strength(cert: &X509Certificate<'_>, name: &str) -> Result<(), Rejectio
         Ok(PublicKey::RSA(key)) => {
             bad(format!("{name} has an RSA key of {} bits; use 2048 to 8192 bits", key.key_size()))
         }
-        Ok(PublicKey::EC(_)) if curve.is_some_and(|curve| CURVES.contains(&curve.as_str())) => Ok(()),
+        Ok(PublicKey::EC(_)) if curve.is_some_and(|curve| CURVES.contains(&curve.as_str())) => {
+            Ok(())
+        }
         _ if cert.public_key().algorithm.algorithm.to_id_string() == ED25519 => Ok(()),
         _ => bad(format!("{name} has an unsupported type of key; use P-256, P-384 or RSA")),
     }
@@ -268,7 +289,9 @@ fn check_dates(
     }
     if until.timestamp() < at(now + left) {
         let days = left.as_secs() / (24 * 3600);
-        return bad(format!("{name} expires on {until}; it must be valid for at least {days} more days"));
+        return bad(format!(
+            "{name} expires on {until}; it must be valid for at least {days} more days"
+        ));
     }
     Ok(())
 }
@@ -280,8 +303,8 @@ fn check_path(cert: &X509Certificate<'_>, name: &str, below: usize) -> Result<()
         cert.basic_constraints().ok().flatten().and_then(|found| found.value.path_len_constraint);
     match constraints {
         Some(length) if (length as usize) < below => bad(format!(
-            "{name} has pathlen:{length}; it must be at least {below} or absent, so that it can sign the \
-             next root"
+            "{name} has pathlen:{length}; it must be at least {below} or absent, so that it can \
+             sign the next root"
         )),
         _ => Ok(()),
     }
@@ -318,7 +341,9 @@ pub fn check_cross_certificate(
     let first = all[0].clone();
     let first = authority(&first, name)?;
     let signing = authority(signing, "the signing certificate")?;
-    if first.subject().as_raw() != signing.subject().as_raw() || first.public_key() != signing.public_key() {
+    if first.subject().as_raw() != signing.subject().as_raw()
+        || first.public_key() != signing.public_key()
+    {
         return bad(format!(
             "{name} does not match the signing certificate: both must have the same subject and key"
         ));
@@ -347,7 +372,8 @@ pub fn check_cross_certificate(
         let (_, by) = X509Certificate::from_der(&pair[1]).map_err(|_| unreadable())?;
         check_signature(&cert, &by, name)?;
     }
-    let (_, last) = X509Certificate::from_der(all.last().expect("never empty")).map_err(|_| unreadable())?;
+    let (_, last) =
+        X509Certificate::from_der(all.last().expect("never empty")).map_err(|_| unreadable())?;
     if last.issuer().as_raw() != root.subject().as_raw() {
         return bad(format!("{name} does not lead to the active root"));
     }
@@ -359,7 +385,9 @@ pub fn check_cross_certificate(
              {MAX_CERTIFICATE_BYTES} bytes with them"
         ));
     }
-    for earlier in cross_certificates(in_force, now)?.into_iter().take(MAX_MISSED_ROTATIONS - all.len()) {
+    for earlier in
+        cross_certificates(in_force, now)?.into_iter().take(MAX_MISSED_ROTATIONS - all.len())
+    {
         if whole.len() + earlier.len() > MAX_CERTIFICATE_BYTES {
             break;
         }
@@ -369,7 +397,10 @@ pub fn check_cross_certificate(
 }
 
 /// The cross certificates of a CA that are valid at `now`, the newest first.
-fn cross_certificates(authority: &CertificateAuthority, now: SystemTime) -> Result<Vec<Bytes>, Rejection> {
+fn cross_certificates(
+    authority: &CertificateAuthority,
+    now: SystemTime,
+) -> Result<Vec<Bytes>, Rejection> {
     let Some(cross) = &authority.cross else { return Ok(Vec::new()) };
     let mut valid = Vec::new();
     for cert in split_certificates(cross)? {

@@ -67,7 +67,9 @@ impl Identity {
                 let serial = one(serials.iter().map(String::as_str).collect(), "serialNumber")?;
                 (hex_id(&serial, "serialNumber, the client's ID,")?, 4)
             }
-            Role::Manager | Role::Witness | Role::Worker => (hex_id(&name, "CN, the node's ID,")?, 3),
+            Role::Manager | Role::Witness | Role::Worker => {
+                (hex_id(&name, "CN, the node's ID,")?, 3)
+            }
         };
         if subject.iter_attributes().count() != fields {
             return bad("its subject has fields that are not allowed for its role");
@@ -87,8 +89,8 @@ pub fn client_name_of(cert_der: &[u8]) -> Option<String> {
     (identity.role == Role::Client).then(|| name.to_owned())
 }
 
-/// Returns the common name in a certificate of any CA. `None` if it has none, or several, or one that
-/// is too long for the name of a user.
+/// Returns the common name in a certificate of any CA. `None` if it has none, or several, or one
+/// that is too long for the name of a user.
 pub fn common_name_of(cert_der: &[u8]) -> Option<String> {
     let (_, cert) = X509Certificate::from_der(cert_der).ok()?;
     let mut names = cert.subject().iter_common_name();
@@ -175,15 +177,20 @@ impl Credentials {
     /// [`Rejection::CertificateRejected`] with the date.
     #[doc(hidden)] // with advice that only this crate can give
     pub fn check_date(&self, now: SystemTime, renew: &str) -> Result<(), Rejection> {
-        let Some(leaf) = self.chain.first() else { return bad("there is no certificate in the file") };
+        let Some(leaf) = self.chain.first() else {
+            return bad("there is no certificate in the file");
+        };
         let (from, until) = super::certificate_validity(leaf)?;
         if now >= until {
             return bad(format!("it expired on {}; {renew}", super::moment(until).date()));
         }
         if now < from {
-            let why = "this machine's clock is behind, or another one was ahead when it was issued; \
-                       correct the clock, or";
-            return bad(format!("it is not valid before {}: {why} {renew}", super::moment(from).date()));
+            let why = "this machine's clock is behind, or another one was ahead when it was \
+                       issued; correct the clock, or";
+            return bad(format!(
+                "it is not valid before {}: {why} {renew}",
+                super::moment(from).date()
+            ));
         }
         Ok(())
     }
@@ -192,7 +199,9 @@ impl Credentials {
     pub fn to_pem(&self) -> PemFiles {
         let blocks = |tag: &str, all: &[Vec<u8>]| -> String {
             let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-            all.iter().map(|der| pem::encode_config(&pem::Pem::new(tag, der.clone()), config)).collect()
+            all.iter()
+                .map(|der| pem::encode_config(&pem::Pem::new(tag, der.clone()), config))
+                .collect()
         };
         PemFiles {
             cacert: blocks("CERTIFICATE", &self.roots),

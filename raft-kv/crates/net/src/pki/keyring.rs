@@ -40,7 +40,8 @@ impl DataKeyCipher for DataKey {
     }
 
     fn seal(&self, what: &str, plain: &[u8]) -> SealedSecret {
-        let key = RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
+        let key =
+            RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
         let head = SealedSecret::head(self.id);
         let mut text = Vec::with_capacity(HEAD + NONCE_LEN + plain.len() + 16);
         text.extend_from_slice(plain);
@@ -55,7 +56,8 @@ impl DataKeyCipher for DataKey {
         if head != SealedSecret::head(self.id) {
             return None;
         }
-        let key = RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
+        let key =
+            RandomizedNonceKey::new(&AES_256_GCM, self.key.as_ref()).expect("a key has 32 bytes");
         let mut text = Zeroizing::new(text.to_vec());
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let len = key.open_in_place(nonce, Aad::from(aad(head, what)), &mut text).ok()?.len();
@@ -298,8 +300,8 @@ mod tests {
         let shown = format!("{ring:?} {key:?} {:?} {:?}", ring.handed(), UnlockKey::generate());
         assert_eq!(
             shown,
-            "Keyring { keys: [DataKey { id: 1, .. }], active: 1 } DataKey { id: 1, .. } SealingKeys { keys: \
-             [DataKey { id: 1, .. }], active: 1, unlock: None } UnlockKey(..)"
+            "Keyring { keys: [DataKey { id: 1, .. }], active: 1 } DataKey { id: 1, .. } \
+             SealingKeys { keys: [DataKey { id: 1, .. }], active: 1, unlock: None } UnlockKey(..)"
         );
     }
 }

@@ -10,14 +10,17 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, NodeId, Role};
 use rand::RngCore;
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose,
-    SanType, SerialNumber, SubjectPublicKeyInfo,
+    CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
+    KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo,
 };
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509CertificationRequest, X509Extension};
+use x509_parser::prelude::{
+    FromDer, GeneralName, X509Certificate, X509CertificationRequest, X509Extension,
+};
 
 use super::verify::{is_predecessor_dns_name, tls_name_of};
 use super::{
-    BACK_DATE, Credentials, Identity, NodeKey, RootKey, certificate_validity, client_name_of, moment,
+    BACK_DATE, Credentials, Identity, NodeKey, RootKey, certificate_validity, client_name_of,
+    moment,
 };
 use crate::limits::{MAX_CSR_BYTES, MAX_NAME_BYTES};
 
@@ -28,8 +31,8 @@ const MIN_SIGNED_VALIDITY: Duration = Duration::from_secs(60);
 const SERIAL_NUMBER: [u64; 4] = [2, 5, 4, 5];
 /// Prefix of every P-256 public key in DER.
 const P256_PREFIX: [u8; 26] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86,
-    0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
+    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
+    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
 /// The subject of a new certificate. The CA sets all fields; none are taken from a request.
@@ -79,7 +82,9 @@ pub fn request_public_key(csr_der: &[u8]) -> Result<Vec<u8>, Rejection> {
     if key.len() != P256_PREFIX.len() + 65 || !key.starts_with(&P256_PREFIX) {
         return Err(bad("the key of the certificate request is not a P-256 key"));
     }
-    request.verify_signature().map_err(|_| bad("the certificate request is not signed by its own key"))?;
+    request
+        .verify_signature()
+        .map_err(|_| bad("the certificate request is not signed by its own key"))?;
     Ok(key.to_vec())
 }
 
@@ -98,7 +103,8 @@ pub fn issue(
     validity: Duration,
     random: &mut dyn RngCore,
 ) -> Result<Vec<u8>, Rejection> {
-    let key = SubjectPublicKeyInfo::from_der(public_key).map_err(|_| bad("the public key can't be read"))?;
+    let key = SubjectPublicKeyInfo::from_der(public_key)
+        .map_err(|_| bad("the public key can't be read"))?;
     if !public_key.starts_with(&P256_PREFIX) {
         return Err(bad("the public key is not a P-256 key"));
     }
@@ -112,7 +118,9 @@ pub fn issue(
     let name = &mut params.distinguished_name;
     if subject.role == Role::Client {
         if subject.name.is_empty() || subject.name.len() > MAX_NAME_BYTES {
-            return Err(bad("a client certificate needs a name, which must not exceed the maximum length"));
+            return Err(bad(
+                "a client certificate needs a name, which must not exceed the maximum length",
+            ));
         }
         name.push(DnType::CommonName, subject.name.as_str());
         let id = subject.node.to_string().as_str().try_into().expect("digits are printable");
@@ -173,7 +181,9 @@ pub fn check_external_leaf(
         return Err(bad("it has bytes after its end"));
     }
     let wanted = Identity { cluster: subject.cluster, node: subject.node, role: subject.role };
-    if Identity::from_cert(leaf)? != wanted || client_name_of(leaf).unwrap_or_default() != subject.name {
+    if Identity::from_cert(leaf)? != wanted
+        || client_name_of(leaf).unwrap_or_default() != subject.name
+    {
         return Err(bad("its subject differs from the requested one"));
     }
     if cert.public_key().raw != public_key {
@@ -245,7 +255,8 @@ fn floor(at: SystemTime) -> SystemTime {
 pub fn split_hosts(hosts: &[String]) -> [Vec<String>; 3] {
     let mut split = [Vec::new(), Vec::new(), Vec::new()];
     for host in hosts {
-        let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || host == "localhost";
+        let is_address =
+            host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || host == "localhost";
         let part = if is_predecessor_dns_name(host) { 0 } else { 2 - usize::from(is_address) };
         split[part].push(host.clone());
     }

@@ -9,7 +9,10 @@ pub struct NodeKey(KeyPair);
 impl NodeKey {
     /// Generates a P-256 key.
     pub fn generate() -> Self {
-        Self(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system can generate keys"))
+        Self(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                .expect("the system can generate keys"),
+        )
     }
 
     /// Restores a key from the value of [`der`](Self::der).
@@ -17,9 +20,9 @@ impl NodeKey {
     /// # Errors
     /// [`Rejection::CertificateRejected`] if it can't be read.
     pub fn from_der(der: &[u8]) -> Result<Self, Rejection> {
-        KeyPair::try_from(der)
-            .map(Self)
-            .map_err(|_| Rejection::CertificateRejected { why: "the private key can't be read".into() })
+        KeyPair::try_from(der).map(Self).map_err(|_| Rejection::CertificateRejected {
+            why: "the private key can't be read".into(),
+        })
     }
 
     /// The private key, PKCS #8 in DER.

@@ -29,8 +29,10 @@ fn signed(request: &[u8]) -> Vec<u8> {
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the key can't be read.
 pub fn sign_possession_proof(key_der: &[u8], request: &[u8]) -> Result<Vec<u8>, Rejection> {
-    let unreadable = || Rejection::CertificateRejected { why: "the private key can't be read".into() };
-    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key_der).map_err(|_| unreadable())?;
+    let unreadable =
+        || Rejection::CertificateRejected { why: "the private key can't be read".into() };
+    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key_der)
+        .map_err(|_| unreadable())?;
     let proof = key.sign(&SystemRandom::new(), &signed(request)).map_err(|_| unreadable())?;
     Ok(proof.as_ref().to_vec())
 }
@@ -41,7 +43,11 @@ pub fn sign_possession_proof(key_der: &[u8], request: &[u8]) -> Result<Vec<u8>, 
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the certificate can't be read, has another type of key, or
 /// the proof is invalid.
-pub fn verify_possession_proof(old: &[u8], request: &[u8], proof: &[u8]) -> Result<KeyDigest, Rejection> {
+pub fn verify_possession_proof(
+    old: &[u8],
+    request: &[u8],
+    proof: &[u8],
+) -> Result<KeyDigest, Rejection> {
     let bad = |why: &str| Rejection::CertificateRejected { why: why.into() };
     let public = public_key_of(old)?;
     if public.len() != HEAD + POINT {
@@ -80,8 +86,12 @@ mod tests {
     fn proof_without_the_key_is_accepted() -> bool {
         let (key, thief) = (NodeKey::generate(), NodeKey::generate());
         let request = thief.request();
-        verify_possession_proof(&leaf(&key), &request, &sign_possession_proof(thief.der(), &request).unwrap())
-            .is_ok()
+        verify_possession_proof(
+            &leaf(&key),
+            &request,
+            &sign_possession_proof(thief.der(), &request).unwrap(),
+        )
+        .is_ok()
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, KeyDigest, RootDigest};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyIdMethod,
-    KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber, SubjectPublicKeyInfo,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer,
+    KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber, SubjectPublicKeyInfo,
 };
 use time::OffsetDateTime;
 use x509_parser::asn1_rs::Tag;
@@ -56,8 +56,8 @@ pub struct RootKey {
 impl RootKey {
     /// Creates a new root for `cluster`: P-256, self-signed, valid until 20 years after `now`.
     pub fn generate(cluster: ClusterId, now: SystemTime) -> Self {
-        let key =
-            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system can generate keys");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .expect("the system can generate keys");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         // Each root has its own name. Otherwise verifiers would try all orders of a chain of
@@ -82,7 +82,8 @@ impl RootKey {
     pub fn from_parts(cert_der: &[u8], key_der: &[u8]) -> Result<Self, Rejection> {
         let bad = |why: &str| Rejection::CertificateRejected { why: why.into() };
         let key = KeyPair::try_from(key_der).map_err(|_| bad("the root's key can't be read"))?;
-        let (rest, cert) = X509Certificate::from_der(cert_der).map_err(|_| bad("the root can't be read"))?;
+        let (rest, cert) =
+            X509Certificate::from_der(cert_der).map_err(|_| bad("the root can't be read"))?;
         if !rest.is_empty() || !cert.is_ca() {
             return Err(bad("it is not a root certificate"));
         }
@@ -127,11 +128,13 @@ impl RootKey {
         }
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.use_authority_key_identifier_extension = true;
-        let cert = params.signed_by(&key, &self.issuer()).map_err(|error| bad(error.to_string()))?;
+        let cert =
+            params.signed_by(&key, &self.issuer()).map_err(|error| bad(error.to_string()))?;
         let der = cert.der().to_vec();
         // Verifiers match issuer and subject byte by byte.
-        let same =
-            |cert: &[u8]| X509Certificate::from_der(cert).ok().map(|(_, it)| it.subject().as_raw().to_vec());
+        let same = |cert: &[u8]| {
+            X509Certificate::from_der(cert).ok().map(|(_, it)| it.subject().as_raw().to_vec())
+        };
         if same(&der) != same(other) || public_key_of(&der)? != public_key_of(other)? {
             return Err(bad("the new root's subject or key can't be copied exactly".into()));
         }
@@ -148,7 +151,8 @@ impl RootKey {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let request = params.serialize_request(&self.key);
-        let request = request.map_err(|error| Rejection::CertificateRejected { why: error.to_string() })?;
+        let request =
+            request.map_err(|error| Rejection::CertificateRejected { why: error.to_string() })?;
         Ok(request.der().to_vec())
     }
 
@@ -177,9 +181,10 @@ impl RootKey {
 /// Copies the subject of a certificate, so that it can be encoded again identically.
 fn subject_of(cert_der: &[u8]) -> Result<DistinguishedName, Rejection> {
     let bad = || Rejection::CertificateRejected {
-        why: "the new root's subject has an unsupported form; provide a cross certificate from the active \
-              root for its key"
-            .into(),
+        why:
+            "the new root's subject has an unsupported form; provide a cross certificate from the \
+              active root for its key"
+                .into(),
     };
     let (_, cert) = X509Certificate::from_der(cert_der).map_err(|_| bad())?;
     let mut name = DistinguishedName::new();
@@ -239,9 +244,11 @@ pub fn certificate_serial(cert_der: &[u8]) -> Result<Vec<u8>, Rejection> {
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the certificate can't be read.
 pub fn is_certificate_authority(cert_der: &[u8]) -> Result<bool, Rejection> {
-    let (_, cert) = X509Certificate::from_der(cert_der)
-        .map_err(|_| Rejection::CertificateRejected { why: "the certificate can't be read".into() })?;
-    let may_sign = cert.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+    let (_, cert) = X509Certificate::from_der(cert_der).map_err(|_| {
+        Rejection::CertificateRejected { why: "the certificate can't be read".into() }
+    })?;
+    let may_sign =
+        cert.key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
     Ok(cert.is_ca() && may_sign)
 }
 
@@ -250,8 +257,9 @@ pub fn is_certificate_authority(cert_der: &[u8]) -> Result<bool, Rejection> {
 /// # Errors
 /// [`Rejection::CertificateRejected`] if the certificate can't be read.
 pub fn certificate_validity(cert_der: &[u8]) -> Result<(SystemTime, SystemTime), Rejection> {
-    let (_, cert) = X509Certificate::from_der(cert_der)
-        .map_err(|_| Rejection::CertificateRejected { why: "the certificate can't be read".into() })?;
+    let (_, cert) = X509Certificate::from_der(cert_der).map_err(|_| {
+        Rejection::CertificateRejected { why: "the certificate can't be read".into() }
+    })?;
     let at = |time: x509_parser::time::ASN1Time| {
         SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
     };

@@ -119,7 +119,9 @@ impl FromStr for JoinToken {
         }
         let (version, rest) = rest.split_once('-').unwrap_or((rest, ""));
         if version != VERSION {
-            return Err(bad("it has another version; use a token from the same version of raft-kv"));
+            return Err(bad(
+                "it has another version; use a token from the same version of raft-kv",
+            ));
         }
         if text.len() < TOKEN_CHARS {
             let why = format!("it is truncated: it has {} of {TOKEN_CHARS} characters", text.len());
@@ -130,8 +132,10 @@ impl FromStr for JoinToken {
         }
         let damaged = || bad("it is damaged; copy it again");
         let (digest, tail) = rest.split_once('-').ok_or_else(damaged)?;
-        let digest: [u8; 32] = decode(digest).and_then(|bytes| bytes.try_into().ok()).ok_or_else(damaged)?;
-        let tail = decode(tail).filter(|tail| tail.len() == SECRET_BYTES + 4).ok_or_else(damaged)?;
+        let digest: [u8; 32] =
+            decode(digest).and_then(|bytes| bytes.try_into().ok()).ok_or_else(damaged)?;
+        let tail =
+            decode(tail).filter(|tail| tail.len() == SECRET_BYTES + 4).ok_or_else(damaged)?;
         let secret = JoinSecret(tail[..SECRET_BYTES].try_into().expect("that many bytes"));
         let token = Self { root: RootDigest(digest), secret };
         if token.checksum() != tail[SECRET_BYTES..] {
@@ -190,18 +194,21 @@ impl FromStr for ClusterToken {
     fn from_str(text: &str) -> Result<Self, Rejection> {
         let bad = |why: String| Rejection::InvalidJoinToken { why };
         let Some(secret) = text.trim().strip_prefix(CLUSTER_PREFIX) else {
-            let why =
-                format!("it does not start with {CLUSTER_PREFIX}; `raft-kv token generate` creates one");
+            let why = format!(
+                "it does not start with {CLUSTER_PREFIX}; `raft-kv token generate` creates one"
+            );
             return Err(bad(why));
         };
         if !secret.bytes().all(|letter| ALPHABET.contains(&letter)) {
-            let why =
-                format!("after {CLUSTER_PREFIX}, only the letters a to z and the digits 2 to 7 are allowed");
+            let why = format!(
+                "after {CLUSTER_PREFIX}, only the letters a to z and the digits 2 to 7 are allowed"
+            );
             return Err(bad(why));
         }
         if secret.len() != CLUSTER_CHARS {
             return Err(bad(format!(
-                "it has {} characters after {CLUSTER_PREFIX}, not {CLUSTER_CHARS}; copy the whole token",
+                "it has {} characters after {CLUSTER_PREFIX}, not {CLUSTER_CHARS}; copy the whole \
+                 token",
                 secret.len()
             )));
         }
@@ -262,7 +269,10 @@ mod tests {
 
     fn token(seed: u64) -> JoinToken {
         let mut random = rand::rngs::StdRng::seed_from_u64(seed);
-        JoinToken { root: RootDigest::of(&seed.to_le_bytes()), secret: JoinSecret::generate(&mut random) }
+        JoinToken {
+            root: RootDigest::of(&seed.to_le_bytes()),
+            secret: JoinSecret::generate(&mut random),
+        }
     }
 
     fn check(text: &str, expect: &str) {
@@ -315,7 +325,10 @@ mod tests {
             assert!(why.contains(expect), "{text}: {why}");
         };
         check("", "does not start");
-        check(&JoinToken { root: RootDigest::of(b""), secret: token.secret() }.to_string(), "does not start");
+        check(
+            &JoinToken { root: RootDigest::of(b""), secret: token.secret() }.to_string(),
+            "does not start",
+        );
         check(&text[..text.len() - 1], "39 characters");
         check(&format!("{text}a"), "41 characters");
         check(CLUSTER_PREFIX, "0 characters");
@@ -326,7 +339,9 @@ mod tests {
 
     #[test]
     fn the_secret_of_a_cluster_token_depends_on_every_character() {
-        let secret = |text: &str| format!("{CLUSTER_PREFIX}{text}").parse::<ClusterToken>().unwrap().secret();
+        let secret = |text: &str| {
+            format!("{CLUSTER_PREFIX}{text}").parse::<ClusterToken>().unwrap().secret()
+        };
         let text = "a".repeat(CLUSTER_CHARS);
         // It must never change: clusters store it.
         assert_eq!(secret(&text).to_text(), "mg4ipxwovifisjr6vwtja357yvrdyjo3ya");
@@ -342,7 +357,9 @@ mod tests {
         let (join, cluster) = (token(1), ClusterToken::generate());
         let parse = |text: String| text.parse::<MemberToken>().unwrap();
         assert!(matches!(parse(join.to_string()), MemberToken::Join(parsed) if parsed == join));
-        assert!(matches!(parse(cluster.to_string()), MemberToken::Cluster(parsed) if parsed == cluster));
+        assert!(
+            matches!(parse(cluster.to_string()), MemberToken::Cluster(parsed) if parsed == cluster)
+        );
         check(&cluster.to_string(), "only for members");
         assert!("RAFTKV-CLUSTER".parse::<MemberToken>().is_err());
     }

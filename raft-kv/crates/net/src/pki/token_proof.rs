@@ -65,7 +65,8 @@ impl JoinSecret {
     }
 }
 
-/// What a member without a certificate of the cluster identifies itself with, and recognizes the others by.
+/// What a member without a certificate of the cluster identifies itself with, and recognizes the
+/// others by.
 pub trait Prover: Send + Sync {
     /// Proves `claim` on the connection with this ID.
     fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes;
@@ -74,10 +75,15 @@ pub trait Prover: Send + Sync {
     ///
     /// # Errors
     /// The reason, for that node.
-    fn verify_node(&self, claim: TokenClaim<'_>, session: &TlsSessionId, proof: &Bytes)
-    -> Result<(), String>;
+    fn verify_node(
+        &self,
+        claim: TokenClaim<'_>,
+        session: &TlsSessionId,
+        proof: &Bytes,
+    ) -> Result<(), String>;
 
-    /// Checks that a node with this verified proof may connect `from` there. It can block, to resolve names.
+    /// Checks that a node with this verified proof may connect `from` there. It can block, to
+    /// resolve names.
     ///
     /// # Errors
     /// The reason, for that node.
@@ -89,7 +95,12 @@ pub trait Prover: Send + Sync {
     ///
     /// # Errors
     /// Why it is not trusted.
-    fn verify_member(&self, endpoint: &str, session: &TlsSessionId, proof: &Bytes) -> Result<(), String>;
+    fn verify_member(
+        &self,
+        endpoint: &str,
+        session: &TlsSessionId,
+        proof: &Bytes,
+    ) -> Result<(), String>;
 
     /// What the request to join contains.
     fn secret(&self) -> String;
@@ -121,10 +132,12 @@ impl Prover for JoinSecret {
 }
 
 impl UnlockKey {
-    /// Proves on the connection with this ID that the connecting node knows this key. The key itself is never
-    /// sent, because a thief with the token can pose as the server.
+    /// Proves on the connection with this ID that the connecting node knows this key. The key
+    /// itself is never sent, because a thief with the token can pose as the server.
     pub fn prove(&self, session: &TlsSessionId) -> Bytes {
-        Bytes::copy_from_slice(hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref())
+        Bytes::copy_from_slice(
+            hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref(),
+        )
     }
 
     /// Whether `proof` was created with this key and on the connection with this ID.
@@ -151,11 +164,18 @@ mod tests {
 
     #[test]
     fn a_proof_is_valid_for_one_claim_on_one_connection() {
-        let (secret, other) = (ClusterToken::generate().secret(), ClusterToken::generate().secret());
-        let list =
-            |endpoints: &[&str]| endpoints.iter().map(|&endpoint| endpoint.into()).collect::<Vec<String>>();
-        let lists =
-            [list(&[]), list(&["a:1", "b:2"]), list(&["b:2", "a:1"]), list(&["a:1b:2"]), list(&["a:1"])];
+        let (secret, other) =
+            (ClusterToken::generate().secret(), ClusterToken::generate().secret());
+        let list = |endpoints: &[&str]| {
+            endpoints.iter().map(|&endpoint| endpoint.into()).collect::<Vec<String>>()
+        };
+        let lists = [
+            list(&[]),
+            list(&["a:1", "b:2"]),
+            list(&["b:2", "a:1"]),
+            list(&["a:1b:2"]),
+            list(&["a:1"]),
+        ];
         let claims = [TokenClaim::Node, TokenClaim::Member]
             .into_iter()
             .chain(lists.iter().map(|endpoints| TokenClaim::Endpoints(endpoints)));
@@ -164,7 +184,11 @@ mod tests {
         for (number, claim) in claims.iter().enumerate() {
             let proof = secret.prove(*claim, &sessions[0]);
             for (checked, of) in claims.iter().enumerate() {
-                assert_eq!(secret.verify(*of, &sessions[0], &proof), number == checked, "{number} {checked}");
+                assert_eq!(
+                    secret.verify(*of, &sessions[0], &proof),
+                    number == checked,
+                    "{number} {checked}"
+                );
             }
             assert!(!secret.verify(*claim, &sessions[1], &proof));
             assert!(!other.verify(*claim, &sessions[0], &proof));

@@ -9,11 +9,13 @@ use raft_kv_types::{ClusterId, NodeId, Role};
 use super::root::Sha256Digest;
 use super::{Identity, RootDigest};
 
-/// The DNS name that clients expect of a manager. Nodes are identified by their IDs, never by host names.
+/// The DNS name that clients expect of a manager. Nodes are identified by their IDs, never by host
+/// names.
 pub const TLS_NAME: &str = "raft-kv";
 
-/// The DNS name in the certificates of a role. Only members can use theirs as a server, and the witness has a name of
-/// its own, so that a TLS client in any language can tell a manager by [`TLS_NAME`].
+/// The DNS name in the certificates of a role. Only members can use theirs as a server, and the
+/// witness has a name of its own, so that a TLS client in any language can tell a manager by
+/// [`TLS_NAME`].
 pub(crate) fn tls_name_of(role: Role) -> &'static str {
     if role == Role::Witness { "witness.raft-kv" } else { TLS_NAME }
 }
@@ -120,12 +122,16 @@ pub fn predecessor_dns_name(predecessor: ClusterId) -> String {
 
 /// Whether `name` was created by [`predecessor_dns_name`].
 pub(super) fn is_predecessor_dns_name(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(_, rest)| rest.strip_prefix("predecessor.") == Some(TLS_NAME))
+    name.split_once('.')
+        .is_some_and(|(_, rest)| rest.strip_prefix("predecessor.") == Some(TLS_NAME))
 }
 
 /// Returns the certificate in the presented chain that a join token pins. No other certificate may
 /// be trusted.
-pub fn pinned_root<'a>(mut chain: impl Iterator<Item = &'a [u8]>, digest: &RootDigest) -> Option<&'a [u8]> {
+pub fn pinned_root<'a>(
+    mut chain: impl Iterator<Item = &'a [u8]>,
+    digest: &RootDigest,
+) -> Option<&'a [u8]> {
     chain.find(|cert| RootDigest::of(cert) == *digest)
 }
 

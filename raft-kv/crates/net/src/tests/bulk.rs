@@ -21,7 +21,9 @@ fn files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 
 fn snapshot() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    for (name, len) in [("000001.sst", 700_000), ("CURRENT", 16), ("empty", 0), ("exact", 256 * 1024)] {
+    for (name, len) in
+        [("000001.sst", 700_000), ("CURRENT", 16), ("empty", 0), ("exact", 256 * 1024)]
+    {
         let content: Vec<u8> = (0..len).map(|n: u32| (n % 251) as u8).collect();
         fs::write(dir.path().join(name), content).unwrap();
     }
@@ -44,7 +46,9 @@ async fn transfer(from: &Path, into: &Path, max: u64, rate: u64) -> TransferOutc
         (addr(&two), Arc::new(SnapshotTransfers::default()), TransferRateLimit::new(rate));
     let (out, arriving) = (transfers.send(NodeId(2)), transfers.receive(NodeId(1)));
     let receive = async {
-        let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else { panic!("no snapshot") };
+        let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else {
+            panic!("no snapshot")
+        };
         let incoming = bulk.incoming().await.unwrap();
         assert_eq!((incoming.from, &incoming.header[..]), (NodeId(1), &b"index 7"[..]));
         incoming.receive_into(into, max, &arriving, &mut |_| {}).await
@@ -195,12 +199,21 @@ fn an_interrupted_transfer_resumes() {
         loop {
             tries += 1;
             let (one, two) = (ours.manager(1), ours.manager(2));
-            let (to, transfers, pace) =
-                (addr(&two), Arc::new(SnapshotTransfers::default()), TransferRateLimit::new(2_000_000));
+            let (to, transfers, pace) = (
+                addr(&two),
+                Arc::new(SnapshotTransfers::default()),
+                TransferRateLimit::new(2_000_000),
+            );
             let (out, arriving) = (transfers.send(NodeId(2)), transfers.receive(NodeId(1)));
             let receive = async {
-                let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else { panic!("no snapshot") };
-                bulk.incoming().await.unwrap().receive_into(into.path(), all, &arriving, &mut |_| {}).await
+                let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else {
+                    panic!("no snapshot")
+                };
+                bulk.incoming()
+                    .await
+                    .unwrap()
+                    .receive_into(into.path(), all, &arriving, &mut |_| {})
+                    .await
             };
             let broken = async {
                 while arriving.totals().0 < 200_000 {
@@ -231,13 +244,15 @@ fn an_interrupted_transfer_resumes() {
 fn a_too_large_transfer_is_rejected_on_both_sides() {
     run(async {
         let (from, into) = (snapshot(), tempfile::tempdir().unwrap());
-        let TransferOutcome { sent, received, .. } = transfer(from.path(), into.path(), 1000, 0).await;
+        let TransferOutcome { sent, received, .. } =
+            transfer(from.path(), into.path(), 1000, 0).await;
         assert!(received.unwrap_err().to_string().contains("exceed the receiver's limit"));
         assert!(sent.unwrap_err().to_string().contains("exceed the receiver's limit"));
         assert!(files(into.path()).is_empty());
         // A file that can't be written.
         fs::create_dir(into.path().join("CURRENT")).unwrap();
-        let TransferOutcome { sent, received, .. } = transfer(from.path(), into.path(), 10_000_000, 0).await;
+        let TransferOutcome { sent, received, .. } =
+            transfer(from.path(), into.path(), 10_000_000, 0).await;
         assert!(matches!(received, Err(BulkError::Storage(_))));
         assert!(sent.unwrap_err().to_string().contains("the receiver's disk"));
     });
@@ -252,7 +267,8 @@ fn a_directory_with_subdirectories_is_not_sent() {
         let one = ours.manager(1);
         let (transfers, pace) = (Arc::new(SnapshotTransfers::default()), TransferRateLimit::new(0));
         let out = transfers.send(NodeId(2));
-        let sent = one.send_snapshot(NodeId(2), "127.0.0.1:1", Bytes::new(), from.path(), (&pace, &out));
+        let sent =
+            one.send_snapshot(NodeId(2), "127.0.0.1:1", Bytes::new(), from.path(), (&pace, &out));
         assert!(matches!(sent.await, Err(BulkError::Storage(_))));
     });
 }
@@ -271,7 +287,9 @@ async fn receive_frames(frames: Vec<Bytes>, into: &Path) -> Result<(), BulkError
     };
     let arriving = Arc::new(SnapshotTransfers::default()).receive(NodeId(1));
     let receive = async {
-        let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else { panic!("no snapshot") };
+        let Some(AcceptedConnection::Bulk(bulk)) = two.accept().await else {
+            panic!("no snapshot")
+        };
         bulk.incoming().await?.receive_into(into, 1000, &arriving, &mut |_| {}).await
     };
     tokio::join!(send, receive).1
@@ -303,10 +321,13 @@ fn corrupted_frames_are_detected() {
         check("shorter", "file", |frames| drop(frames.drain(2..)), "connection was lost").await;
         check("empty", "file", |frames| frames[2] = "abcd".into(), "length").await;
         check("digest", "file", |frames| flip(&mut frames[3]), "the checksum of a file").await;
-        let beyond =
-            |frames: &mut Vec<Bytes>| *frames = crate::bulk::transfer_frames("file", 5, b"some bytes");
+        let beyond = |frames: &mut Vec<Bytes>| {
+            *frames = crate::bulk::transfer_frames("file", 5, b"some bytes")
+        };
         check("beyond", "file", beyond, "resumes at an offset that was not offered").await;
-        for name in ["../escape", "/etc/passwd", ".hidden", "", "a/b", "a\0b", "..", &"x".repeat(300)] {
+        for name in
+            ["../escape", "/etc/passwd", ".hidden", "", "a/b", "a\0b", "..", &"x".repeat(300)]
+        {
             check("name", name, |_| {}, "a file name is invalid").await;
         }
         check("junk", "file", |frames| frames[0] = "junk".into(), "can't be decoded").await;

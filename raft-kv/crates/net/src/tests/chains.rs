@@ -3,15 +3,16 @@
 //! intermediates. Nobody accepts them after the key was revoked.
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
 };
 
 use super::*;
 use crate::check_chain;
 use crate::limits::MAX_MISSED_ROTATIONS;
 use crate::pki::{
-    CROSS_VALIDITY, CustomRoot, RootKey, ca_key_digests, certificates_above_leaf, check_cross_certificate,
-    check_custom_root, custom_root_from_pem, split_certificates,
+    CROSS_VALIDITY, CustomRoot, RootKey, ca_key_digests, certificates_above_leaf,
+    check_cross_certificate, check_custom_root, custom_root_from_pem, split_certificates,
 };
 
 /// A custom CA with `depth` intermediates and keys of type `kind`, in the form in which the cluster
@@ -46,7 +47,8 @@ fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) ->
         chain.insert(0, cert.der().to_vec());
         (key, above) = (next, below);
     }
-    let pem: String = chain.iter().map(|der| pem::encode(&pem::Pem::new("CERTIFICATE", &der[..]))).collect();
+    let pem: String =
+        chain.iter().map(|der| pem::encode(&pem::Pem::new("CERTIFICATE", &der[..]))).collect();
     let own: CustomRoot = custom_root_from_pem(&pem, Some(&key.serialize_pem()), None).unwrap();
     check_custom_root(&own, SystemTime::now()).unwrap();
     let signs = RootKey::from_parts(&chain[0], own.key.as_ref().unwrap()).unwrap();
@@ -59,7 +61,8 @@ fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) ->
 }
 
 fn leaf(ca: &CustomCa, role: Role) -> Vec<u8> {
-    let subject = Subject { cluster: CLUSTER, node: NodeId(1), role, name: "tester".into(), hosts: vec![] };
+    let subject =
+        Subject { cluster: CLUSTER, node: NodeId(1), role, name: "tester".into(), hosts: vec![] };
     let key = NodeKey::generate().public();
     issue(&ca.signs, &subject, &key, SystemTime::now(), LEAF_VALIDITY, &mut rand::rng()).unwrap()
 }
@@ -68,7 +71,8 @@ fn leaf(ca: &CustomCa, role: Role) -> Vec<u8> {
 fn chain(new: &CustomCa, old: &CustomCa, role: Role) -> Vec<Vec<u8>> {
     let (leaf, now) = (leaf(new, role), SystemTime::now());
     let cross = old.signs.cross_sign(new.signs.cert_der(), now, CROSS_VALIDITY).unwrap();
-    let cross = check_cross_certificate(&cross.into(), new.signs.cert_der(), &old.authority, now).unwrap();
+    let cross =
+        check_cross_certificate(&cross.into(), new.signs.cert_der(), &old.authority, now).unwrap();
     let via = new.authority.via.iter().map(|cert| cert.to_vec());
     let cross = split_certificates(&cross).unwrap();
     std::iter::once(leaf).chain(via).chain(cross.iter().map(|cert| cert.to_vec())).collect()
@@ -80,11 +84,13 @@ fn only(custom_ca: &CustomCa) -> Credentials {
 
 #[test]
 fn a_chain_is_accepted_with_either_root() {
-    let kinds = [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_RSA_SHA256];
+    let kinds =
+        [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_RSA_SHA256];
     for (old_depth, new_depth, kind) in
         [(0, 0, 0), (0, 1, 0), (1, 0, 0), (1, 1, 1), (0, 1, 2), (2, 0, 1), (3, 3, 0), (1, 3, 0)]
     {
-        let (old, new) = (custom_ca("old", old_depth, kinds[0]), custom_ca("new", new_depth, kinds[kind]));
+        let (old, new) =
+            (custom_ca("old", old_depth, kinds[0]), custom_ca("new", new_depth, kinds[kind]));
         let other = custom_ca("new", new_depth, kinds[0]);
         for role in [Role::Manager, Role::Client, Role::Worker] {
             let chain = chain(&new, &old, role);
@@ -115,7 +121,8 @@ fn rotated(rotations: usize) -> (CustomCa, Vec<Vec<u8>>) {
     for _ in 0..rotations {
         let next = RootKey::generate(CLUSTER, now);
         let cross = newest.signs.cross_sign(next.cert_der(), now, CROSS_VALIDITY).unwrap();
-        let cross = check_cross_certificate(&cross.into(), next.cert_der(), &newest.authority, now).unwrap();
+        let cross = check_cross_certificate(&cross.into(), next.cert_der(), &newest.authority, now)
+            .unwrap();
         roots.push(next.cert_der().to_vec());
         newest = ca(next, Some(cross));
     }
@@ -129,10 +136,17 @@ fn members_are_accepted_by_clients_that_missed_rotations() {
     let (leaf, now) = (leaf(&newest, Role::Manager), SystemTime::now());
     let chain_at = |at: SystemTime| {
         let above = certificates_above_leaf(&newest.authority, at).unwrap();
-        std::iter::once(leaf.clone()).chain(above.iter().map(|cert| cert.to_vec())).collect::<Vec<_>>()
+        std::iter::once(leaf.clone())
+            .chain(above.iter().map(|cert| cert.to_vec()))
+            .collect::<Vec<_>>()
     };
     let accepts = |root: &Vec<u8>, chain: &[Vec<u8>]| {
-        check_chain(&Credentials { roots: vec![root.clone()], ..Credentials::default() }, chain, true).is_ok()
+        check_chain(
+            &Credentials { roots: vec![root.clone()], ..Credentials::default() },
+            chain,
+            true,
+        )
+        .is_ok()
     };
     let accepted: Vec<bool> = roots.iter().map(|root| accepts(root, &chain_at(now))).collect();
     assert_eq!(accepted[..2], [false, true], "the chain has a limit");

@@ -3,8 +3,8 @@
 
 use raft_kv_types::error::Rejection;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 
 use super::https::{handshake, handshake_trusting, listener};
@@ -91,7 +91,11 @@ fn certificates_of_the_client_ca_name_users() {
     let id = |own: &Credentials| handshake(&live, own).unwrap().identity().node;
     assert_eq!(id(&theirs.client("app")), id(&app), "more certificates give no larger share");
     assert_ne!(id(&theirs.client("other")), id(&app));
-    assert_ne!(id(&theirs.client("")), id(&theirs.client("")), "without a name, each key has its share");
+    assert_ne!(
+        id(&theirs.client("")),
+        id(&theirs.client("")),
+        "without a name, each key has its share"
+    );
 
     // Certificates of the cluster work as before.
     let own = handshake(&live, &ours.node(2, Role::Client)).unwrap();
@@ -142,7 +146,8 @@ fn a_client_certificate_in_the_file_is_no_ca() {
         let key = rsa_key();
         let cert = params.self_signed(&key).unwrap().der().to_vec();
         let app = OperatorCa { params, key, cert };
-        let alone = EtcdClientTls::default().with_client_ca(app.pem().as_bytes()).unwrap_err().to_string();
+        let alone =
+            EtcdClientTls::default().with_client_ca(app.pem().as_bytes()).unwrap_err().to_string();
         assert!(alone.contains("there is no CA in the file"), "{alone}");
         let tls = trusting(&[&app, &ca]);
         assert_eq!(tls.ignored_certificates(), 1);
@@ -203,21 +208,26 @@ fn etcd_clients_get_the_certificate_that_they_trust() {
     let live = listener(&ours);
     let mut params = named("node1");
     params.subject_alt_names =
-        CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned)).unwrap().subject_alt_names;
+        CertificateParams::new(["localhost", "127.0.0.1"].map(str::to_owned))
+            .unwrap()
+            .subject_alt_names;
     let server = theirs.issue(&params);
     // kubeadm's keys have the older form, which is a part of the newer one.
     let key = pem_of("RSA PRIVATE KEY", &server.key[26..]);
     let chain = pem_of("CERTIFICATE", &server.chain[0]);
-    let tls = trusting(&[&theirs]).with_server_certificate(chain.as_bytes(), key.as_bytes()).unwrap();
+    let tls =
+        trusting(&[&theirs]).with_server_certificate(chain.as_bytes(), key.as_bytes()).unwrap();
     live.set_etcd_client_tls(tls);
     let app = theirs.client("app");
     for host in ["localhost", "127.0.0.1"] {
-        let (_, shown) = handshake_trusting(std::slice::from_ref(&theirs.cert), &live, &app, host).unwrap();
+        let (_, shown) =
+            handshake_trusting(std::slice::from_ref(&theirs.cert), &live, &app, host).unwrap();
         assert_eq!(shown, server.chain[0]);
     }
     // Workers know only the cluster's root.
     let worker = ours.node(2, Role::Worker);
-    let (_, shown) = handshake_trusting(&live.credentials().roots, &live, &worker, TLS_NAME).unwrap();
+    let (_, shown) =
+        handshake_trusting(&live.credentials().roots, &live, &worker, TLS_NAME).unwrap();
     assert_eq!(shown, live.credentials().chain[0]);
 }
 
@@ -235,5 +245,8 @@ fn invalid_files_are_rejected() {
     check(none().with_client_ca(&ca.pem().as_bytes()[..300]), "can't be read");
     check(none().with_server_certificate(chain.as_bytes(), b""), "no unencrypted private key");
     let key = pem_of("PRIVATE KEY", &other.key);
-    check(none().with_server_certificate(chain.as_bytes(), key.as_bytes()), "can't be used with it");
+    check(
+        none().with_server_certificate(chain.as_bytes(), key.as_bytes()),
+        "can't be used with it",
+    );
 }

@@ -67,7 +67,8 @@ fn unfinished_requests_leave_memory_for_others() {
         let verifier = DialVerifier::new(ExpectedServer::member(&own, false).unwrap());
         let config = client_config(ConnectionPurpose::Client, Some(&own), verifier).unwrap();
         let flood = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let flood = flood.connect_with(config, server.local_addr(), TLS_NAME).unwrap().await.unwrap();
+        let flood =
+            flood.connect_with(config, server.local_addr(), TLS_NAME).unwrap().await.unwrap();
         let (mut unfinished, mut responses) = (Vec::new(), tokio::task::JoinSet::new());
         for _ in 0..=limits::MAX_OPEN_REQUEST_BYTES / 2 / limits::MAX_REQUEST_FRAME_BYTES {
             let (mut send, mut recv) = flood.open_bi().await.unwrap();
@@ -111,7 +112,10 @@ fn joining_node_can_stay_connected_only_for_a_limited_time() {
         tokio::time::pause();
         let begun = tokio::time::Instant::now();
         while joining.call("again".into()).await.is_ok() {
-            assert!(begun.elapsed() < limits::MAX_JOIN_CONNECTION_TIME * 2, "it is still connected");
+            assert!(
+                begun.elapsed() < limits::MAX_JOIN_CONNECTION_TIME * 2,
+                "it is still connected"
+            );
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     });

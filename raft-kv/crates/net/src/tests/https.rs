@@ -51,7 +51,8 @@ pub(super) fn handshake_trusting(
     };
     let name = ServerName::try_from(host).unwrap();
     let mut client = ClientConnection::new(Arc::new(config), name).unwrap();
-    let mut server = ServerConnection::new(live.https_config(&[b"h2"], &Default::default())).unwrap();
+    let mut server =
+        ServerConnection::new(live.https_config(&[b"h2"], &Default::default())).unwrap();
     while server.is_handshaking() {
         let mut wire = Vec::new();
         while client.wants_write() {
@@ -156,8 +157,13 @@ fn member_with_hosts() -> (LiveTrust, Credentials) {
     let ours = TestCa::new(CLUSTER);
     let (key, now) = (NodeKey::generate(), SystemTime::now());
     let leaf = |hosts| {
-        let subject =
-            Subject { cluster: CLUSTER, node: NodeId(1), role: Role::Manager, name: String::new(), hosts };
+        let subject = Subject {
+            cluster: CLUSTER,
+            node: NodeId(1),
+            role: Role::Manager,
+            name: String::new(),
+            hosts,
+        };
         issue(&ours.root, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap()
     };
     let credentials = Credentials {
@@ -218,15 +224,18 @@ fn no_client_takes_a_witness_for_a_manager() {
     let worker = ours.node(9, Role::Worker);
     let own_client = crate::manager_tls_config(&worker).unwrap();
     // Like those in Go and Python, it checks only the chain and the name.
-    let usual =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    let usual = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .unwrap();
     let roots = crate::chain_verifier::root_store(&worker.roots).unwrap();
     let usual_client = Arc::new(usual.with_root_certificates(roots).with_no_client_auth());
 
     for role in [Role::Manager, Role::Witness, Role::Worker] {
         let hosts = vec![TLS_NAME.into(), "10.0.0.1".into()];
-        let subject = Subject { cluster: CLUSTER, node: NodeId(1), role, name: String::new(), hosts };
-        let server = ours.root.issue_credentials(&subject, SystemTime::now(), LEAF_VALIDITY).unwrap();
+        let subject =
+            Subject { cluster: CLUSTER, node: NodeId(1), role, name: String::new(), hosts };
+        let server =
+            ours.root.issue_credentials(&subject, SystemTime::now(), LEAF_VALIDITY).unwrap();
         for (client, host) in
             [(&own_client, TLS_NAME), (&usual_client, TLS_NAME), (&usual_client, "10.0.0.1")]
         {

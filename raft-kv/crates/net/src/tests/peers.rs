@@ -51,7 +51,8 @@ async fn pair(ours: &TestCa, room: usize) -> (TestMember, TestMember) {
     (one, two)
 }
 
-/// Binds the address of a closed endpoint. Its socket is released by background tasks, after an unknown time.
+/// Binds the address of a closed endpoint. Its socket is released by background tasks, after an
+/// unknown time.
 async fn bind_again(listen: SocketAddr, credentials: &Credentials) -> Endpoint {
     loop {
         match Endpoint::bind(listen, LiveTrust::new(credentials.clone()).unwrap()) {
@@ -95,8 +96,10 @@ fn a_frame_over_the_limit_closes_the_connection() {
         one.net.send(NodeId(2), append(largest.clone()));
         assert_eq!(two.frame().await.1, largest);
         let rogue = ours.manager(3);
-        let connection =
-            rogue.dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2))).await.unwrap();
+        let connection = rogue
+            .dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2)))
+            .await
+            .unwrap();
         let mut stream = connection.quic.open_uni().await.unwrap();
         stream.write_all(&u32::MAX.to_le_bytes()).await.unwrap();
         connection.quic.closed().await;
@@ -113,8 +116,10 @@ fn a_one_way_stream_needs_few_acknowledgements() {
         let ours = TestCa::new(CLUSTER);
         let (_one, mut two) = pair(&ours, 16).await;
         let three = ours.manager(3);
-        let connection =
-            three.dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2))).await.unwrap();
+        let connection = three
+            .dial(ConnectionPurpose::Peer, &addr(&two.endpoint), Some(NodeId(2)))
+            .await
+            .unwrap();
         let mut stream = connection.quic.open_uni().await.unwrap();
         let packets = || {
             let stats = connection.quic.stats();
@@ -142,7 +147,10 @@ fn traffic_is_counted_for_each_peer() {
         // A new member connects to the others before they have it in their state.
         two.net.set_peers(vec![(NodeId(1), addr(&one.endpoint))]);
         let received = two.net.traffic().remove(0);
-        assert_eq!((received.member, received.received_bytes, received.sent_bytes), (NodeId(1), 5, 0));
+        assert_eq!(
+            (received.member, received.received_bytes, received.sent_bytes),
+            (NodeId(1), 5, 0)
+        );
         let sent = loop {
             let sent = one.net.traffic().remove(0);
             if sent.sent_bytes > 0 {
@@ -186,7 +194,8 @@ fn a_killed_peer_is_detected_when_it_restarts() {
     let ours = TestCa::new(CLUSTER);
     let credentials = ours.node(2, Role::Manager);
     // The member to kill has its own runtime, which stops without closing connections.
-    let victim = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let victim =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let two = victim.block_on(async { member(bind(credentials.clone(), 0), 16) });
     run(async {
         let mut one = member(ours.manager(1), 1024);
@@ -243,10 +252,11 @@ async fn overtaken() -> Vec<Bytes> {
         let stream = connection.quic.open_uni().await.unwrap();
         streams.push((connection, stream));
     }
-    let send =
-        async |at: usize, streams: &mut Vec<(std::sync::Arc<_>, quinn::SendStream)>, text: &'static str| {
-            let _ = crate::frame::write_frames(&mut streams[at].1, [Bytes::from(text)]).await;
-        };
+    let send = async |at: usize,
+                      streams: &mut Vec<(std::sync::Arc<_>, quinn::SendStream)>,
+                      text: &'static str| {
+        let _ = crate::frame::write_frames(&mut streams[at].1, [Bytes::from(text)]).await;
+    };
     send(1, &mut streams, "new").await;
     let mut got = vec![two.frame().await.1];
     send(0, &mut streams, "old").await;
@@ -314,14 +324,18 @@ fn only_connections_for_raft_messages_use_their_runtime() {
         let trust = LiveTrust::new(ours.node(1, Role::Manager)).unwrap();
         let admitted_on_peers = on_peers.clone();
         trust.set_standing(move |who| {
-            admitted_on_peers.store(std::thread::current().name() == Some("peers"), Ordering::Relaxed);
+            admitted_on_peers
+                .store(std::thread::current().name() == Some("peers"), Ordering::Relaxed);
             NodeStanding::Known(who.role)
         });
         let one = serve_echo(
-            Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle(), |full| full).unwrap(),
+            Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle(), |full| full)
+                .unwrap(),
         );
         let two = ours.manager(2);
-        for (purpose, expect) in [(ConnectionPurpose::Client, false), (ConnectionPurpose::Peer, true)] {
+        for (purpose, expect) in
+            [(ConnectionPurpose::Client, false), (ConnectionPurpose::Peer, true)]
+        {
             let _connection = two.dial(purpose, &addr(&one), None).await.unwrap();
             assert_eq!(on_peers.load(Ordering::Relaxed), expect, "{purpose:?}");
         }

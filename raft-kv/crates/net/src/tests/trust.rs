@@ -44,7 +44,8 @@ fn a_man_in_the_middle_with_the_public_root_is_rejected() {
 fn without_a_certificate_only_joining_is_allowed() {
     run(async {
         let (ours, server) = echo_server();
-        for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
+        for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client]
+        {
             let (to, believes) = (addr(&server), ours.node(2, Role::Manager));
             let result = crate::dial::without_certificate(&to, &believes, purpose);
             refused(result.await, "no certificate was presented");
@@ -94,7 +95,8 @@ fn foreign_and_expired_certificates_are_rejected_with_a_reason() {
         refused(dial_client(&server, &old).await, "has expired");
         let early = ours.node_at(2, Role::Client, SystemTime::now() + 3 * DAY);
         refused(dial_client(&server, &early).await, "certificate");
-        let expired = serve_echo(bind(ours.node_at(3, Role::Manager, SystemTime::now() - 100 * DAY), 0));
+        let expired =
+            serve_echo(bind(ours.node_at(3, Role::Manager, SystemTime::now() - 100 * DAY), 0));
         refused(
             dial_client(&expired, &ours.node(2, Role::Client)).await,
             "the server's certificate has expired",
@@ -167,12 +169,14 @@ fn only_a_trusted_manager_can_report_a_removal() {
     });
 }
 
-/// A stranger can relay a handshake to a manager, and then close the connection without the keys of its session.
+/// A stranger can relay a handshake to a manager, and then close the connection without the keys of
+/// its session.
 #[test]
 fn a_reason_without_the_tag_of_the_session_is_ignored() {
     run(async {
         let ours = TestCa::new(CLUSTER);
-        let config = crate::tls::server_config(LiveTrust::new(ours.node(2, Role::Manager)).unwrap());
+        let config =
+            crate::tls::server_config(LiveTrust::new(ours.node(2, Role::Manager)).unwrap());
         let server = quinn::Endpoint::server(config, ([127, 0, 0, 1], 0).into()).unwrap();
         let server_addr = server.local_addr().unwrap().to_string();
         let member = ours.manager(1);
@@ -209,7 +213,11 @@ fn key_of(credentials: &Credentials) -> KeyDigest {
 }
 
 /// The record of a node that was issued `newest` after `previous`.
-fn record_of(newest: &Credentials, previous: &Credentials, replaced: Option<SystemTime>) -> CertifiedNode {
+fn record_of(
+    newest: &Credentials,
+    previous: &Credentials,
+    replaced: Option<SystemTime>,
+) -> CertifiedNode {
     let identity = newest.identity().unwrap();
     let record = CertifiedNode::new(identity.node, identity.role, "", RootDigest::default());
     CertifiedNode { key: key_of(newest), previous_key: Some(key_of(previous)), replaced, ..record }
@@ -230,7 +238,11 @@ async fn admitted_keys(replaced: Option<SystemTime>) -> [bool; 3] {
             refused(dialled, "newer certificate");
         }
     }
-    assert_eq!(server.live().take_new_keys().len(), usize::from(replaced.is_none()), "the first use");
+    assert_eq!(
+        server.live().take_new_keys().len(),
+        usize::from(replaced.is_none()),
+        "the first use"
+    );
     admitted
 }
 
@@ -397,8 +409,11 @@ fn credentials_can_be_replaced_while_serving() {
 }
 
 /// Connects with certificates of a replaced root: a client to a member, and that member to another
-/// one. `keys` gives the newest and the previous key in the record of a node, for the key that it uses.
-async fn with_replaced_root(keys: fn(KeyDigest) -> (KeyDigest, Option<KeyDigest>)) -> [Result<(), Error>; 2] {
+/// one. `keys` gives the newest and the previous key in the record of a node, for the key that it
+/// uses.
+async fn with_replaced_root(
+    keys: fn(KeyDigest) -> (KeyDigest, Option<KeyDigest>),
+) -> [Result<(), Error>; 2] {
     let (old, new) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
     let replaced_roots = vec![old.root.cert_der().to_vec()];
     let server = serve_echo(bind(Credentials { replaced_roots, ..new.node(1, Role::Manager) }, 0));
@@ -480,7 +495,10 @@ fn a_closed_listener_is_reported_as_unreachable() {
         server.close().await;
         assert!(matches!(open.next().await, Err(Error::Unknown(_))));
         assert!(client.is_closed());
-        assert!(matches!(client.call("x".into()).await, Err(Error::NotDone(NotDone::Unreachable(_)))));
+        assert!(matches!(
+            client.call("x".into()).await,
+            Err(Error::NotDone(NotDone::Unreachable(_)))
+        ));
         assert!(server.accept().await.is_none());
     });
 }
@@ -511,12 +529,22 @@ fn an_unusable_listen_address_is_explained() {
         let ours = TestCa::new(CLUSTER);
         let server = ours.manager(1);
         let live = LiveTrust::new(ours.node(2, Role::Manager)).unwrap();
-        refused_bind(Endpoint::bind(server.local_addr(), live.clone()), "it is in use by another process");
-        refused_bind(Endpoint::bind("192.0.2.1:0".parse().unwrap(), live), "does not have this address");
+        refused_bind(
+            Endpoint::bind(server.local_addr(), live.clone()),
+            "it is in use by another process",
+        );
+        refused_bind(
+            Endpoint::bind("192.0.2.1:0".parse().unwrap(), live),
+            "does not have this address",
+        );
         let client = ours.node(3, Role::Client);
-        refused(MemberConnection::connect(&[], &client, ConnectionPurpose::Client).await, "at least one");
         refused(
-            MemberConnection::connect(&["no port".into()], &client, ConnectionPurpose::Client).await,
+            MemberConnection::connect(&[], &client, ConnectionPurpose::Client).await,
+            "at least one",
+        );
+        refused(
+            MemberConnection::connect(&["no port".into()], &client, ConnectionPurpose::Client)
+                .await,
             "can't be resolved",
         );
     });

@@ -79,13 +79,21 @@ impl Follower {
         };
         match step {
             Ok(step) => {
-                assert!(step.more || step.revision >= self.last_revision, "the revision never goes back");
+                assert!(
+                    step.more || step.revision >= self.last_revision,
+                    "the revision never goes back"
+                );
                 self.last_revision = step.revision;
                 let objects = step.objects.into_iter().map(|it| (it.key.id, (it.version, None)));
-                let tasks = step.tasks.into_iter().map(|it| (it.id, (it.version, Some(it.status.state))));
+                let tasks =
+                    step.tasks.into_iter().map(|it| (it.id, (it.version, Some(it.status.state))));
                 self.known.extend(objects.chain(tasks));
-                let gone: BTreeSet<String> =
-                    step.removed_objects.into_iter().map(|key| key.id).chain(step.removed_tasks).collect();
+                let gone: BTreeSet<String> = step
+                    .removed_objects
+                    .into_iter()
+                    .map(|key| key.id)
+                    .chain(step.removed_tasks)
+                    .collect();
                 self.known.retain(|id, _| !gone.contains(id));
             }
             Err(Error::Rejected(Rejection::Compacted { .. })) => {
@@ -163,10 +171,13 @@ fn check(steps: &[Step]) -> bool {
         objects.drain(&orch).await;
         tasks.drain(&orch).await;
         let stored = orch.tasks(TaskBy::All, Page::all()).await.unwrap().items;
-        let stored: BTreeMap<_, _> =
-            stored.into_iter().map(|task| (task.id, (task.version, Some(task.status.state)))).collect();
+        let stored: BTreeMap<_, _> = stored
+            .into_iter()
+            .map(|task| (task.id, (task.version, Some(task.status.state))))
+            .collect();
         let kept = orch.objects("service", ObjectBy::All, Page::all()).await.unwrap().items;
-        let kept: BTreeMap<_, _> = kept.into_iter().map(|it| (it.key.id, (it.version, None))).collect();
+        let kept: BTreeMap<_, _> =
+            kept.into_iter().map(|it| (it.key.id, (it.version, None))).collect();
         tasks.known == stored && objects.known == kept
     })
 }

@@ -1,4 +1,5 @@
-//! A control loop that runs on the leader: a cache, a queue of keys, and the manager's function for one key.
+//! A control loop that runs on the leader: a cache, a queue of keys, and the manager's function for
+//! one key.
 
 mod retry_queue;
 mod status;
@@ -32,7 +33,8 @@ use crate::leadership::catch_panic;
 use crate::limits::DEFAULT_STALL_TIMEOUT;
 use crate::store::{Clock, KeyValueStore};
 use crate::{
-    Cache, CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator, run_while_leader,
+    Cache, CachedState, ChangedItem, Fence, Index, Kind, Object, ObjectKey, Orchestrator,
+    run_while_leader,
 };
 
 /// Interval between checks of the indexes, which a rollback can remove.
@@ -40,15 +42,19 @@ const INDEX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after the cache of a follower has failed.
 const FOLLOW_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Calls a function for each key whose state has changed, on the leader only. A key is the ID of an object.
+/// Calls a function for each key whose state has changed, on the leader only. A key is the ID of an
+/// object.
 ///
-/// - A new leader begins with all keys. Keys are processed [one at a time](Self::concurrency). One that changes
-///   often is queued once. Followers keep the state in memory, too, so that they can take over at once.
-/// - The function gets a [`Leader`]. Its state shows all earlier writes of the controller, and its writes are
-///   rejected after another member has taken over. A call is dropped when the member learns of that.
-/// - After an error or a panic, which are logged, the key is repeated after 100 ms. The pause doubles up to 30 s.
-///   Only a new version of its object ends it early.
-/// - If a call [stalls](Self::stalled_after), it is dropped and the leadership moves to another member.
+/// - A new leader begins with all keys. Keys are processed [one at a time](Self::concurrency). One
+///   that changes often is queued once. Followers keep the state in memory, too, so that they can
+///   take over at once.
+/// - The function gets a [`Leader`]. Its state shows all earlier writes of the controller, and its
+///   writes are rejected after another member has taken over. A call is dropped when the member
+///   learns of that.
+/// - After an error or a panic, which are logged, the key is repeated after 100 ms. The pause
+///   doubles up to 30 s. Only a new version of its object ends it early.
+/// - If a call [stalls](Self::stalled_after), it is dropped and the leadership moves to another
+///   member.
 ///
 /// ```no_run
 /// # use raft_kv_orchestration::{Clock, Controller, KeyValueStore, Kind, Next, Task};
@@ -82,7 +88,8 @@ pub struct Controller<S, C> {
     status: Arc<Mutex<ControllerStatus>>,
 }
 
-/// What a [`Controller`] works with: the cached state, and all methods of a fenced [`Orchestrator`].
+/// What a [`Controller`] works with: the cached state, and all methods of a fenced
+/// [`Orchestrator`].
 #[derive(Clone, Debug)]
 pub struct Leader<S, C> {
     orchestrator: Orchestrator<S, C>,
@@ -98,7 +105,8 @@ impl<S, C> Leader<S, C> {
         &self.state
     }
 
-    /// Like [`CachedState::least_loaded`], but continues after the workers that this call and concurrent ones have taken.
+    /// Like [`CachedState::least_loaded`], but continues after the workers that this call and
+    /// concurrent ones have taken.
     pub fn placements(&self) -> impl Iterator<Item = NodeId> {
         let rest = self.state.least_loaded().skip(self.placed.load(Ordering::Relaxed));
         rest.inspect(|_| _ = self.placed.fetch_add(1, Ordering::Relaxed))
@@ -119,8 +127,9 @@ impl<S, C> Deref for Leader<S, C> {
 }
 
 impl<S: KeyValueStore, C: Clock> Controller<S, C> {
-    /// Creates a controller that runs while `leadership` says that this member leads. `name` is that of its
-    /// [`Fence`], so it must be the same on all members, and differ between controllers.
+    /// Creates a controller that runs while `leadership` says that this member leads. `name` is
+    /// that of its [`Fence`], so it must be the same on all members, and differ between
+    /// controllers.
     pub fn new(
         name: &str,
         orchestrator: Orchestrator<S, C>,
@@ -149,23 +158,26 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         self
     }
 
-    /// Queues the [service](crate::Task::service) of each task that changes, even if no such object exists.
+    /// Queues the [service](crate::Task::service) of each task that changes, even if no such object
+    /// exists.
     pub fn tasks(self) -> Self {
         Self { follows_tasks: true, ..self }
     }
 
-    /// When a worker changes, queues the services of its tasks, and all keys that are not [`Next::Settled`].
+    /// When a worker changes, queues the services of its tasks, and all keys that are not
+    /// [`Next::Settled`].
     pub fn workers(self) -> Self {
         Self { follows_workers: true, ..self }
     }
 
-    /// Processes up to `keys` keys at once. These calls get the same state, so they don't see each other's writes. The
-    /// next ones begin when all have ended.
+    /// Processes up to `keys` keys at once. These calls get the same state, so they don't see each
+    /// other's writes. The next ones begin when all have ended.
     pub fn concurrency(self, keys: usize) -> Self {
         Self { concurrency: keys.max(1), ..self }
     }
 
-    /// Sets how long calls may be in progress without any of them ending. The default is 30 seconds.
+    /// Sets how long calls may be in progress without any of them ending. The default is 30
+    /// seconds.
     pub fn stalled_after(self, stall_timeout: Duration) -> Self {
         Self { stall_timeout, ..self }
     }
@@ -176,9 +188,11 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         move || Some(status.upgrade()?.lock().clone())
     }
 
-    /// Runs the controller until the member stops, or the returned task is aborted. Call it within a Tokio runtime.
+    /// Runs the controller until the member stops, or the returned task is aborted. Call it within
+    /// a Tokio runtime.
     ///
-    /// The calls are made on a thread of their own. So one that blocks is noticed, and holds up no other task.
+    /// The calls are made on a thread of their own. So one that blocks is noticed, and holds up no
+    /// other task.
     pub fn spawn<F, Fut, E>(self, reconcile: F) -> JoinHandle<()>
     where
         F: Fn(Leader<S, C>, String) -> Fut + Send + 'static,
@@ -205,7 +219,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         })
     }
 
-    /// Runs the controller in the calling task, as the simulator requires. Returns when the member stops.
+    /// Runs the controller in the calling task, as the simulator requires. Returns when the member
+    /// stops.
     pub async fn run<F, Fut, E>(self, reconcile: F)
     where
         F: Fn(Leader<S, C>, String) -> Fut,
@@ -257,7 +272,11 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     }
 
     /// Keeps the cache current while the leader's loop does not have it.
-    async fn follow(&self, cache: &tokio::sync::Mutex<Cache<S, C>>, elected: &Notify) -> Infallible {
+    async fn follow(
+        &self,
+        cache: &tokio::sync::Mutex<Cache<S, C>>,
+        elected: &Notify,
+    ) -> Infallible {
         loop {
             let mut cache = cache.lock().await;
             let step = async {
@@ -266,7 +285,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     // A witness has no state, and a member without a leader says that itself.
                     if !matches!(
                         error,
-                        Error::NotDone(NotDone::Witness | NotDone::NoLeader | NotDone::ShuttingDown)
+                        Error::NotDone(
+                            NotDone::Witness | NotDone::NoLeader | NotDone::ShuttingDown
+                        )
                     ) && let Some(omitted) = FAILED.admit()
                     {
                         tracing::warn!(controller = self.name, %error, omitted, "the cache of a follower is behind");
@@ -290,7 +311,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         let mut unchecked = BTreeSet::from_iter(kinds.keys().copied());
         while !kinds.is_empty() {
             for (kind, indexes) in &kinds {
-                if !unchecked.remove(kind) && orchestrator.ensure_indexes(kind, indexes).await == Ok(false) {
+                if !unchecked.remove(kind)
+                    && orchestrator.ensure_indexes(kind, indexes).await == Ok(false)
+                {
                     continue;
                 }
                 let problem = match orchestrator.add_indexes(kind, indexes).await {
@@ -299,7 +322,10 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     Err(error) => Some(error.to_string()),
                 };
                 unchecked.extend(problem.is_some().then_some(*kind));
-                reporter.set_problem(kind, problem.map(|why| format!("to index the kind {kind}: {why}")));
+                reporter.set_problem(
+                    kind,
+                    problem.map(|why| format!("to index the kind {kind}: {why}")),
+                );
             }
             self.orchestrator.clock().sleep(INDEX_CHECK_INTERVAL).await;
         }
@@ -318,7 +344,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         Fut: Future<Output = Result<Next, E>>,
         E: Display,
     {
-        let orchestrator = Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
+        let orchestrator =
+            Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
         // Earlier leaders have written only before the fence was acquired.
         let (_, acquired) =
             orchestrator.store().range(RangeRequest::key(crate::layout::fence(&self.name))).await?;
@@ -338,8 +365,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     () = queue.wait() => {}
                 }
             }
-            let seen =
-                Vec::from_iter(keys.iter().map(|key| Some(self.object_of(key, cache.state())?.version)));
+            let seen = Vec::from_iter(
+                keys.iter().map(|key| Some(self.object_of(key, cache.state())?.version)),
+            );
             let state = cache.state().clone();
             let leader = Leader {
                 orchestrator: orchestrator.clone(),
@@ -363,7 +391,11 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                         // Nothing is remembered about a deleted object.
                         queue.succeeded(
                             key,
-                            if next == Next::Settled && object.is_none() { Next::Idle } else { next },
+                            if next == Next::Settled && object.is_none() {
+                                Next::Idle
+                            } else {
+                                next
+                            },
                         );
                     }
                     Err(error) => {
@@ -374,11 +406,14 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                             "a key has failed and is repeated"
                         );
                         // The call may have written the object.
-                        let written =
-                            object.filter(|object| object.version <= orchestrator.commits.last_revision());
-                        let times = queue.failed(key.clone(), written.map(|object| object.version).or(seen));
-                        let what = object
-                            .map_or(key.clone(), |object| format!("{} {}", object.key.kind, object.name));
+                        let written = object.filter(|object| {
+                            object.version <= orchestrator.commits.last_revision()
+                        });
+                        let times = queue
+                            .failed(key.clone(), written.map(|object| object.version).or(seen));
+                        let what = object.map_or(key.clone(), |object| {
+                            format!("{} {}", object.key.kind, object.name)
+                        });
                         reporter.failed(&key, &what, &error, times);
                     }
                 }
@@ -404,8 +439,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         for key in keys {
             calls.push(async {
                 let began = leader.clock().now();
-                let call =
-                    async { reconcile(leader.clone(), key.clone()).await.map_err(|error| error.to_string()) };
+                let call = async {
+                    reconcile(leader.clone(), key.clone()).await.map_err(|error| error.to_string())
+                };
                 let result = self.activity.supervise(key, catch_panic(call)).await;
                 reporter
                     .0
@@ -423,7 +459,8 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     }
 
     fn all_keys(&self, state: &CachedState) -> BTreeSet<String> {
-        let objects = self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
+        let objects =
+            self.kinds.keys().flat_map(|kind| state.objects(kind)).map(|object| &object.key.id);
         let services = state.tasks.services().filter(|_| self.follows_tasks);
         objects.chain(services).cloned().collect()
     }
@@ -432,7 +469,12 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         self.kinds.keys().find_map(|kind| state.object(&ObjectKey::new(*kind, key)))
     }
 
-    fn enqueue(&self, queue: &mut RetryQueue<C>, changed: BTreeSet<ChangedItem>, state: &CachedState) {
+    fn enqueue(
+        &self,
+        queue: &mut RetryQueue<C>,
+        changed: BTreeSet<ChangedItem>,
+        state: &CachedState,
+    ) {
         let mut keys = BTreeSet::new();
         let mut workers = Vec::new();
         for item in changed {
@@ -440,7 +482,9 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                 ChangedItem::Object(key) if self.kinds.contains_key(key.kind.as_str()) => {
                     keys.extend([key.id])
                 }
-                ChangedItem::Task { service, .. } if self.follows_tasks => queue.tasks_changed(service),
+                ChangedItem::Task { service, .. } if self.follows_tasks => {
+                    queue.tasks_changed(service)
+                }
                 ChangedItem::Worker(id) if self.follows_workers => workers.push(id),
                 _ => {}
             }

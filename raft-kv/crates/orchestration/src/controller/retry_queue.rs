@@ -32,7 +32,8 @@ pub struct RetryQueue<C> {
     /// Each returns its key when it is due. Unlike deadlines, they don't depend on the time of day.
     timers: FuturesUnordered<Abortable<BoxFuture<'static, String>>>,
     timer_of: BTreeMap<String, AbortHandle>,
-    /// How often each key has failed since its last success, and the version of its object afterwards.
+    /// How often each key has failed since its last success, and the version of its object
+    /// afterwards.
     failures: BTreeMap<String, (u32, Option<Revision>)>,
     /// The keys whose last call has returned [`Next::Settled`].
     settled: BTreeSet<String>,
@@ -67,20 +68,26 @@ impl<C: Clock> RetryQueue<C> {
         }
     }
 
-    /// Makes a changed key due. One that has failed may have caused the change, so only a new `version` ends its pause.
+    /// Makes a changed key due. One that has failed may have caused the change, so only a new
+    /// `version` ends its pause.
     pub fn changed(&mut self, key: String, version: impl FnOnce(&str) -> Option<Revision>) {
         if self.failures.get(&key).is_none_or(|(_, failed)| *failed != version(&key)) {
             self.extend([key]);
         }
     }
 
-    /// Makes a key due whose tasks have changed. The more of these there are, the longer each collects further changes.
+    /// Makes a key due whose tasks have changed. The more of these there are, the longer each
+    /// collects further changes.
     pub fn tasks_changed(&mut self, key: String) {
-        if self.queued.contains(&key) || self.collecting.contains(&key) || self.failures.contains_key(&key) {
+        if self.queued.contains(&key)
+            || self.collecting.contains(&key)
+            || self.failures.contains_key(&key)
+        {
             return;
         }
         // The timer of `Next::After` must not be replaced by a later one.
-        if (self.order.is_empty() && self.collecting.is_empty()) || self.timer_of.contains_key(&key) {
+        if (self.order.is_empty() && self.collecting.is_empty()) || self.timer_of.contains_key(&key)
+        {
             return self.extend([key]);
         }
         self.collecting.insert(key.clone());
@@ -129,7 +136,8 @@ impl<C: Clock> RetryQueue<C> {
         self.failures.insert(key.clone(), (before + 1, version));
         self.start_timer(
             key,
-            MAX_RECONCILE_PAUSE.min(FIRST_RECONCILE_PAUSE.saturating_mul(2_u32.saturating_pow(before))),
+            MAX_RECONCILE_PAUSE
+                .min(FIRST_RECONCILE_PAUSE.saturating_mul(2_u32.saturating_pow(before))),
         );
         before + 1
     }

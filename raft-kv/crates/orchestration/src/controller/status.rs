@@ -21,8 +21,8 @@ pub struct ControllerStatus {
     pub durations: Histogram,
     /// The number of calls that have failed.
     pub errors: u64,
-    /// The keys that keep failing and the kinds whose indexes have a problem, each with a text that names it and its
-    /// last error.
+    /// The keys that keep failing and the kinds whose indexes have a problem, each with a text that
+    /// names it and its last error.
     pub failing: BTreeMap<String, String>,
 }
 
@@ -41,7 +41,9 @@ impl Reporter {
     pub fn set_problem(&self, subject: &str, problem: Option<String>) {
         let ControllerStatus { name, failing, .. } = &mut *self.0.lock();
         match problem {
-            Some(problem) => failing.insert(subject.into(), format!("the controller {name} fails {problem}")),
+            Some(problem) => {
+                failing.insert(subject.into(), format!("the controller {name} fails {problem}"))
+            }
             None => failing.remove(subject),
         };
     }

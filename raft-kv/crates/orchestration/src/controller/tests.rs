@@ -32,7 +32,8 @@ impl Manager {
         Fut: Future<Output = Result<Next, Error>> + Send + 'static,
     {
         let calls = self.calls.clone();
-        let controller = Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
+        let controller =
+            Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
         tokio::spawn(controller.objects::<Service>().tasks().workers().concurrency(2).run(
             move |leader, key| {
                 calls.lock().push((key.clone(), Instant::now()));
@@ -175,12 +176,16 @@ async fn a_large_batch_is_divided_and_the_loads_follow_it() {
     assert_eq!(orchestrator.apply_all(created.collect()).await, Ok(before + 3));
     cache.catch_up().await.unwrap();
     let ids = Vec::from_iter(cache.state().tasks_on(NodeId(1)).map(|task| task.id.clone()));
-    orchestrator.apply_all(ids[4..].iter().cloned().map(Change::DeleteTask).collect()).await.unwrap();
+    orchestrator
+        .apply_all(ids[4..].iter().cloned().map(Change::DeleteTask).collect())
+        .await
+        .unwrap();
     orchestrator.set_desired(&ids[0], TaskState::Shutdown).await.unwrap();
     let failed = TaskStatus::new(TaskState::Failed, orchestrator.clock().now());
     orchestrator.report(NodeId(1), vec![(ids[1].clone(), failed)]).await.unwrap();
     cache.catch_up().await.unwrap();
-    let stored = orchestrator.tasks(TaskBy::Service("web".into()), Page::all()).await.unwrap().items;
+    let stored =
+        orchestrator.tasks(TaskBy::Service("web".into()), Page::all()).await.unwrap().items;
     for state in [cache.state(), orchestrator.cache().await.unwrap().state()] {
         assert_eq!(state.tasks_of("web"), Vec::from_iter(&stored));
         assert_eq!(Vec::from_iter(state.least_loaded().take(5)), [2, 2, 1, 2, 1].map(NodeId));

@@ -69,9 +69,15 @@ impl<S: KeyValueStore, C: Clock> Watchdog<S, C> {
         if !self.leadership.borrow().ready {
             return;
         }
-        tracing::error!(controller, key, ?timeout, "a controller has stalled; the leadership is moved");
+        tracing::error!(
+            controller,
+            key,
+            ?timeout,
+            "a controller has stalled; the leadership is moved"
+        );
         if let Err(error) = self.orchestrator.store().hand_over().await {
-            tracing::warn!(controller, %error, "no other member takes over from a stalled controller");
+            tracing::warn!(controller, %error, "no other member takes over from a stalled \
+                                                controller");
         }
     }
 }

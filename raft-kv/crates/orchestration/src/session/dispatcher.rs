@@ -73,8 +73,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
     /// the node ends, on any member.
     ///
     /// # Errors
-    /// [`Rejection::TooManySessions`], [`NotDone::LimitReached`] if the node has written too much, and
-    /// errors of the store.
+    /// [`Rejection::TooManySessions`], [`NotDone::LimitReached`] if the node has written too much,
+    /// and errors of the store.
     pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
         let inner = &self.0;
         let _turn = inner.openings.acquire().await;
@@ -100,22 +100,27 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         Ok(session)
     }
 
-    /// Notifies sessions of changes while it is polled. Errors are logged, and the work is started again.
+    /// Notifies sessions of changes while it is polled. Errors are logged, and the work is started
+    /// again.
     pub async fn run(&self) -> Infallible {
         loop {
             if let Err(error) = async { self.watch().await?.await }.await {
-                tracing::warn!(%error, "the sessions of workers are not notified of changes; retrying");
+                tracing::warn!(%error, "the sessions of workers are not notified of changes; \
+                                        retrying");
             }
             self.0.orchestrator.clock().sleep(self.0.settings.retry_delay).await;
         }
     }
 
-    /// One attempt of [`run`](Self::run): opens the watches, and returns the future that notifies sessions until
-    /// one of them ends. Call it again then. No change is lost, because all sessions check their state.
+    /// One attempt of [`run`](Self::run): opens the watches, and returns the future that notifies
+    /// sessions until one of them ends. Call it again then. No change is lost, because all sessions
+    /// check their state.
     ///
     /// # Errors
     /// Errors of the store.
-    pub async fn watch(&self) -> Result<impl Future<Output = Result<(), Error>> + Send + use<S, C>, Error> {
+    pub async fn watch(
+        &self,
+    ) -> Result<impl Future<Output = Result<(), Error>> + Send + use<S, C>, Error> {
         let store = self.0.orchestrator.store();
         let tasks = store.watch(WatchRequest::new(layout::tasks_by_node())).await?;
         let objects = store.watch(WatchRequest::new(layout::all_objects())).await?;
@@ -150,7 +155,8 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
                 let key = &event.kv.key;
                 if let Some(node) = layout::task_node_of(key) {
                     let revision = event.kv.mod_revision;
-                    let change = |id| TaskChange { id, revision, exists: event.kind == EventKind::Put };
+                    let change =
+                        |id| TaskChange { id, revision, exists: event.kind == EventKind::Put };
                     of_tasks.push((node, layout::last_part(key).filter(|_| is_whole).map(change)));
                 } else if let Some(object) = layout::object_key_of(key) {
                     self.0.registry.object_changed(&object);
@@ -164,7 +170,9 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
 
     /// Reports the session in the record of a connected node to the registry.
     fn recorded(&self, kv: &KeyValue) {
-        if let (Some(node), Some(record)) = (layout::node_with_session(&kv.key), SessionRecord::of(kv)) {
+        if let (Some(node), Some(record)) =
+            (layout::node_with_session(&kv.key), SessionRecord::of(kv))
+        {
             self.0.registry.recorded(node, [record.dispatcher, record.number], kv.mod_revision);
         }
     }

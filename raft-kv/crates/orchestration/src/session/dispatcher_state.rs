@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    Compare, KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse, wire_struct,
+    Compare, KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse,
+    wire_struct,
 };
 
 use super::registry::{SessionId, SessionRegistry};
@@ -32,7 +33,8 @@ pub(super) struct DispatcherInner<S, C> {
     pub reports: ReportQueue,
     pub writes: WriteLimiter,
     pub sealer: Mutex<Option<Arc<TokenSealer>>>,
-    /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of them.
+    /// A busy member sends fewer and larger updates, so heartbeats never wait behind thousands of
+    /// them.
     pub updates: tokio::sync::Semaphore,
     /// When many workers connect at once, some succeed in time instead of none.
     pub openings: tokio::sync::Semaphore,
@@ -70,9 +72,10 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         let lease = store.session_lease_grant(self.settings.ttl()).await?;
         let key = layout::alive(node);
         let (header, _) = store.range(RangeRequest::key(key.clone()).serializable()).await?;
-        let record = SessionRecord { member: header.member, dispatcher: id[0], number: id[1] }.to_bytes();
-        let put =
-            Txn::new().then([TxnOp::Put(PutRequest::new(key.clone(), record.clone()).with_lease(lease))]);
+        let record =
+            SessionRecord { member: header.member, dispatcher: id[0], number: id[1] }.to_bytes();
+        let put = Txn::new()
+            .then([TxnOp::Put(PutRequest::new(key.clone(), record.clone()).with_lease(lease))]);
         let request = if takes_over {
             put
         } else {
@@ -110,7 +113,8 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         self.orchestrator.store().txn(request).await?;
         let (_, found) = self.orchestrator.store().range(RangeRequest::key(key)).await?;
         let broken = || Rejection::Malformed { what: "the key for session tokens".into() };
-        let sealer = found.kvs.first().and_then(|kv| TokenSealer::of(&kv.value)).ok_or_else(broken)?;
+        let sealer =
+            found.kvs.first().and_then(|kv| TokenSealer::of(&kv.value)).ok_or_else(broken)?;
         Ok(self.sealer.lock().get_or_insert_with(|| Arc::new(sealer)).clone())
     }
 }

@@ -1,6 +1,7 @@
-//! The workers of a member that hangs or is cut off are silent through no fault of their own. The leader renews
-//! their sessions for a while, so that they have twice the usual time to reach another member. It does the same
-//! for all sessions after its election or its own pause, when all workers connect at once.
+//! The workers of a member that hangs or is cut off are silent through no fault of their own. The
+//! leader renews their sessions for a while, so that they have twice the usual time to reach
+//! another member. It does the same for all sessions after its election or its own pause, when all
+//! workers connect at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,14 +40,16 @@ impl LostMembers {
         Self { ttl, outages: BTreeMap::new(), last_round: None, grace: Duration::ZERO }
     }
 
-    /// Notes that this member works as the leader at the monotonic time `now`. Call it once per heartbeat interval.
+    /// Notes that this member works as the leader at the monotonic time `now`. Call it once per
+    /// heartbeat interval.
     pub fn begin_round(&mut self, now: Duration) {
         if self.last_round.replace(now).is_none_or(|last| now > last + self.ttl / 2) {
             self.grace = now + self.ttl;
         }
     }
 
-    /// Notes which members are `silent` at the monotonic time `now`, and renews the sessions that are due.
+    /// Notes which members are `silent` at the monotonic time `now`, and renews the sessions that
+    /// are due.
     ///
     /// # Errors
     /// Errors of the store.
@@ -61,9 +64,11 @@ impl LostMembers {
         if excused.is_empty() && !is_for_all {
             return Ok(());
         }
-        let mut sessions = store.range(RangeRequest::new(layout::all_alive()).serializable()).await?.1.kvs;
+        let mut sessions =
+            store.range(RangeRequest::new(layout::all_alive()).serializable()).await?.1.kvs;
         sessions.retain(|kv| {
-            is_for_all || SessionRecord::of(kv).is_some_and(|record| excused.contains(&record.member))
+            is_for_all
+                || SessionRecord::of(kv).is_some_and(|record| excused.contains(&record.member))
         });
         let leases: Vec<LeaseId> = sessions.iter().map(|kv| kv.lease).collect();
         let renew = |lease| async move {
@@ -76,7 +81,8 @@ impl LostMembers {
     }
 
     fn excused(&mut self, silent: &[NodeId], now: Duration) -> Vec<NodeId> {
-        // A member that comes and goes has one long outage. Otherwise its dead workers would never be down.
+        // A member that comes and goes has one long outage. Otherwise its dead workers would never
+        // be down.
         self.outages.retain(|_, outage| now < outage.last + 3 * self.ttl);
         for member in silent {
             self.outages.entry(*member).or_insert(Outage { first: now, last: now }).last = now;

@@ -19,12 +19,13 @@ use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of tasks in one read.
 const PAGE: usize = 500;
-/// For how many session timeouts a new monitor gives up no task. The stored time since when a node is down
-/// may be from before an outage or a restore, and its worker could not connect in the meantime.
+/// For how many session timeouts a new monitor gives up no task. The stored time since when a node
+/// is down may be from before an outage or a restore, and its worker could not connect in the
+/// meantime.
 const RECONNECT_TIMEOUTS: u32 = 2;
 
-/// Sets the state of nodes to [`Ready`](WorkerState::Ready) or [`Down`](WorkerState::Down). Tasks on a
-/// node that is down for longer than [`SessionSettings::orphan_after`] become
+/// Sets the state of nodes to [`Ready`](WorkerState::Ready) or [`Down`](WorkerState::Down). Tasks
+/// on a node that is down for longer than [`SessionSettings::orphan_after`] become
 /// [`Orphaned`](TaskState::Orphaned). Their desired state is set to shut down, in case the node
 /// returns. No task is given up before workers have had time to connect.
 ///
@@ -40,13 +41,15 @@ pub async fn monitor_nodes<S: KeyValueStore, C: Clock>(
     }
 }
 
-/// The work of [`monitor_nodes`] in short steps, so that the caller can tell that it makes progress.
+/// The work of [`monitor_nodes`] in short steps, so that the caller can tell that it makes
+/// progress.
 pub struct NodeMonitor<S: KeyValueStore, C> {
     orchestrator: Orchestrator<S, C>,
     settings: SessionSettings,
     /// Nodes that are down, with the time since when.
     down: BTreeMap<NodeId, SystemTime>,
-    /// Nodes whose first session no monitor has seen, with the time since when. It may have ended already.
+    /// Nodes whose first session no monitor has seen, with the time since when. It may have ended
+    /// already.
     unknown: BTreeMap<NodeId, SystemTime>,
     ready: BTreeSet<NodeId>,
     /// Nodes that have a session, and are not stored as ready yet.
@@ -85,8 +88,8 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         }
     }
 
-    /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has failed or was
-    /// cancelled, the next one reads everything again.
+    /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has
+    /// failed or was cancelled, the next one reads everything again.
     ///
     /// # Errors
     /// Those of [`monitor_nodes`].
@@ -119,10 +122,11 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         Ok(())
     }
 
-    /// Reads the stored node states and corrects them according to the existing liveness keys. Returns the
-    /// watch for later changes of these keys.
+    /// Reads the stored node states and corrects them according to the existing liveness keys.
+    /// Returns the watch for later changes of these keys.
     async fn look(&mut self) -> Result<S::Watch, Error> {
-        (self.down, self.unknown, self.ready, self.arrived, self.missing, self.orphaned) = Default::default();
+        (self.down, self.unknown, self.ready, self.arrived, self.missing, self.orphaned) =
+            Default::default();
         let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, found) = self.orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
@@ -163,7 +167,9 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     }
 
     async fn store_states(&mut self) -> Result<(), Error> {
-        for nodes in Vec::from_iter(std::mem::take(&mut self.arrived)).chunks(MAX_ORCHESTRATION_READ_KEYS) {
+        for nodes in
+            Vec::from_iter(std::mem::take(&mut self.arrived)).chunks(MAX_ORCHESTRATION_READ_KEYS)
+        {
             let stored = self.orchestrator.set_worker_states(nodes, WorkerState::Ready).await?;
             self.ready.extend(stored.into_iter().map(|(node, _)| node));
         }
@@ -186,7 +192,8 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         let fleet = self.ready.len() + paced;
         if !lost.is_empty() && fleet >= LARGE_FLEET_WORKERS {
             // If the clock was set back, the time counts as over.
-            let is_within = |since, time| now.duration_since(since).is_ok_and(|passed| passed < time);
+            let is_within =
+                |since, time| now.duration_since(since).is_ok_and(|passed| passed < time);
             lost.retain(|node| !is_within(self.missing[node], self.settings.heartbeat));
             if self.missing.len() + paced > fleet / 2 {
                 lost.truncate(usize::from(!is_within(self.last_loss, self.settings.tick)));
@@ -209,8 +216,9 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         if now < began + self.settings.ttl() * RECONNECT_TIMEOUTS {
             return Ok(());
         }
-        let overdue =
-            |since: SystemTime| now.duration_since(since).unwrap_or_default() >= self.settings.orphan_after;
+        let overdue = |since: SystemTime| {
+            now.duration_since(since).unwrap_or_default() >= self.settings.orphan_after
+        };
         let overdue: Vec<NodeId> = self
             .down
             .iter()
@@ -253,7 +261,9 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 /// Ignores errors about nodes and tasks that no longer exist. All other errors are returned.
 fn ignore_missing(error: Error) -> Result<(), Error> {
     match error {
-        Error::Rejected(Rejection::ObjectNotFound { .. } | Rejection::InvalidTaskChange { .. }) => Ok(()),
+        Error::Rejected(Rejection::ObjectNotFound { .. } | Rejection::InvalidTaskChange { .. }) => {
+            Ok(())
+        }
         error => Err(error),
     }
 }

@@ -1,8 +1,8 @@
 //! The sessions of a member, and which of them to notify of a change. All sessions share one watch
 //! of each kind.
 //!
-//! The registry collects the changes of each session's tasks. Whenever it may lack one, the session reads its whole
-//! state again (see `worker_state`).
+//! The registry collects the changes of each session's tasks. Whenever it may lack one, the session
+//! reads its whole state again (see `worker_state`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +94,14 @@ impl SessionRegistry {
         }
         sessions.drop_of(node);
         let (signal, listen) = watch::channel(SessionSignal::default());
-        let entry =
-            SessionEntry { collected: None, id, signal, needs: BTreeSet::new(), recorded: None, other: 0 };
+        let entry = SessionEntry {
+            collected: None,
+            id,
+            signal,
+            needs: BTreeSet::new(),
+            recorded: None,
+            other: 0,
+        };
         sessions.of_node.insert(node, entry);
         Ok(listen)
     }
@@ -108,9 +114,14 @@ impl SessionRegistry {
         }
     }
 
-    /// Sets the objects that the session's worker needs. If one is new, the session is notified, because it
-    /// may have changed since the session read it.
-    pub fn needs<'a>(&self, node: NodeId, id: SessionId, keys: impl Iterator<Item = &'a ObjectKey>) {
+    /// Sets the objects that the session's worker needs. If one is new, the session is notified,
+    /// because it may have changed since the session read it.
+    pub fn needs<'a>(
+        &self,
+        node: NodeId,
+        id: SessionId,
+        keys: impl Iterator<Item = &'a ObjectKey>,
+    ) {
         let mut sessions = self.0.lock();
         let Sessions { of_node, needing } = &mut *sessions;
         let Some(entry) = of_node.get_mut(&node).filter(|entry| entry.id == id) else { return };
@@ -145,7 +156,13 @@ impl SessionRegistry {
 
     /// All changes for a session since the last call; `None` if it must read its whole state.
     pub fn take_changes(&self, node: NodeId, id: SessionId) -> Option<Vec<TaskChange>> {
-        self.0.lock().of_node.get_mut(&node).filter(|entry| entry.id == id)?.collected.replace(Vec::new())
+        self.0
+            .lock()
+            .of_node
+            .get_mut(&node)
+            .filter(|entry| entry.id == id)?
+            .collected
+            .replace(Vec::new())
     }
 
     /// Notifies all sessions whose worker needs this object.

@@ -125,8 +125,12 @@ impl ReportQueue {
     }
 }
 
-async fn commit<S: KeyValueStore, C: Clock>(orchestrator: &Orchestrator<S, C>, group: Vec<QueuedReport>) {
-    let all: Vec<NodeReport> = group.iter().flat_map(|waiting| waiting.reports.iter().cloned()).collect();
+async fn commit<S: KeyValueStore, C: Clock>(
+    orchestrator: &Orchestrator<S, C>,
+    group: Vec<QueuedReport>,
+) {
+    let all: Vec<NodeReport> =
+        group.iter().flat_map(|waiting| waiting.reports.iter().cloned()).collect();
     match orchestrator.report_of_many(&all).await {
         Ok(mut answers) => {
             for waiting in group {

@@ -114,6 +114,9 @@ mod tests {
             assert_eq!(token.len(), TOKEN_BYTES);
         }
         let position = SyncPosition { base: 4, seen: 4 };
-        assert_ne!(sealer.seal(NodeId(1), position, [1, 2]), sealer.seal(NodeId(1), position, [1, 3]));
+        assert_ne!(
+            sealer.seal(NodeId(1), position, [1, 2]),
+            sealer.seal(NodeId(1), position, [1, 3])
+        );
     }
 }

@@ -28,8 +28,8 @@ pub struct AssignedTask {
     /// missing, and a report alone need not cause an update. A node that has lost its state uses
     /// this to avoid running an ended task again.
     pub reported: TaskState,
-    /// The objects that the task requires. They are sent as well, until `desired` or `reported` is past
-    /// [`Running`](TaskState::Running).
+    /// The objects that the task requires. They are sent as well, until `desired` or `reported` is
+    /// past [`Running`](TaskState::Running).
     pub refs: Vec<ObjectKey>,
 }
 
@@ -106,7 +106,8 @@ impl SessionUpdate {
 pub struct SessionSettings {
     /// Average interval between a worker's heartbeats.
     pub heartbeat: Duration,
-    /// Changes within this time are sent in one update. While many workers have changes, it grows up to two heartbeats.
+    /// Changes within this time are sent in one update. While many workers have changes, it grows
+    /// up to two heartbeats.
     pub batch_delay: Duration,
     /// An idle session gets a new token after this time, because the history of an old token may be
     /// compacted. Must be much shorter than the interval between compactions.

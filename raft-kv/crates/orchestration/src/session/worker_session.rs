@@ -19,8 +19,8 @@ use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
 use crate::{Reported, layout, rules};
 
-/// What the stored status of a task costs in the [`WriteLimiter`](super::write_limiter::WriteLimiter)
-/// besides its texts.
+/// What the stored status of a task costs in the
+/// [`WriteLimiter`](super::write_limiter::WriteLimiter) besides its texts.
 const STATUS_COST: usize = 128;
 /// How long a session collects changes in its turn. This limits the rate of a member's updates.
 const TURN_TIME: Duration = Duration::from_millis(50);
@@ -87,7 +87,8 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
     ) -> Self {
         let lease = Mutex::new(SessionLease { lease: 0, renewed: SystemTime::UNIX_EPOCH });
         let description = Mutex::default();
-        let context = SessionContext { inner, node, id, signal: signal.clone(), lease, description };
+        let context =
+            SessionContext { inner, node, id, signal: signal.clone(), lease, description };
         Self {
             handle: SessionHandle(Arc::new(context)),
             sealer,
@@ -172,7 +173,8 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         let context = self.handle.0.clone();
         let store = context.inner.orchestrator.store();
         let was_current = std::mem::take(&mut self.is_current);
-        let mut known = context.inner.registry.take_changes(context.node, context.id).unwrap_or_default();
+        let mut known =
+            context.inner.registry.take_changes(context.node, context.id).unwrap_or_default();
         known.retain(|change| was_current && change.revision > self.position.seen);
         let step = self.held.step(store, context.node, &context.inner.settings, known).await?;
         if step.revision < self.position.seen {
@@ -196,7 +198,12 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         };
         let now = clock.now();
         self.seen_changes = changes;
-        if self.begun && !self.more && update.is_empty() && !step.more && !self.until_refresh().is_zero() {
+        if self.begun
+            && !self.more
+            && update.is_empty()
+            && !step.more
+            && !self.until_refresh().is_zero()
+        {
             return Ok(None);
         }
         self.position = position;
@@ -227,7 +234,11 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
 
 impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     fn still_newest(&self) -> Result<(), Error> {
-        if self.0.signal.borrow().replaced { Err(Rejection::SessionReplaced.into()) } else { Ok(()) }
+        if self.0.signal.borrow().replaced {
+            Err(Rejection::SessionReplaced.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Confirms that the node is alive, and returns the delay until its next heartbeat. Heartbeats
@@ -263,15 +274,15 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         Ok(beat)
     }
 
-    /// Fails if a delete of all reserved keys has removed the node's records, but not their lease. The worker
-    /// then opens a new session, and describes itself again.
+    /// Fails if a delete of all reserved keys has removed the node's records, but not their lease.
+    /// The worker then opens a new session, and describes itself again.
     async fn check_recorded(&self) -> Result<(), Error> {
         let request = RangeRequest::key(layout::alive(self.0.node)).keys_only().serializable();
         match self.0.inner.orchestrator.store().range(request).await?.1.kvs.is_empty() {
-            true => {
-                Err(Rejection::ObjectNotFound { what: "record of this session; it was deleted".into() }
-                    .into())
+            true => Err(Rejection::ObjectNotFound {
+                what: "record of this session; it was deleted".into(),
             }
+            .into()),
             false => Ok(()),
         }
     }
@@ -279,12 +290,16 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// Stores status reports for the node's tasks and returns one result for each. They are
     /// committed when this returns. Missing tasks and tasks of other nodes get the same result.
     /// Concurrent reports of several sessions on this member share a transaction. The reports of a
-    /// worker that has written too much are delayed, so keep serving its heartbeats. Long texts are truncated.
+    /// worker that has written too much are delayed, so keep serving its heartbeats. Long texts are
+    /// truncated.
     ///
     /// # Errors
     /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](crate::limits) is
     /// exceeded, and errors of the store.
-    pub async fn report(&self, mut reports: Vec<(String, TaskStatus)>) -> Result<Vec<Reported>, Error> {
+    pub async fn report(
+        &self,
+        mut reports: Vec<(String, TaskStatus)>,
+    ) -> Result<Vec<Reported>, Error> {
         self.still_newest()?;
         if reports.len() > MAX_STATUSES_PER_REPORT {
             let why = format!("it has more than {MAX_STATUSES_PER_REPORT} statuses");
@@ -322,7 +337,8 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         let SessionContext { inner, node, description, .. } = &*self.0;
         let newest = {
             let waiting = description.lock();
-            let size = waiting.as_ref().map_or(0, |(name, description)| name.len() + description.len());
+            let size =
+                waiting.as_ref().map_or(0, |(name, description)| name.len() + description.len());
             let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
             if admitted.is_ok() { waiting.clone() } else { None }
         };

@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, TxnOpResponse};
+use raft_kv_types::{
+    KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, TxnOpResponse,
+};
 
 use super::registry::TaskChange;
 use super::token::SyncPosition;
@@ -78,7 +80,8 @@ impl WorkerView {
     ) -> Result<Self, Error> {
         let mut held = Self::default();
         let mut entries = Vec::new();
-        page::scan(store, layout::tasks_of_node(node), position.seen, |_, kvs| entries.extend(kvs)).await?;
+        page::scan(store, layout::tasks_of_node(node), position.seen, |_, kvs| entries.extend(kvs))
+            .await?;
         for kv in entries {
             let changed = if kv.mod_revision <= position.base { kv.mod_revision } else { 0 };
             let IndexedRefs { mut refs, are_needed } =
@@ -90,7 +93,8 @@ impl WorkerView {
             if !are_needed {
                 refs.clear();
             }
-            held.tasks.extend(layout::last_part(&kv.key).map(|id| (id, SentTask { changed, refs })));
+            held.tasks
+                .extend(layout::last_part(&kv.key).map(|id| (id, SentTask { changed, refs })));
         }
         let sent = |task: &&SentTask| task.changed != 0;
         let certain: Vec<ObjectKey> =
@@ -101,8 +105,8 @@ impl WorkerView {
         Ok(held)
     }
 
-    /// Returns the next changes for the worker. All removals are in the first step. With `known`, which are all
-    /// changes since this view in their order, the index is not read.
+    /// Returns the next changes for the worker. All removals are in the first step. With `known`,
+    /// which are all changes since this view in their order, the index is not read.
     ///
     /// # Errors
     /// Errors of the store.
@@ -113,31 +117,34 @@ impl WorkerView {
         settings: &SessionSettings,
         known: Vec<TaskChange>,
     ) -> Result<StateChanges, Error> {
-        let (revision, index, mut removed): (_, BTreeMap<_, _>, _) =
-            match known.last().map(|last| last.revision) {
-                Some(revision) => {
-                    let newest = BTreeMap::from_iter(known.iter().map(|change| (&change.id, change)));
-                    let existing = newest.values().filter(|change| change.exists);
-                    let index = existing.map(|change| (change.id.clone(), change.revision)).collect();
-                    (
-                        revision,
-                        index,
-                        Vec::from_iter(newest.into_keys().filter(|id| self.tasks.contains_key(*id))),
-                    )
-                }
-                None => {
-                    let (revision, index) = node_index(store, node).await?;
-                    (revision, index, self.tasks.keys().collect())
-                }
-            };
+        let (revision, index, mut removed): (_, BTreeMap<_, _>, _) = match known
+            .last()
+            .map(|last| last.revision)
+        {
+            Some(revision) => {
+                let newest = BTreeMap::from_iter(known.iter().map(|change| (&change.id, change)));
+                let existing = newest.values().filter(|change| change.exists);
+                let index = existing.map(|change| (change.id.clone(), change.revision)).collect();
+                (
+                    revision,
+                    index,
+                    Vec::from_iter(newest.into_keys().filter(|id| self.tasks.contains_key(*id))),
+                )
+            }
+            None => {
+                let (revision, index) = node_index(store, node).await?;
+                (revision, index, self.tasks.keys().collect())
+            }
+        };
         removed.retain(|id| !index.contains_key(*id));
         let removed = Vec::from_iter(removed.into_iter().cloned());
         let mut held = self.clone();
         for id in &removed {
             held.tasks.remove(id);
         }
-        let changed =
-            |(id, at): &(&String, &Revision)| self.tasks.get(*id).is_none_or(|had| had.changed != **at);
+        let changed = |(id, at): &(&String, &Revision)| {
+            self.tasks.get(*id).is_none_or(|had| had.changed != **at)
+        };
         let mut changed: Vec<&String> = index.iter().filter(changed).map(|(id, _)| id).collect();
         if mutation!(SessionSkipsChange) && changed.len() > 1 {
             let skipped = changed.pop().expect("more than one");
@@ -163,7 +170,8 @@ impl WorkerView {
             }
         }
         more |= rest.next().is_some();
-        let (objects, removed_objects) = held.step_objects(store, revision, &mut budget, &mut more).await?;
+        let (objects, removed_objects) =
+            held.step_objects(store, revision, &mut budget, &mut more).await?;
         Ok(StateChanges { revision, more, tasks, removed, objects, removed_objects, held })
     }
 
@@ -216,7 +224,10 @@ struct UpdateBudget {
 
 impl UpdateBudget {
     fn of(settings: &SessionSettings) -> Self {
-        Self { items: settings.max_items.max(1), bytes: settings.max_bytes.clamp(1, MAX_PAGE_BYTES) }
+        Self {
+            items: settings.max_items.max(1),
+            bytes: settings.max_bytes.clamp(1, MAX_PAGE_BYTES),
+        }
     }
 
     fn left(&self) -> bool {
@@ -240,8 +251,11 @@ async fn node_index<S: KeyValueStore>(
     let range = layout::tasks_of_node(node);
     let request = RangeRequest::new(range).keys_only();
     let (header, found) = store.range(request).await?;
-    let index =
-        found.kvs.iter().filter_map(|kv| Some((layout::last_part(&kv.key)?, kv.mod_revision))).collect();
+    let index = found
+        .kvs
+        .iter()
+        .filter_map(|kv| Some((layout::last_part(&kv.key)?, kv.mod_revision)))
+        .collect();
     Ok((header.revision, index))
 }
 
@@ -291,7 +305,8 @@ async fn read_revisions<S: KeyValueStore>(
     let mut there = Vec::new();
     for keys in keys.chunks(LOOK_AT_ONCE) {
         let found = read(store, keys.iter().map(layout::object), revision, true).await?;
-        let found = keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
+        let found =
+            keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
         there.extend(found);
     }
     Ok(there)

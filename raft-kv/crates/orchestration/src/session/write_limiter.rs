@@ -43,7 +43,8 @@ mod tests {
 
     #[test]
     fn each_node_has_its_own_limit() {
-        let (limiter, now) = (WriteLimiter::default(), SystemTime::UNIX_EPOCH + Duration::from_secs(1000));
+        let (limiter, now) =
+            (WriteLimiter::default(), SystemTime::UNIX_EPOCH + Duration::from_secs(1000));
         let kib = 1024;
         assert_eq!(limiter.admit(NodeId(1), 2048 * kib, now), Ok(()));
         assert_eq!(limiter.admit(NodeId(1), 64 * kib, now), Err(Duration::from_secs(8)));
@@ -55,6 +56,10 @@ mod tests {
             "the clock went back"
         );
         let later = now + Duration::from_secs(10_000);
-        assert_eq!(limiter.admit(NodeId(1), usize::MAX, later), Ok(()), "any write is possible at some time");
+        assert_eq!(
+            limiter.admit(NodeId(1), usize::MAX, later),
+            Ok(()),
+            "any write is possible at some time"
+        );
     }
 }

@@ -27,7 +27,8 @@ fn a_report_costs_one_read_and_one_transaction() {
     for id in 0..32 {
         run(orch.create_task(task(&format!("t{id:02}"), "web", id, Some(5)))).unwrap();
     }
-    let reports: Vec<_> = (0..32).map(|id| (format!("t{id:02}"), status(TaskState::Running))).collect();
+    let reports: Vec<_> =
+        (0..32).map(|id| (format!("t{id:02}"), status(TaskState::Running))).collect();
     let before = world.revision();
     let (answers, cost) = calls(&world, orch.report(NodeId(5), reports.clone()));
     assert_eq!((answers.unwrap(), cost), (vec![Reported::Committed; 32], (1, 1)));
@@ -43,7 +44,10 @@ fn an_assignment_costs_one_read_and_one_transaction() {
     run(orch.create_task(task("t", "web", 1, None))).unwrap();
     let (made, cost) = calls(&world, orch.assign("t", NodeId(5)));
     let made = made.unwrap();
-    assert_eq!((cost, made.status.state, made.version), ((1, 1), TaskState::Assigned, world.revision()));
+    assert_eq!(
+        (cost, made.status.state, made.version),
+        ((1, 1), TaskState::Assigned, world.revision())
+    );
     assert_eq!(run(orch.task("t")).unwrap().unwrap(), made);
     let (again, cost) = calls(&world, orch.assign("t", NodeId(5)));
     assert_eq!((again.unwrap(), cost), (made, (1, 0)));
@@ -157,11 +161,13 @@ fn a_batch_is_atomic_and_ordered() {
     let Changed::Task(task) = &changed[3] else { panic!("{changed:?}") };
     assert_eq!(run(orch.task("t")).unwrap().as_ref(), Some(task));
     read_state(&world).unwrap();
-    let failing = vec![Change::DeleteTask("t".into()), Change::Delete(key("service", "a"), object.version)];
+    let failing =
+        vec![Change::DeleteTask("t".into()), Change::Delete(key("service", "a"), object.version)];
     assert!(matches!(run(orch.batch(failing)), Err(Error::Rejected(Rejection::InUse { .. }))));
     assert_eq!(world.revision(), revision);
     let b = run(orch.object(&key("service", "b"))).unwrap().unwrap();
-    let both = vec![Change::Delete(b.key, b.version), Change::Delete(key("service", "a"), object.version)];
+    let both =
+        vec![Change::Delete(b.key, b.version), Change::Delete(key("service", "a"), object.version)];
     run(orch.batch(both)).unwrap();
     assert!(run(orch.objects("service", ObjectBy::All, Page::all())).unwrap().items.is_empty());
     read_state(&world).unwrap();
@@ -188,7 +194,8 @@ fn limits_are_inclusive() {
     read_state(&world).unwrap();
     run(orch.delete(&made.key, made.version)).unwrap();
     read_state(&world).unwrap();
-    let refused = |object: Object| assert!(matches!(run(orch.create(object)), Err(Error::Rejected(_))));
+    let refused =
+        |object: Object| assert!(matches!(run(orch.create(object)), Err(Error::Rejected(_))));
     refused(Object { labels: [many('x'), labels(&[("y", "")])].concat(), ..largest.clone() });
     refused(Object { labels: labels(&[("y", "1"), ("y", "2")]), ..largest.clone() });
     refused(Object { refs: [refs, vec![key("service", "more")]].concat(), ..largest.clone() });
@@ -209,8 +216,9 @@ fn limits_are_inclusive() {
     long.message = "x".repeat(MAX_STATUS_TEXT_BYTES + 1);
     let report = run(orch.report(NodeId(5), vec![("t".into(), long)]));
     assert_eq!(report, Ok(vec![Reported::NotAssigned]), "a long text is no error");
-    let strange: Vec<_> =
-        ["", "\0", "/", &"x".repeat(70_000)].map(|id| (id.to_owned(), status(TaskState::Running))).into();
+    let strange: Vec<_> = ["", "\0", "/", &"x".repeat(70_000)]
+        .map(|id| (id.to_owned(), status(TaskState::Running)))
+        .into();
     assert_eq!(run(orch.report(NodeId(5), strange)).unwrap(), [Reported::NotAssigned; 4]);
 }
 
@@ -228,7 +236,10 @@ fn nodes_and_managers_change_different_fields_of_a_record() {
     };
     let drained = run(orch.update_worker(drained)).unwrap();
     assert_eq!((drained.name.as_str(), drained.availability), ("w5", Availability::Drain));
-    assert!(matches!(run(orch.update_worker(made)), Err(Error::Rejected(Rejection::VersionConflict { .. }))));
+    assert!(matches!(
+        run(orch.update_worker(made)),
+        Err(Error::Rejected(Rejection::VersionConflict { .. }))
+    ));
     let ready = run(orch.set_worker_state(id, WorkerState::Ready)).unwrap();
     assert_eq!(run(orch.set_worker_state(id, WorkerState::Ready)).unwrap(), ready);
     assert_eq!(run(orch.workers(Page::all())).unwrap().items, [ready]);
@@ -237,7 +248,10 @@ fn nodes_and_managers_change_different_fields_of_a_record() {
     run(orch.report(id, vec![("t".into(), status(TaskState::Failed))])).unwrap();
     run(orch.delete_worker(id)).unwrap();
     assert_eq!(run(orch.worker(id)).unwrap(), None);
-    assert!(matches!(run(orch.delete_worker(id)), Err(Error::Rejected(Rejection::ObjectNotFound { .. }))));
+    assert!(matches!(
+        run(orch.delete_worker(id)),
+        Err(Error::Rejected(Rejection::ObjectNotFound { .. }))
+    ));
 }
 
 fn bulk(orch: &Orch, count: u64) {

@@ -42,9 +42,10 @@ async fn make(orch: &Orch, call: Call) -> Result<(), Error> {
         Call::Write(name, ports) => {
             let (name, spec) = (name.to_string(), format!(r#"{{"team": "", "ports": {ports:?}}}"#));
             match orch.object_named("service", &name).await? {
-                Some(old) => {
-                    orch.update(Object { spec: spec.into(), labels: Vec::new(), ..old }).await.map(drop)
-                }
+                Some(old) => orch
+                    .update(Object { spec: spec.into(), labels: Vec::new(), ..old })
+                    .await
+                    .map(drop),
                 None => orch.create(Object::new(key("service", &name), name, spec)).await.map(drop),
             }
         }

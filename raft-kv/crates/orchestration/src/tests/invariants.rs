@@ -30,8 +30,15 @@ fn key(parts: &[&str]) -> Bytes {
 /// Reads the state and checks its indexes.
 pub fn read_state(world: &MachineStore) -> Result<StoredState, String> {
     let request = RangeRequest { range: KeyRange::prefix("_rk/"), ..Default::default() };
-    let all: BTreeMap<Bytes, KeyValue> =
-        world.bench.lock().range(&request).unwrap().kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+    let all: BTreeMap<Bytes, KeyValue> = world
+        .bench
+        .lock()
+        .range(&request)
+        .unwrap()
+        .kvs
+        .into_iter()
+        .map(|kv| (kv.key.clone(), kv))
+        .collect();
     let status = |key: &Bytes, from: &str, to: &str| {
         let name = std::str::from_utf8(key).unwrap().replacen(from, to, 1);
         all.get(name.as_bytes())
@@ -135,7 +142,10 @@ pub fn check_changes(before: &StoredState, after: &StoredState) -> Result<(), St
         if was.node.is_some() && was.node != is.node {
             return Err(format!("{was:?} moved to {:?}", is.node));
         }
-        if is.status.state > TaskState::New && is.status.state != TaskState::Pending && is.node.is_none() {
+        if is.status.state > TaskState::New
+            && is.status.state != TaskState::Pending
+            && is.node.is_none()
+        {
             return Err(format!("{is:?} has no node"));
         }
     }

@@ -73,19 +73,28 @@ impl KeyValueStore for MachineStore {
         YieldOnce(false).await;
         if request.is_read_only() {
             self.calls.lock().0 += 1;
-            let (_, found) = self.bench.lock().view(|view| read::txn_read_only(view, &request)).unwrap()?;
+            let (_, found) =
+                self.bench.lock().view(|view| read::txn_read_only(view, &request)).unwrap()?;
             return Ok((self.header(), found));
         }
         self.calls.lock().1 += 1;
         let answer = self.bench.lock().ask(Command::Txn(request))?;
-        let CommandResponse::Txn(answer) = answer else { unreachable!("a transaction answered {answer:?}") };
+        let CommandResponse::Txn(answer) = answer else {
+            unreachable!("a transaction answered {answer:?}")
+        };
         Ok((self.header(), answer))
     }
 
-    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    async fn txn_once(
+        &self,
+        key: IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
         YieldOnce(false).await;
         let answer = self.bench.lock().ask_with_key(key.client, key.seq, Command::Txn(request))?;
-        let CommandResponse::Txn(answer) = answer else { unreachable!("a transaction answered {answer:?}") };
+        let CommandResponse::Txn(answer) = answer else {
+            unreachable!("a transaction answered {answer:?}")
+        };
         let mut lost = self.lost_responses.lock();
         if *lost > 0 {
             *lost -= 1;
@@ -164,8 +173,8 @@ pub fn run<T>(call: impl Future<Output = T>) -> T {
     }
 }
 
-/// Runs several calls concurrently. `turns` selects the call that takes the next step. `read_state` is
-/// called after each step.
+/// Runs several calls concurrently. `turns` selects the call that takes the next step. `read_state`
+/// is called after each step.
 pub fn interleave<T, E>(
     calls: Vec<Pin<Box<dyn Future<Output = T> + '_>>>,
     turns: &[u8],

@@ -127,12 +127,16 @@ async fn make(orch: &Orch, call: &Call, before: &StoredState) -> Outcome {
         before.objects.get(&service(id)).map_or(1, |object| object.version) - i64::from(stale)
     };
     match call.clone() {
-        Call::Create { id, name, label, to } => orch.create(given(id, name, label, to)).await.map(|_| none),
+        Call::Create { id, name, label, to } => {
+            orch.create(given(id, name, label, to)).await.map(|_| none)
+        }
         Call::Update { id, name, label, to, stale } => {
             let object = Object { version: version(id, stale), ..given(id, name, label, to) };
             orch.update(object).await.map(|_| none)
         }
-        Call::Delete { id, stale } => orch.delete(&service(id), version(id, stale)).await.map(|()| none),
+        Call::Delete { id, stale } => {
+            orch.delete(&service(id), version(id, stale)).await.map(|()| none)
+        }
         Call::SetStatus { id } => {
             orch.set_status(&service(id), Bytes::from_static(b"up")).await.map(|()| none)
         }
@@ -142,9 +146,12 @@ async fn make(orch: &Orch, call: &Call, before: &StoredState) -> Outcome {
         }
         Call::Assign { id, node } => orch.assign(IDS[id], NodeId(node)).await.map(|_| none),
         Call::Desired { id, state } => orch.set_desired(IDS[id], state).await.map(|_| none),
-        Call::TaskStatus { id, state } => orch.set_task_status(IDS[id], status(state)).await.map(|()| none),
+        Call::TaskStatus { id, state } => {
+            orch.set_task_status(IDS[id], status(state)).await.map(|()| none)
+        }
         Call::Report { node, ids, states } => {
-            let reports = ids.into_iter().zip(states).map(|(id, state)| (IDS[id].to_owned(), status(state)));
+            let reports =
+                ids.into_iter().zip(states).map(|(id, state)| (IDS[id].to_owned(), status(state)));
             orch.report(NodeId(node), reports.collect()).await
         }
         Call::DeleteTask { id } => orch.delete_task(IDS[id]).await.map(|()| none),
@@ -162,11 +169,18 @@ async fn make(orch: &Orch, call: &Call, before: &StoredState) -> Outcome {
 fn naive(before: &StoredState, call: &Call) -> Result<Vec<Reported>, &'static str> {
     let has = |id: usize| before.objects.get(&service(id));
     let named = |name: usize, not: usize| {
-        before.objects.values().any(|object| object.name == NAMES[name] && object.key != service(not))
+        before
+            .objects
+            .values()
+            .any(|object| object.name == NAMES[name] && object.key != service(not))
     };
-    let dangling = |id: usize, to: &Option<usize>| to.is_some_and(|to| to != id && has(to).is_none());
+    let dangling =
+        |id: usize, to: &Option<usize>| to.is_some_and(|to| to != id && has(to).is_none());
     let used = |id: usize| {
-        before.objects.values().any(|object| object.key != service(id) && object.refs.contains(&service(id)))
+        before
+            .objects
+            .values()
+            .any(|object| object.key != service(id) && object.refs.contains(&service(id)))
     };
     let task = |id: usize| before.tasks.get(IDS[id]).ok_or("not there");
     let check = |bad: bool, word: &'static str| if bad { Err(word) } else { Ok(()) };
@@ -202,7 +216,8 @@ fn naive(before: &StoredState, call: &Call) -> Result<Vec<Reported>, &'static st
         Call::TaskStatus { id, state } => {
             let task = task(*id)?;
             let was = task.status.state;
-            let orphaned = *state == TaskState::Orphaned && task.node.is_some() && was < TaskState::Complete;
+            let orphaned =
+                *state == TaskState::Orphaned && task.node.is_some() && was < TaskState::Complete;
             let early = *state <= TaskState::Assigned
                 && was <= *state
                 && (task.node.is_some() || *state < TaskState::Assigned);
@@ -243,7 +258,9 @@ fn naive_report(
         let found = now.tasks.get_mut(IDS[*id]).filter(|task| task.node == Some(NodeId(node)));
         answers.push(match found {
             None => Reported::NotAssigned,
-            Some(task) if *state < TaskState::Accepted || *state < task.status.state => Reported::Outdated,
+            Some(task) if *state < TaskState::Accepted || *state < task.status.state => {
+                Reported::Outdated
+            }
             Some(task) => {
                 task.status.state = *state;
                 Reported::Committed
@@ -310,13 +327,15 @@ fn fail(why: impl std::fmt::Display) -> TestCaseError {
 /// Checks that every listing equals a filter over all items, with several page sizes.
 fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> {
     for limit in [1, 3, usize::MAX] {
-        let mut queries = vec![TaskBy::All, TaskBy::Service("w/eb".into()), TaskBy::Service("w".into())];
+        let mut queries =
+            vec![TaskBy::All, TaskBy::Service("w/eb".into()), TaskBy::Service("w".into())];
         queries.extend([0, 1, 2].map(|node| TaskBy::Worker(NodeId(node))));
         queries.extend([0, 1, 2].map(|slot| TaskBy::Slot("w/eb".into(), slot)));
         queries.extend(TaskState::ALL.map(TaskBy::Desired));
         queries.extend(LABELS.map(|(name, value)| TaskBy::Label(name.into(), value.into())));
         for by in queries {
-            let mut expect: Vec<&Task> = seen.tasks.values().filter(|task| fits(task, &by)).collect();
+            let mut expect: Vec<&Task> =
+                seen.tasks.values().filter(|task| fits(task, &by)).collect();
             expect.sort_by_key(|task| if matches!(by, TaskBy::Service(_)) { task.slot } else { 0 });
             let mut found = Vec::new();
             let mut page = Page::first(limit);
@@ -336,7 +355,9 @@ fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> 
         for by in queries {
             let expect = seen.objects.values().filter(|object| match &by {
                 ObjectBy::All => true,
-                ObjectBy::Label(name, value) => object.labels.contains(&(name.clone(), value.clone())),
+                ObjectBy::Label(name, value) => {
+                    object.labels.contains(&(name.clone(), value.clone()))
+                }
                 ObjectBy::Ref(to) => object.refs.contains(to),
                 ObjectBy::Index(..) => unreachable!("the model has no typed objects"),
             });
@@ -387,14 +408,18 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                 let after = read_state(&world).map_err(fail)?;
                 prop_assert_eq!(word(&outcome), naive(&before, call), "{:?} of {:?}", call, before);
                 if outcome.is_ok() {
-                    prop_assert!(done(call, &before, &after), "{call:?} of {before:?} left {after:?}");
+                    prop_assert!(
+                        done(call, &before, &after),
+                        "{call:?} of {before:?} left {after:?}"
+                    );
                 }
                 check_changes(&before, &after).map_err(fail)?;
             }
             Round::Together(calls, turns) => {
                 let mut last = before.clone();
                 let made = calls.iter().map(|call| {
-                    Box::pin(make(&orch, call, &before)) as Pin<Box<dyn Future<Output = Outcome> + '_>>
+                    Box::pin(make(&orch, call, &before))
+                        as Pin<Box<dyn Future<Output = Outcome> + '_>>
                 });
                 let outcomes = interleave(made.collect(), turns, || {
                     let now = read_state(&world).map_err(fail)?;
@@ -410,7 +435,8 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
             Round::Point => {
                 let _ = point(&world, PointChange::Remove { name: "p".into() });
                 let (name, author, comment) = ("p".to_owned(), String::new(), String::new());
-                let change = PointChange::Create { name, at: None, expires: None, author, comment, now: 1 };
+                let change =
+                    PointChange::Create { name, at: None, expires: None, author, comment, now: 1 };
                 point(&world, change).map_err(fail)?;
                 at_point = Some(before.clone());
             }
@@ -426,9 +452,12 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                 prop_assert_eq!(rolled.is_ok(), at_point.is_some());
                 let now = read_state(&world).map_err(fail)?;
                 if let Some(then) = &at_point {
-                    let spec =
-                        |object: &Object| (object.name.clone(), object.labels.clone(), object.refs.clone());
-                    prop_assert!(now.objects.values().map(spec).eq(then.objects.values().map(spec)));
+                    let spec = |object: &Object| {
+                        (object.name.clone(), object.labels.clone(), object.refs.clone())
+                    };
+                    prop_assert!(
+                        now.objects.values().map(spec).eq(then.objects.values().map(spec))
+                    );
                     prop_assert_eq!(&now.tasks, &before.tasks);
                 }
             }

@@ -9,14 +9,16 @@ use raft_kv_types::error::{Error, Rejection, Unknown};
 use super::machine_store::{interleave, run};
 use super::{Orch, Service, object, orchestrator, status, task};
 use crate::{
-    Change, Clock, Fence, FollowTarget, KeyValueStore, ObjectBy, Orchestrator, Page, TaskBy, TaskState,
+    Change, Clock, Fence, FollowTarget, KeyValueStore, ObjectBy, Orchestrator, Page, TaskBy,
+    TaskState,
 };
 
 fn service(team: &str, ports: &[u16]) -> Service {
     Service { team: team.into(), ports: ports.to_vec() }
 }
 
-/// Runs two calls in each order of their first steps, and returns what `result` makes of each outcome.
+/// Runs two calls in each order of their first steps, and returns what `result` makes of each
+/// outcome.
 fn in_all_orders<T, R>(
     setup: impl AsyncFn(&Orch),
     call: impl AsyncFn(&Orch, usize) -> T,
@@ -26,7 +28,8 @@ fn in_all_orders<T, R>(
         let (_, orch) = orchestrator();
         run(setup(&orch));
         let turns: Vec<u8> = (0..8).map(|turn| u8::from(order >> turn & 1 == 1)).collect();
-        let calls = (0..2).map(|number| Box::pin(call(&orch, number)) as Pin<Box<dyn Future<Output = T>>>);
+        let calls =
+            (0..2).map(|number| Box::pin(call(&orch, number)) as Pin<Box<dyn Future<Output = T>>>);
         let Ok(done) = interleave(calls.collect(), &turns, || Ok::<_, Infallible>(()));
         result(&orch, done)
     };
@@ -103,7 +106,10 @@ fn a_transaction_sees_its_changes_and_commits_them_at_one_revision() {
     assert_eq!(world.revision(), before + 1);
     assert_eq!(run(orch.task(&id)).unwrap().unwrap().status.state, TaskState::Assigned);
     let web = run(orch.named::<Service>("web")).unwrap().unwrap();
-    assert_eq!((web.spec, web.status, web.version), (service("b", &[80]), "new".into(), before + 1));
+    assert_eq!(
+        (web.spec, web.status, web.version),
+        (service("b", &[80]), "new".into(), before + 1)
+    );
     run(orch.save("web", &service("b", &[80]))).unwrap();
     assert_eq!(world.revision(), before + 1, "an unchanged object was written");
 }
@@ -113,8 +119,12 @@ fn a_rejected_change_fails_the_transaction_even_if_it_is_ignored() {
     let (world, orch) = orchestrator();
     let before = world.revision();
     let dangling = object("1", "web").refs(vec![super::key("network", "missing")]);
-    let ignored = run(orch.transact(async |tx| Ok(tx.apply(Change::Create(dangling)).await.is_ok())));
-    assert!(matches!(ignored, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))), "{ignored:?}");
+    let ignored =
+        run(orch.transact(async |tx| Ok(tx.apply(Change::Create(dangling)).await.is_ok())));
+    assert!(
+        matches!(ignored, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))),
+        "{ignored:?}"
+    );
     let reserved = run(orch.transact(async |tx| tx.put("_rk/t/1", "")));
     assert_eq!(reserved, Err(Rejection::ReservedPrefix.into()));
     assert_eq!(world.revision(), before);
@@ -144,7 +154,9 @@ fn a_transaction_whose_response_is_lost_takes_effect_once() {
 
 #[test]
 fn one_object_gets_a_unique_value() {
-    let save = async |orch: &Orch, number: usize| orch.save(&number.to_string(), &service("a", &[80])).await;
+    let save = async |orch: &Orch, number: usize| {
+        orch.save(&number.to_string(), &service("a", &[80])).await
+    };
     let winners = in_all_orders(async |_| {}, save, |_, saved| saved.iter().flatten().count());
     assert_eq!(winners, [1; 256]);
 }
@@ -165,11 +177,17 @@ fn indexes_follow_the_spec() {
     run(orch.save("web", &service("", &[80]))).unwrap();
     run(orch.save("proxy", &service("", &[443]))).unwrap();
     assert_eq!(names("port", "443"), ["proxy"]);
-    assert_eq!(run(orch.list_at::<Service>(ObjectBy::index("port", 443), first)).unwrap()[0].name, "web");
+    assert_eq!(
+        run(orch.list_at::<Service>(ObjectBy::index("port", 443), first)).unwrap()[0].name,
+        "web"
+    );
 }
 
 /// Compiles only if the futures can be spawned, whatever the store.
-fn spawnable<S: KeyValueStore, C: Clock>(orch: Orchestrator<S, C>, names: Vec<String>) -> impl Future + Send {
+fn spawnable<S: KeyValueStore, C: Clock>(
+    orch: Orchestrator<S, C>,
+    names: Vec<String>,
+) -> impl Future + Send {
     async move {
         let borrowed = orch.transact(async |tx| {
             for name in &names {
@@ -192,7 +210,8 @@ fn futures_are_send_in_generic_code() {
 fn an_equal_spec_or_status_writes_nothing() {
     let (world, orch) = orchestrator();
     for kind in ["service", "secret"] {
-        let object = run(orch.create(crate::Object::new(super::key(kind, "1"), "one", "spec"))).unwrap();
+        let object =
+            run(orch.create(crate::Object::new(super::key(kind, "1"), "one", "spec"))).unwrap();
         run(orch.set_status(&object.key, "up".into())).unwrap();
         let before = world.revision();
         run(orch.set_status(&object.key, "up".into())).unwrap();
@@ -209,7 +228,8 @@ fn a_bad_spec_affects_only_its_object_and_a_cache_has_secrets() {
         const NAME: &str = "secret";
     }
     let (_, orch) = orchestrator();
-    let create = |kind| run(orch.create(crate::Object::new(super::key(kind, "1"), "bad", "no JSON")));
+    let create =
+        |kind| run(orch.create(crate::Object::new(super::key(kind, "1"), "bad", "no JSON")));
     assert!(create("secret").is_ok() && create("Secret").is_err());
     run(orch.save("good", &Password("hunter2".into()))).unwrap();
     let listed = run(orch.cache()).unwrap().state().list::<Password>();

@@ -1,4 +1,5 @@
-//! Leases while the cluster applies nothing, as during a large rollback, and when the leader changes.
+//! Leases while the cluster applies nothing, as during a large rollback, and when the leader
+//! changes.
 
 use super::*;
 
@@ -10,7 +11,9 @@ const RENEWAL: NodeRequest = NodeRequest::Lease { id: LEASE, renew: true };
 fn stalled(size: u64) -> TestCluster {
     let mut cluster = TestCluster::new(size);
     let leader = cluster.leader().unwrap();
-    cluster.ask(leader, Command::LeaseGrant { id: LEASE, ttl: TTL.as_secs() as i64 }.into()).unwrap();
+    cluster
+        .ask(leader, Command::LeaseGrant { id: LEASE, ttl: TTL.as_secs() as i64 }.into())
+        .unwrap();
     (1..=size).for_each(|id| cluster.hold_apply(NodeId(id)));
     cluster.request(leader, vec![put("k", 1)]);
     cluster.deliver();
@@ -103,7 +106,8 @@ fn move_leader(cluster: &mut TestCluster, from: NodeId, to: NodeId) {
 fn only_a_planned_handover_passes_on_the_remaining_time() {
     let stop: Event = |cluster, old, _| cluster.process(old, vec![ReplicaInput::Stop]);
     let crash: Event = |cluster, old, _| drop(cluster.members.remove(&old));
-    let stall: Event = |cluster, old, _| cluster.process(old, vec![ReplicaInput::ClientThreadsHang(true)]);
+    let stall: Event =
+        |cluster, old, _| cluster.process(old, vec![ReplicaInput::ClientThreadsHang(true)]);
     assert_eq!([move_leader, stop, crash, stall].map(remaining_after), [40, 40, 60, 60]);
 }
 

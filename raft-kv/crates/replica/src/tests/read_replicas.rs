@@ -6,7 +6,12 @@ use super::*;
 
 impl TestCluster {
     pub(super) fn roles(&self) -> Vec<MemberRole> {
-        self.members[&self.leader().unwrap()].replica.members().iter().map(|member| member.role).collect()
+        self.members[&self.leader().unwrap()]
+            .replica
+            .members()
+            .iter()
+            .map(|member| member.role)
+            .collect()
     }
 }
 
@@ -16,7 +21,8 @@ fn a_replica_is_never_promoted() {
     cluster.run_for(Duration::from_secs(1));
 
     let leader = cluster.leader().unwrap();
-    let ticket = cluster.request(leader, vec![NodeRequest::Conf(ConfChange::Promote(NodeId(4)))])[0];
+    let ticket =
+        cluster.request(leader, vec![NodeRequest::Conf(ConfChange::Promote(NodeId(4)))])[0];
     assert!(matches!(cluster.response(leader, ticket), Some(Err(Error::Rejected(_)))));
 
     cluster.members.remove(&cluster.follower());

@@ -19,7 +19,8 @@ impl TestCluster {
     }
 }
 
-/// Every sync takes 3 s. Returns the number of elections, and of the writes and renewals that succeed in time.
+/// Every sync takes 3 s. Returns the number of elections, and of the writes and renewals that
+/// succeed in time.
 fn with_slow_disks() -> (u64, usize) {
     let mut cluster = TestCluster::new(3);
     for member in cluster.members.values_mut() {
@@ -51,7 +52,8 @@ fn a_longer_election_timeout_suits_slow_disks() {
 
 type Fault = fn(&mut TestCluster, NodeId);
 
-const HANG_CLIENTS: Fault = |cluster, id| cluster.process(id, vec![ReplicaInput::ClientThreadsHang(true)]);
+const HANG_CLIENTS: Fault =
+    |cluster, id| cluster.process(id, vec![ReplicaInput::ClientThreadsHang(true)]);
 const FAULTS: [Fault; 3] = [TestCluster::sync_once, TestCluster::hold_apply, HANG_CLIENTS];
 
 /// Whether a follower serves a write and a renewal 2 s after the leader has stalled.
@@ -60,15 +62,18 @@ fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), faul
     fault(&mut cluster, leader);
     cluster.request(leader, vec![put("k", 1)]);
     cluster.run_for(2 * SECOND);
-    let tickets = cluster.request(follower, vec![put("k", 1), NodeRequest::Lease { id: 1, renew: true }]);
+    let tickets =
+        cluster.request(follower, vec![put("k", 1), NodeRequest::Lease { id: 1, renew: true }]);
     cluster.run_for(limits::WITNESS_WAIT + 2 * limits::TICK);
-    let serves = tickets.iter().all(|ticket| matches!(cluster.response(follower, *ticket), Some(Ok(_))));
+    let serves =
+        tickets.iter().all(|ticket| matches!(cluster.response(follower, *ticket), Some(Ok(_))));
     serves && cluster.leader() != Some(leader)
 }
 
 #[test]
 fn a_stalled_leader_hands_over() {
-    let all = FAULTS.map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
+    let all = FAULTS
+        .map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
     assert_eq!(all, [[true; 2]; 3]);
 }
 
@@ -160,8 +165,8 @@ impl TestCluster {
         replica.last_index() - replica.applied_index()
     }
 
-    /// For one second, a client of `at` sends 20 writes in each tick, one after the other. The member `slow` applies
-    /// 100 entries in that time. Returns the number of writes that succeed.
+    /// For one second, a client of `at` sends 20 writes in each tick, one after the other. The
+    /// member `slow` applies 100 entries in that time. Returns the number of writes that succeed.
     fn write_for_a_second(&mut self, at: NodeId, slow: NodeId) -> usize {
         let before = self.successes(at);
         for _ in 0..20 {
@@ -180,7 +185,8 @@ impl TestCluster {
 
 impl TestReplica {
     fn take_held(&mut self) -> Vec<CommittedEntry> {
-        let entries = |work| if let ApplyWork::Entries(entries) = work { entries } else { unreachable!() };
+        let entries =
+            |work| if let ApplyWork::Entries(entries) = work { entries } else { unreachable!() };
         self.held.replace(Vec::new()).unwrap().into_iter().flat_map(entries).collect()
     }
 }
@@ -195,7 +201,10 @@ fn with_slow_follower((mut cluster, leader, slow): (TestCluster, NodeId, NodeId)
 #[test]
 fn writers_slow_down_only_while_every_successor_lags() {
     let (fewest, backlog) = with_slow_follower(with_witness());
-    assert!(fewest >= 45 && backlog <= 120, "{fewest} writes in a second, and a backlog of {backlog}");
+    assert!(
+        fewest >= 45 && backlog <= 120,
+        "{fewest} writes in a second, and a backlog of {backlog}"
+    );
     assert_eq!(with_slow_follower(three_voters()).0, 400);
 }
 
@@ -233,8 +242,8 @@ fn writes_continue_while_the_only_successor_takes_over_a_second_for_each_entry()
     }
 }
 
-/// A lease expires in every tick, and the only successor applies an entry in every second one. Returns the writes
-/// that succeed in the last two of five seconds.
+/// A lease expires in every tick, and the only successor applies an entry in every second one.
+/// Returns the writes that succeed in the last two of five seconds.
 fn writes_between_expiries() -> usize {
     let (mut cluster, leader, slow) = with_witness();
     for id in 1..=120 {
@@ -303,8 +312,12 @@ fn bytes_in_apply_queue() -> usize {
     for _ in 0..48 {
         cluster.ask(leader, put("k", limits::MAX_APPLY_LAG_BYTES / 32)).unwrap();
     }
-    let learner =
-        MemberRecord { id: NodeId(9), name: "new".into(), addr: "new:1".into(), ..Default::default() };
+    let learner = MemberRecord {
+        id: NodeId(9),
+        name: "new".into(),
+        addr: "new:1".into(),
+        ..Default::default()
+    };
     cluster.ask(leader, NodeRequest::Conf(ConfChange::AddLearner(learner))).unwrap();
     cluster.ask(leader, put("k", 1)).unwrap();
     let member = cluster.members.get_mut(&slow).unwrap();
@@ -312,7 +325,10 @@ fn bytes_in_apply_queue() -> usize {
     let bytes = entries.iter().map(CommittedEntry::size).sum();
     member.held = Some(vec![ApplyWork::Entries(entries)]);
     cluster.resume_apply(slow);
-    assert_eq!(cluster.members[&slow].applier.applied(), cluster.members[&leader].applier.applied());
+    assert_eq!(
+        cluster.members[&slow].applier.applied(),
+        cluster.members[&leader].applier.applied()
+    );
     assert_eq!(cluster.revision(slow), cluster.revision(leader));
     bytes
 }
@@ -330,8 +346,8 @@ fn requests_wait_while_the_apply_queue_is_full() {
     cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
     cluster.deliver();
     let backlog = cluster.backlog(leader);
-    let waiting =
-        [leader, follower].map(|at| (at, cluster.request(at, vec![put("k", 1), NodeRequest::Barrier])));
+    let waiting = [leader, follower]
+        .map(|at| (at, cluster.request(at, vec![put("k", 1), NodeRequest::Barrier])));
     cluster.tick();
     assert_eq!(cluster.backlog(leader), backlog);
     let run = raft_kv_types::MemberRun { number: 2, boot: 1 };

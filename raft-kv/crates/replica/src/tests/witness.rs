@@ -115,8 +115,11 @@ fn leader_returns_after_a_crash() -> bool {
     let member = cluster.members.get_mut(&leader).unwrap();
     let disk = member.replica.core.log().image.clone();
     let request = LocalRequest { ticket: 999, deadline: Duration::MAX, request: put("k", 10) };
-    let sent =
-        member.replica.process(cluster.now, vec![ReplicaInput::Requests(vec![request])]).unwrap().frames;
+    let sent = member
+        .replica
+        .process(cluster.now, vec![ReplicaInput::Requests(vec![request])])
+        .unwrap()
+        .frames;
     member.restart_with(disk);
     cluster.frames.extend(sent.into_iter().map(|(to, frame)| (leader, to, frame)));
     cluster.deliver_now();
@@ -169,7 +172,8 @@ fn each_clause_of_the_rule_holds() {
 fn frames_of_a_thief() -> Vec<crate::wire::PeerFrame> {
     use raft_kv_types::{ConfProposal, MemberRecord, PutRequest, TrustChange};
 
-    let forward = |command: Command| PeerFrame::Forward { term: 1, proposals: vec![command.into()] };
+    let forward =
+        |command: Command| PeerFrame::Forward { term: 1, proposals: vec![command.into()] };
     vec![
         forward(Command::Put(PutRequest::default())),
         forward(Command::MemberUpdate(MemberRecord { id: NodeId(1), ..MemberRecord::default() })),
@@ -197,8 +201,11 @@ fn a_witness_can_neither_lead_nor_propose() {
 fn a_witness_cannot_declare_a_directory_stale() {
     let (mut cluster, leader, _) = with_witness();
     let replica = &mut cluster.members.get_mut(&leader).unwrap().replica;
-    let verdict =
-        (replica.directory_check.run(), Some(raft_kv_types::StaleDirectory::Run { newest: 999 }), false);
+    let verdict = (
+        replica.directory_check.run(),
+        Some(raft_kv_types::StaleDirectory::Run { newest: 999 }),
+        false,
+    );
     replica.handle_run_reply(cluster.now, WITNESS, verdict, &mut ReplicaOutput::default());
     assert!(!replica.directory_check.is_passive());
 }

@@ -30,7 +30,8 @@ impl<'a, 'b> PacedReader<'a, 'b> {
         let end = self.at + self.chunk.len() as u64;
         let least = (least as u64).min(self.len.saturating_sub(offset));
         if offset < self.at || offset + least > end || (offset == end && end < self.len) {
-            let bytes = (self.len.saturating_sub(offset)).min(CHUNK_BYTES.max(least as usize) as u64);
+            let bytes =
+                (self.len.saturating_sub(offset)).min(CHUNK_BYTES.max(least as usize) as u64);
             if !(self.pace)(bytes) {
                 return Err(CheckAborted::Stopped);
             }

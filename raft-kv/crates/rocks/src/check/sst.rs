@@ -51,7 +51,11 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
                     None => None,
                 };
                 let Some(end) = longer else {
-                    return Ok(Some(Problem::damage(path, start, "the block that begins here is damaged")));
+                    return Ok(Some(Problem::damage(
+                        path,
+                        start,
+                        "the block that begins here is damaged",
+                    )));
                 };
                 start = end;
             }
@@ -62,7 +66,10 @@ pub fn check(path: &Path, mut pace: ReadThrottle<'_>) -> Result<Option<Problem>,
 
 /// Returns the problems of several files. A file that was removed in the meantime was not needed
 /// any more.
-pub fn check_files(files: &[PathBuf], mut pace: ReadThrottle<'_>) -> Result<Vec<Problem>, CheckAborted> {
+pub fn check_files(
+    files: &[PathBuf],
+    mut pace: ReadThrottle<'_>,
+) -> Result<Vec<Problem>, CheckAborted> {
     let mut problems = Vec::new();
     for file in files {
         match check(file, &mut pace) {
@@ -99,7 +106,10 @@ fn check_end(path: &Path) -> Result<Option<Problem>, CheckAborted> {
 }
 
 /// Returns the end of the blocks, and the number that all checksums of the file include.
-fn end(path: &Path, bytes: &mut PacedReader<'_, '_>) -> Result<Result<(u64, u32), Problem>, CheckAborted> {
+fn end(
+    path: &Path,
+    bytes: &mut PacedReader<'_, '_>,
+) -> Result<Result<(u64, u32), Problem>, CheckAborted> {
     let Some(blocks) = bytes.len.checked_sub(FOOTER).filter(|blocks| *blocks > 0) else {
         return Ok(Err(Problem::damage(
             path,
@@ -108,7 +118,9 @@ fn end(path: &Path, bytes: &mut PacedReader<'_, '_>) -> Result<Result<(u64, u32)
         )));
     };
     let base = footer(bytes.from(blocks, FOOTER as usize)?, blocks);
-    Ok(base.map(|base| (blocks, base)).map_err(|description| Problem::damage(path, blocks, description)))
+    Ok(base
+        .map(|base| (blocks, base))
+        .map_err(|description| Problem::damage(path, blocks, description)))
 }
 
 fn word(bytes: &[u8], at: usize) -> u32 {
@@ -167,7 +179,9 @@ fn end_of(
             // covers.
             crc = TABLE[usize::from(crc as u8 ^ byte)] ^ (crc >> 8);
             let end = at + step as u64 + TRAILER;
-            if masked(!crc).wrapping_add(raise) == word(piece, step + 1) && end > after.max(start + TRAILER) {
+            if masked(!crc).wrapping_add(raise) == word(piece, step + 1)
+                && end > after.max(start + TRAILER)
+            {
                 return Ok(Some(end));
             }
             step += 1;

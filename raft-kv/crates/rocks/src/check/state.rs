@@ -56,7 +56,8 @@ pub fn check_state(
         None => sst_files_in(&folder)?,
     };
     problems.extend(check_files(&files, &mut pace)?);
-    let damaged = |problems: &[Problem]| problems.iter().any(|problem| problem.severity == Severity::Damage);
+    let damaged =
+        |problems: &[Problem]| problems.iter().any(|problem| problem.severity == Severity::Damage);
     if let Some(failed) = failed.filter(|_| !damaged(&problems)) {
         problems.push(problem_from(&failed));
     }
@@ -136,7 +137,8 @@ fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, Ch
     }
     folders.sort();
     let newest = folders.pop();
-    let older = folders.iter().map(|(_, path)| Problem::note(path, "left over; the next start removes it"));
+    let older =
+        folders.iter().map(|(_, path)| Problem::note(path, "left over; the next start removes it"));
     problems.extend(older);
     Ok(newest.map(|(_, path)| path))
 }
@@ -175,6 +177,7 @@ fn check_presence(
             files.push(path);
         }
     }
-    problems.extend(live.keys().map(|name| Problem::damage(&folder.join(name), None, "it is missing")));
+    problems
+        .extend(live.keys().map(|name| Problem::damage(&folder.join(name), None, "it is missing")));
     Ok(files)
 }

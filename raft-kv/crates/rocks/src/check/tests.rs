@@ -64,7 +64,9 @@ fn flipped<R>(path: &Path, at: usize, bit: u8, run: impl FnOnce() -> R) -> R {
 
 fn problems(dir: &Path) -> Vec<Problem> {
     let (problems, found) = check_state(dir, &mut all).unwrap();
-    assert!(found.is_none() || !problems.iter().any(|problem| problem.severity == Severity::Damage));
+    assert!(
+        found.is_none() || !problems.iter().any(|problem| problem.severity == Severity::Damage)
+    );
     problems
 }
 
@@ -75,7 +77,9 @@ fn undamaged_tables_of_every_size_have_no_problems() {
         let tables = files(&folder(&dir), ".sst");
         assert_eq!(check_files(&tables, &mut all).unwrap(), []);
         let severity = |problem: &Problem| problem.severity;
-        assert!(problems(dir.path()).iter().map(severity).all(|severity| severity == Severity::Note));
+        assert!(
+            problems(dir.path()).iter().map(severity).all(|severity| severity == Severity::Note)
+        );
     }
 }
 
@@ -99,11 +103,14 @@ fn damage_to_every_byte_of_a_table_is_found() {
 #[test]
 fn a_damaged_block_is_reported_with_its_offset() {
     let dir = state(3000);
-    let table = files(&folder(&dir), ".sst").into_iter().max_by_key(|path| fs::metadata(path).unwrap().len());
+    let table = files(&folder(&dir), ".sst")
+        .into_iter()
+        .max_by_key(|path| fs::metadata(path).unwrap().len());
     let table = table.unwrap();
     let len = fs::metadata(&table).unwrap().len() as usize;
     for at in [0, len / 3, len / 2, len - 60, len - 1] {
-        let found = flipped(&table, at, 3, || check_files(std::slice::from_ref(&table), &mut all).unwrap());
+        let found =
+            flipped(&table, at, 3, || check_files(std::slice::from_ref(&table), &mut all).unwrap());
         let offset = found[0].offset.unwrap() as usize;
         // Before compression, a block of data has 4 KiB, and a block of an index or filter has 16
         // KiB.
@@ -132,7 +139,10 @@ fn damage_to_every_byte_of_the_manifest_is_found() {
             super::state::check_manifest(&folder(&dir), &mut all).unwrap()
         });
         let problem = found.unwrap_or_else(|| panic!("byte {at}"));
-        assert!(problem.offset.unwrap() <= at as u64 && problem.file.contains("MANIFEST"), "{problem}");
+        assert!(
+            problem.offset.unwrap() <= at as u64 && problem.file.contains("MANIFEST"),
+            "{problem}"
+        );
     }
     let found = flipped(manifest, 100, 0, || problems(dir.path()));
     assert!(found.iter().any(|problem| problem.severity == Severity::Damage));
@@ -155,8 +165,9 @@ fn missing_truncated_and_left_over_files_are_reported() {
     let whole = fs::read(&table).unwrap();
     let check = |severity: Severity, part: &str| {
         let found = problems(dir.path());
-        let named =
-            found.iter().find(|problem| problem.severity == severity && problem.description.contains(part));
+        let named = found
+            .iter()
+            .find(|problem| problem.severity == severity && problem.description.contains(part));
         assert!(named.is_some(), "{part}: {found:?}");
     };
     fs::write(&table, &whole[..whole.len() - 1]).unwrap();
@@ -189,7 +200,11 @@ fn an_unreadable_file_is_not_reported_as_damaged() {
     let check = |errno: rustix::io::Errno, severity: Severity| {
         let problem = Problem::unreadable(Path::new("x.sst"), &errno.into());
         assert_eq!(problem.severity, severity, "{errno}");
-        assert_eq!(StorageFailure::from(problem).is_damage, severity == Severity::Damage, "{errno}");
+        assert_eq!(
+            StorageFailure::from(problem).is_damage,
+            severity == Severity::Damage,
+            "{errno}"
+        );
     };
     check(rustix::io::Errno::MFILE, Severity::Unseen);
     check(rustix::io::Errno::ACCESS, Severity::Unseen);

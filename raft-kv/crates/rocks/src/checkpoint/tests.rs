@@ -39,7 +39,8 @@ fn expect(value: &str, applied: &str) -> (Option<String>, Option<String>) {
 }
 
 fn folders(dir: &Path) -> Vec<String> {
-    let names = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names =
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<String> = names.collect();
     names.sort();
     names
@@ -49,7 +50,8 @@ fn folders(dir: &Path) -> Vec<String> {
 fn a_checkpoint_can_be_inspected() {
     let members = members();
     let before = folders(&members.received);
-    let applied = inspect_checkpoint(&members.received, |read| read.get(Table::Meta, b"applied")).unwrap();
+    let applied =
+        inspect_checkpoint(&members.received, |read| read.get(Table::Meta, b"applied")).unwrap();
     assert_eq!(applied.unwrap().unwrap(), "9");
     assert_eq!(before, folders(&members.received));
     let failure = inspect_checkpoint(&members.dir.path().join("none"), |_| ()).unwrap_err();

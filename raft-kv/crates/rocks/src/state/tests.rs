@@ -14,7 +14,11 @@ use super::*;
 use crate::check::check_files;
 
 pub(crate) fn small() -> StateOptions {
-    StateOptions { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 20, ..StateOptions::default() }
+    StateOptions {
+        block_cache_bytes: 1 << 20,
+        write_buffer_bytes: 1 << 20,
+        ..StateOptions::default()
+    }
 }
 
 pub(crate) fn open(dir: &Path) -> StateDb {
@@ -46,7 +50,9 @@ pub(crate) fn get(state: &StateDb, table: Table, key: &str) -> Option<String> {
 
 fn keys(read: &dyn StateView, table: Table, from: &str, to: Option<&str>) -> Vec<String> {
     let pairs = read.scan(table, from.as_bytes(), to.map(str::as_bytes));
-    pairs.map(|pair| String::from_utf8(pair.expect("the disk is sound").0.to_vec()).unwrap()).collect()
+    pairs
+        .map(|pair| String::from_utf8(pair.expect("the disk is sound").0.to_vec()).unwrap())
+        .collect()
 }
 
 fn check_scan(from: &str, to: Option<&str>, expect: &[&str]) {
@@ -54,7 +60,10 @@ fn check_scan(from: &str, to: Option<&str>, expect: &[&str]) {
     write(&state, ["d", "a", "c", "b", "bb"].map(|key| put(Table::Live, key, "1")).into());
     // Half of the data is flushed, another table has data too, and one key is removed again.
     state.flush().unwrap();
-    write(&state, vec![put(Table::Past, "b", "1"), put(Table::Live, "e", "1"), remove(Table::Live, "c")]);
+    write(
+        &state,
+        vec![put(Table::Past, "b", "1"), put(Table::Live, "e", "1"), remove(Table::Live, "c")],
+    );
     assert_eq!(state.view(|read| keys(read, Table::Live, from, to)), expect);
 }
 
@@ -89,7 +98,10 @@ fn scans_are_in_order_and_within_bounds() {
 #[test]
 fn the_later_write_of_a_batch_wins() {
     let (_dir, state) = new_state();
-    write(&state, vec![put(Table::Live, "a", "1"), remove(Table::Live, "a"), put(Table::Live, "a", "2")]);
+    write(
+        &state,
+        vec![put(Table::Live, "a", "1"), remove(Table::Live, "a"), put(Table::Live, "a", "2")],
+    );
     write(&state, vec![put(Table::Live, "b", "1"), remove(Table::Live, "b")]);
     assert_eq!(get(&state, Table::Live, "a"), Some("2".into()));
     assert_eq!(get(&state, Table::Live, "b"), None);
@@ -102,7 +114,11 @@ fn a_view_does_not_change() {
     state.view(|read| {
         write(
             &state,
-            vec![put(Table::Live, "a", "2"), put(Table::Live, "b", "2"), put(Table::Meta, "at", "2")],
+            vec![
+                put(Table::Live, "a", "2"),
+                put(Table::Live, "b", "2"),
+                put(Table::Meta, "at", "2"),
+            ],
         );
         state.flush().unwrap();
         assert_eq!(read.get(Table::Live, b"a").unwrap().unwrap(), "1");
@@ -117,7 +133,8 @@ fn a_view_does_not_change() {
 fn process_that_crashes() {
     let Ok(order) = std::env::var("RAFT_KV_TEST_CRASH") else { return };
     let mut words = order.split(',');
-    let (dir, flushed, batches) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap());
+    let (dir, flushed, batches) =
+        (words.next().unwrap(), words.next().unwrap(), words.next().unwrap());
     let flushed: u32 = flushed.parse().unwrap();
     let state = open(Path::new(dir));
     let filler = "x".repeat(2000);
@@ -207,8 +224,9 @@ fn directories_are_private() {
 #[test]
 fn a_brief_read_is_given_up_if_it_takes_long() {
     let (dir, state) = new_state();
-    let scan =
-        |read: &dyn StateView| read.visit(Table::Live, b"", None, &mut |_, _| ControlFlow::Continue(()));
+    let scan = |read: &dyn StateView| {
+        read.visit(Table::Live, b"", None, &mut |_, _| ControlFlow::Continue(()))
+    };
     write(&state, vec![put(Table::Live, "z", "1")]);
     assert_eq!(state.view_briefly(scan), Some(Ok(())));
     state.flush().unwrap();
@@ -229,12 +247,16 @@ fn a_brief_read_is_given_up_if_it_takes_long() {
 fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
     let (dir, state) = new_state();
     for number in 0..100 {
-        write(&state, vec![put(Table::Live, &format!("{number:06}"), &number.to_string().repeat(100))]);
+        write(
+            &state,
+            vec![put(Table::Live, &format!("{number:06}"), &number.to_string().repeat(100))],
+        );
     }
     drop(state);
     damage(&generation_folder(dir.path(), 1));
     let read = StateDb::open(dir.path(), small()).and_then(|state| {
-        let first = state.view(|read| read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>());
+        let first =
+            state.view(|read| read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>());
         if first.is_err() {
             // The first failure is final.
             assert_eq!(
@@ -342,8 +364,8 @@ fn a_key_that_was_never_flushed_leaves_nothing_to_step_over() {
     });
 }
 
-/// Each key is stored, removed or untouched in each of three places: on disk, in a flush that has not
-/// ended, and in later writes. Reads must return the newest.
+/// Each key is stored, removed or untouched in each of three places: on disk, in a flush that has
+/// not ended, and in later writes. Reads must return the newest.
 #[test]
 fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
     let (_dir, state) = new_state();
@@ -371,7 +393,10 @@ fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
     }
     let expect: Vec<_> = model.into_iter().collect();
     state.view(|read| {
-        assert_eq!(read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>().unwrap(), expect);
+        assert_eq!(
+            read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>().unwrap(),
+            expect
+        );
         let mut visited = Vec::new();
         let all = read.visit(Table::Live, b"", None, &mut |key, value| {
             visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
@@ -429,7 +454,10 @@ fn a_disk_failure_is_final() {
     assert!(failure.why.contains("flushing"), "{failure}");
     fs::rename(dir.path().join("elsewhere"), generation_folder(dir.path(), 1)).unwrap();
     assert_eq!(state.flush(), Err(failure.clone()));
-    assert_eq!(state.write(StateBatch { writes: vec![put(Table::Live, "a", "1")] }), Err(failure.clone()));
+    assert_eq!(
+        state.write(StateBatch { writes: vec![put(Table::Live, "a", "1")] }),
+        Err(failure.clone())
+    );
     assert_eq!(state.view(|read| read.get(Table::Live, b"a")), Err(failure));
 }
 
@@ -438,7 +466,8 @@ fn a_background_failure_is_reported() {
     let (dir, state) = new_state();
     fs::rename(generation_folder(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
     let filler = "x".repeat(64 * 1024);
-    let writes = |number: u32| StateBatch { writes: vec![put(Table::Live, &number.to_string(), &filler)] };
+    let writes =
+        |number: u32| StateBatch { writes: vec![put(Table::Live, &number.to_string(), &filler)] };
     // After some writes, the memory is full.
     let failed = (0..10_000).find_map(|number| state.write(writes(number)).err());
     let failure = failed.expect("writes must stop when nothing can be flushed");
@@ -451,8 +480,9 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
     let (dir, state) = new_state();
     for key in 0..50_u64 {
         // The values can't be compressed, so they are most of the table.
-        let word =
-            |at: u64| (at + key).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29).wrapping_mul(at | 1);
+        let word = |at: u64| {
+            (at + key).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29).wrapping_mul(at | 1)
+        };
         let filler: String = (0..500).map(|at| format!("{:016x}", word(at))).collect();
         write(&state, vec![put(Table::Live, &format!("{key}"), &filler)]);
     }
@@ -466,7 +496,11 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
     let state = open(dir.path());
     let failure = state.rewrite(Table::Live).expect_err("the block can't be read");
     assert_eq!(state.failure(), Some(failure.clone()));
-    assert_eq!(state.view(|read| read.get(Table::Live, b"1")), Err(failure.clone()), "nothing is served");
+    assert_eq!(
+        state.view(|read| read.get(Table::Live, b"1")),
+        Err(failure.clone()),
+        "nothing is served"
+    );
     assert_eq!(state.write(StateBatch { writes: vec![put(Table::Live, "a", "1")] }), Err(failure));
     let found = check_files(&tables(&state), &mut |_| true).unwrap();
     let name = rotten.file_name().unwrap().to_str().unwrap();
@@ -477,7 +511,8 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
 fn a_rewritten_table_contains_nothing_that_was_overwritten() {
     let (_dir, state) = new_state();
     let found = |text: &str| {
-        let in_file = |path| fs::read(path).unwrap().windows(text.len()).any(|part| part == text.as_bytes());
+        let in_file =
+            |path| fs::read(path).unwrap().windows(text.len()).any(|part| part == text.as_bytes());
         tables(&state).into_iter().any(in_file)
     };
     write(&state, vec![put(Table::Trust, "key", "sealed with the old key")]);
@@ -532,8 +567,8 @@ fn steps() -> impl Strategy<Value = Vec<StateDbStep>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// The store behaves like an ordered map, regardless of flushes and restarts in between. Each write
-    /// has a view beside it.
+    /// The store behaves like an ordered map, regardless of flushes and restarts in between. Each
+    /// write has a view beside it.
     #[test]
     fn equals_an_ordered_map(steps in steps()) {
         let dir = TempDir::new().unwrap();

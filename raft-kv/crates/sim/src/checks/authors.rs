@@ -1,5 +1,5 @@
-//! The history that members show to people. It must list every change that is not compacted, and name the
-//! member and the user that really made it.
+//! The history that members show to people. It must list every change that is not compacted, and
+//! name the member and the user that really made it.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,9 @@ impl AuthorCheck {
     /// An entry was committed for the first time.
     pub fn committed(&mut self, entry: &EntryData) {
         // A retry returns the revision of the first attempt.
-        for proposal in entry.proposals.iter().filter(|proposal| proposal.origin.idempotency_key.is_none()) {
+        for proposal in
+            entry.proposals.iter().filter(|proposal| proposal.origin.idempotency_key.is_none())
+        {
             let Command::Put(_) = proposal.command else { continue };
             let user = proposal.origin.user().unwrap_or_default().to_owned();
             self.requests.insert(proposal.request, (proposal.request.member, user, entry.time));
@@ -45,10 +47,16 @@ impl AuthorCheck {
     }
 
     /// Checks the changes of all keys that a member lists after the revision `compacted`.
-    pub fn check(&self, listed: &[KeyChange], compacted: Revision, changes: &ChangeHistory) -> CheckResult {
+    pub fn check(
+        &self,
+        listed: &[KeyChange],
+        compacted: Revision,
+        changes: &ChangeHistory,
+    ) -> CheckResult {
         let revisions = ((compacted + 1).max(FIRST)..=changes.head()).rev();
-        let mut expected =
-            revisions.filter_map(|revision| changes.get(revision)).flat_map(|change| &change.events);
+        let mut expected = revisions
+            .filter_map(|revision| changes.get(revision))
+            .flat_map(|change| &change.events);
         for change in listed {
             let event = expected.next();
             let is_same = event.is_some_and(|event| {
@@ -59,10 +67,14 @@ impl AuthorCheck {
             if !is_same {
                 return violation(CHECK, format!("it lists {change:?}, expected {event:?}"));
             }
-            let origin =
-                change.by.as_ref().map(|by| (by.author.member, by.author.user.clone(), to_millis(by.time)));
-            if let Some(expected) =
-                self.revisions.get(&change.revision).filter(|expected| Some(*expected) != origin.as_ref())
+            let origin = change
+                .by
+                .as_ref()
+                .map(|by| (by.author.member, by.author.user.clone(), to_millis(by.time)));
+            if let Some(expected) = self
+                .revisions
+                .get(&change.revision)
+                .filter(|expected| Some(*expected) != origin.as_ref())
             {
                 return violation(
                     CHECK,

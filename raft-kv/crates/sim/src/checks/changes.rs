@@ -42,7 +42,10 @@ impl ChangeHistory {
             Some(known) if known == change => Ok(false),
             Some(known) => violation(
                 "equal states",
-                format!("revision {} is {known:?} at one member, {change:?} at another", change.revision),
+                format!(
+                    "revision {} is {known:?} at one member, {change:?} at another",
+                    change.revision
+                ),
             ),
             None => violation(
                 "revisions",

@@ -50,7 +50,8 @@ impl ClusterVersionCheck {
         to: ClusterVersion,
         counted: &[(NodeId, MemberRun)],
     ) {
-        let proposal = VersionProposal { to, counted: counted.to_vec(), members: self.members.clone() };
+        let proposal =
+            VersionProposal { to, counted: counted.to_vec(), members: self.members.clone() };
         self.proposals.insert(request, proposal);
     }
 
@@ -72,7 +73,8 @@ impl ClusterVersionCheck {
             let run = counted.iter().find(|(member, _)| *member == id).map(|(_, run)| run.number);
             let supported = run.and_then(|run| self.supported.get(&(id, run)));
             if supported.is_none_or(|version| *version < to) {
-                let detail = format!("raised to {to}, but {id} supports {supported:?} in run {run:?}");
+                let detail =
+                    format!("raised to {to}, but {id} supports {supported:?} in run {run:?}");
                 return violation(CHECK, detail);
             }
         }
@@ -98,7 +100,11 @@ mod tests {
             .map(|(id, number)| (NodeId(*id), MemberRun { number: *number, boot: 0 }))
             .collect();
         check_state.record_proposal(request, 7, &counted);
-        assert_eq!(check_state.record_outcome(&request, done).is_ok(), expect, "{version} {counted:?}");
+        assert_eq!(
+            check_state.record_outcome(&request, done).is_ok(),
+            expect,
+            "{version} {counted:?}"
+        );
         assert_eq!((check_state.raised, check_state.rejected), (u64::from(done), u64::from(!done)));
     }
 

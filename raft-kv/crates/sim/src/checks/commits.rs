@@ -37,14 +37,21 @@ impl CommitCheck {
 
     /// A member in the term `by` learned that an entry is committed. Returns whether this is the
     /// first member to do so.
-    pub fn committed(&mut self, entry: &CommittedEntry, by: Term) -> Result<bool, super::Violation> {
+    pub fn committed(
+        &mut self,
+        entry: &CommittedEntry,
+        by: Term,
+    ) -> Result<bool, super::Violation> {
         let now = KnownCommit { term: entry.term, content: content(entry), by };
         let position = entry.index.checked_sub(FIRST).map(|position| position as usize);
         match position.and_then(|position| self.ledger.get(position)) {
             Some(known) if (known.term, known.content) == (now.term, now.content) => Ok(false),
             Some(known) => violation(
                 "state machine safety",
-                format!("entry {} was committed as {known:?} and is committed as {now:?}", entry.index),
+                format!(
+                    "entry {} was committed as {known:?} and is committed as {now:?}",
+                    entry.index
+                ),
             ),
             None if position == Some(self.ledger.len()) => {
                 self.ledger.push(now);
@@ -52,15 +59,26 @@ impl CommitCheck {
             }
             None => violation(
                 "state machine safety",
-                format!("entry {} is committed, but the last known is {}", entry.index, self.last()),
+                format!(
+                    "entry {} is committed, but the last known is {}",
+                    entry.index,
+                    self.last()
+                ),
             ),
         }
     }
 
     /// Checks that a leader of `term` has everything that was committed before its term. `has`
     /// returns the term that its log has at an index, or `None` before its first entry.
-    pub fn leader(&self, term: Term, last: Index, has: impl Fn(Index) -> Option<Term>) -> CheckResult {
-        let Some(position) = self.ledger.iter().rposition(|known| known.by < term) else { return Ok(()) };
+    pub fn leader(
+        &self,
+        term: Term,
+        last: Index,
+        has: impl Fn(Index) -> Option<Term>,
+    ) -> CheckResult {
+        let Some(position) = self.ledger.iter().rposition(|known| known.by < term) else {
+            return Ok(());
+        };
         let index = FIRST + position as Index;
         let known = self.ledger[position];
         let found = has(index);

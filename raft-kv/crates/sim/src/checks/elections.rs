@@ -19,7 +19,10 @@ impl ElectionCheck {
     pub fn leads(&mut self, term: Term, id: NodeId) -> CheckResult {
         match *self.leaders.entry(term).or_insert(id) {
             known if known == id => Ok(()),
-            known => violation("election safety", format!("term {term} has two leaders: {known} and {id}")),
+            known => violation(
+                "election safety",
+                format!("term {term} has two leaders: {known} and {id}"),
+            ),
         }
     }
 
@@ -49,7 +52,11 @@ mod tests {
         let (a, b) = (NodeId(1), NodeId(2));
         let mut good = ElectionCheck::default();
         assert!([good.leads(2, a), good.leads(2, a), good.leads(3, b)].iter().all(Result::is_ok));
-        assert!([good.voted(a, 2, a), good.voted(a, 2, a), good.voted(a, 3, b)].iter().all(Result::is_ok));
+        assert!(
+            [good.voted(a, 2, a), good.voted(a, 2, a), good.voted(a, 3, b)]
+                .iter()
+                .all(Result::is_ok)
+        );
         assert_eq!(good.count(), 2);
         assert!(good.leads(3, a).is_err());
         assert!(good.voted(a, 3, a).is_err());

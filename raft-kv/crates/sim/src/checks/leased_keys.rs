@@ -1,5 +1,5 @@
-//! No key outlives the lease that it was written with. It is deleted when the lease ends, and never returns
-//! without it. Programs must not write a value of a key both with and without a lease.
+//! No key outlives the lease that it was written with. It is deleted when the lease ends, and never
+//! returns without it. Programs must not write a value of a key both with and without a lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,9 @@ impl LeasedKeyCheck {
         match kind {
             EventKind::Delete => {}
             EventKind::Put if kv.lease == 0 && !self.written.contains(&pair) => {}
-            EventKind::Put if kv.lease == 0 => return violation(CHECK, format!("{kv:?} has lost its lease")),
+            EventKind::Put if kv.lease == 0 => {
+                return violation(CHECK, format!("{kv:?} has lost its lease"));
+            }
             EventKind::Put if self.ended.contains(&kv.lease) => {
                 return violation(CHECK, format!("the lease of {kv:?} has ended"));
             }
@@ -44,7 +46,9 @@ impl LeasedKeyCheck {
     pub fn ended(&mut self, id: LeaseId) -> CheckResult {
         self.ended.insert(id);
         match self.live.iter().find(|(_, lease)| **lease == id) {
-            Some((key, _)) => violation(CHECK, format!("{key:?} still exists after the end of lease {id}")),
+            Some((key, _)) => {
+                violation(CHECK, format!("{key:?} still exists after the end of lease {id}"))
+            }
             None => Ok(()),
         }
     }
@@ -71,8 +75,14 @@ mod tests {
         assert!(check.ended(7).is_err(), "it still exists");
         check.changed(&event(EventKind::Delete, "", 0)).unwrap();
         check.ended(7).unwrap();
-        assert!(check.changed(&event(EventKind::Put, "1", 0)).is_err(), "it returns without its lease");
-        assert!(check.changed(&event(EventKind::Put, "1", 7)).is_err(), "it returns with its lease");
+        assert!(
+            check.changed(&event(EventKind::Put, "1", 0)).is_err(),
+            "it returns without its lease"
+        );
+        assert!(
+            check.changed(&event(EventKind::Put, "1", 7)).is_err(),
+            "it returns with its lease"
+        );
         check.changed(&event(EventKind::Put, "2", 0)).unwrap();
     }
 }

@@ -73,7 +73,10 @@ impl LeaseCheck {
         match lease.expired {
             Some(at) if at < lease.safe_until => violation(
                 "leases do not expire early",
-                format!("lease {id} expired at {at:?}, but was renewed until {:?}", lease.safe_until),
+                format!(
+                    "lease {id} expired at {at:?}, but was renewed until {:?}",
+                    lease.safe_until
+                ),
             ),
             _ => Ok(()),
         }
@@ -95,7 +98,8 @@ impl LeaseCheck {
                 return violation(
                     "leases expire",
                     format!(
-                        "lease {id} with a TTL of {:?} was last used at {:?}, but still exists at {now:?}",
+                        "lease {id} with a TTL of {:?} was last used at {:?}, but still exists at \
+                         {now:?}",
                         lease.ttl, lease.last
                     ),
                 );
@@ -139,7 +143,10 @@ mod tests {
     fn lease_must_expire() {
         assert!(lease().at_end(&[7], S(0), S(3), S(15)).is_ok());
         assert!(lease().at_end(&[7], S(0), S(3), S(30)).is_err(), "late");
-        assert!(lease().at_end(&[7], S(25), S(3), S(30)).is_ok(), "the cluster was unhealthy before");
+        assert!(
+            lease().at_end(&[7], S(25), S(3), S(30)).is_ok(),
+            "the cluster was unhealthy before"
+        );
         let mut revoked = lease();
         revoked.ended(7);
         assert!(revoked.at_end(&[7], S(0), S(3), S(12)).is_err(), "it exists again");

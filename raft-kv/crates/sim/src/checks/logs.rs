@@ -83,7 +83,9 @@ impl LogCheck {
         if first < seen.first {
             seen = ScannedLog::default();
         }
-        while from > first && (seen.term(from - 1).is_none() || seen.term(from - 1) != log.term(from - 1)?) {
+        while from > first
+            && (seen.term(from - 1).is_none() || seen.term(from - 1) != log.term(from - 1)?)
+        {
             from -= 1;
         }
         seen.keep(first, from);

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeptCounts, KeptKey,
-    KeyChange, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision,
-    RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse, report,
+    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeptCounts,
+    KeptKey, KeyChange, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, Revision, RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    report,
 };
 
 /// The keys at one revision.
@@ -49,7 +50,12 @@ impl KeyValueModel {
         RangeResponse { kvs, more, count }
     }
 
-    fn put(&mut self, request: &PutRequest, revision: Revision, events: &mut Vec<Event>) -> PutResponse {
+    fn put(
+        &mut self,
+        request: &PutRequest,
+        revision: Revision,
+        events: &mut Vec<Event>,
+    ) -> PutResponse {
         let prev = self.keys.get(&request.key).cloned();
         let kv = KeyValue {
             key: request.key.clone(),
@@ -90,8 +96,9 @@ impl KeyValueModel {
         revision: Revision,
         events: &mut Vec<Event>,
     ) -> DeleteResponse {
-        let goes =
-            |kv: &&KeyValue| request.range.is_single() || class(&kv.key, [Some(*kv)]) != StateClass::Control;
+        let goes = |kv: &&KeyValue| {
+            request.range.is_single() || class(&kv.key, [Some(*kv)]) != StateClass::Control
+        };
         let prevs: Vec<KeyValue> = self.within(&request.range).filter(goes).cloned().collect();
         events.extend(prevs.iter().filter_map(|prev| self.remove(&prev.key, revision)));
         let deleted = prevs.len() as i64;
@@ -105,7 +112,9 @@ impl KeyValueModel {
                 (CompareTarget::Value(_), None) => return false,
                 (CompareTarget::Value(value), Some(kv)) => kv.value.cmp(value),
                 (CompareTarget::Version(given), kv) => kv.unwrap_or(&none).version.cmp(given),
-                (CompareTarget::Create(given), kv) => kv.unwrap_or(&none).create_revision.cmp(given),
+                (CompareTarget::Create(given), kv) => {
+                    kv.unwrap_or(&none).create_revision.cmp(given)
+                }
                 (CompareTarget::Mod(given), kv) => kv.unwrap_or(&none).mod_revision.cmp(given),
                 (CompareTarget::Lease(given), kv) => kv.unwrap_or(&none).lease.cmp(given),
             };
@@ -135,8 +144,12 @@ impl KeyValueModel {
             responses.push(match operation {
                 TxnOp::Range(request) => TxnOpResponse::Range(self.range(request)),
                 TxnOp::Put(request) => TxnOpResponse::Put(self.put(request, revision, events)),
-                TxnOp::Delete(request) => TxnOpResponse::Delete(self.delete(request, revision, events)),
-                TxnOp::Txn(request) => TxnOpResponse::Txn(self.txn(before, request, revision, events)),
+                TxnOp::Delete(request) => {
+                    TxnOpResponse::Delete(self.delete(request, revision, events))
+                }
+                TxnOp::Txn(request) => {
+                    TxnOpResponse::Txn(self.txn(before, request, revision, events))
+                }
             });
         }
         TxnResponse { succeeded, responses }
@@ -152,13 +165,16 @@ impl KeyValueModel {
         let mut events = Vec::new();
         let answer = match command {
             Command::Put(request) => CommandResponse::Put(self.put(request, revision, &mut events)),
-            Command::Delete(request) => CommandResponse::Delete(self.delete(request, revision, &mut events)),
+            Command::Delete(request) => {
+                CommandResponse::Delete(self.delete(request, revision, &mut events))
+            }
             Command::Txn(request) => {
                 let before = self.clone();
                 CommandResponse::Txn(self.txn(&before, request, revision, &mut events))
             }
             Command::LeaseRevoke { id } => {
-                let keys: Vec<Bytes> = self.of_lease(*id).into_iter().map(|kv| kv.key.clone()).collect();
+                let keys: Vec<Bytes> =
+                    self.of_lease(*id).into_iter().map(|kv| kv.key.clone()).collect();
                 events.extend(keys.iter().filter_map(|key| self.remove(key, revision)));
                 CommandResponse::Done
             }
@@ -168,8 +184,12 @@ impl KeyValueModel {
     }
 }
 
-/// The class of a key with these versions. It is decided without the product's table, which is under test.
-pub fn class<'a>(key: &[u8], versions: impl IntoIterator<Item = Option<&'a KeyValue>>) -> StateClass {
+/// The class of a key with these versions. It is decided without the product's table, which is
+/// under test.
+pub fn class<'a>(
+    key: &[u8],
+    versions: impl IntoIterator<Item = Option<&'a KeyValue>>,
+) -> StateClass {
     match key.strip_prefix(b"_rk/") {
         _ if versions.into_iter().flatten().any(|kv| kv.lease != 0) => StateClass::Leased,
         None => StateClass::UserData,
@@ -184,14 +204,15 @@ pub fn differ(one: Option<&KeyValue>, other: Option<&KeyValue>) -> bool {
     one.map(|kv| (&kv.value, kv.lease)) != other.map(|kv| (&kv.value, kv.lease))
 }
 
-/// The differences between an older state and a newer one, by key: those that a rollback reverts, and those
-/// that it keeps.
+/// The differences between an older state and a newer one, by key: those that a rollback reverts,
+/// and those that it keeps.
 pub fn difference(
     then: &KeyValueModel,
     now: &KeyValueModel,
     range: &KeyRange,
 ) -> (Vec<KeyChange>, Vec<KeptKey>) {
-    let keys: BTreeSet<&Bytes> = then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
+    let keys: BTreeSet<&Bytes> =
+        then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
     let mut reverted = Vec::new();
     let mut kept = Vec::new();
     for key in keys.into_iter().filter(|key| differ(then.get(key), now.get(key))).cloned() {
@@ -218,7 +239,8 @@ pub fn count(kept: &[KeptKey]) -> KeptCounts {
 }
 
 impl KeyValueModel {
-    /// Rolls a range back to an older state, in one revision. Returns its events, and how many keys it kept.
+    /// Rolls a range back to an older state, in one revision. Returns its events, and how many keys
+    /// it kept.
     pub fn roll_back(
         &mut self,
         then: &KeyValueModel,
@@ -229,7 +251,9 @@ impl KeyValueModel {
         let (reverted, kept) = difference(then, self, range);
         for KeyChange { key, old: then, .. } in reverted {
             match then {
-                Some(then) => drop(self.put(&PutRequest::new(key, then.value), revision, &mut events)),
+                Some(then) => {
+                    drop(self.put(&PutRequest::new(key, then.value), revision, &mut events))
+                }
                 None => events.extend(self.remove(&key, revision)),
             }
         }
@@ -291,7 +315,8 @@ mod tests {
         let then = model.clone();
         model.command(&Command::Delete(DeleteRequest::key("b")), 3).unwrap();
         let reserved = ["_rk/o/web", "_rk/s/1", "_rk/f"].map(|key| put(key, "1"));
-        let others = [put("a", "2"), put("c", "1"), put("d", "1"), put("e", "1"), on_lease("f", "1")];
+        let others =
+            [put("a", "2"), put("c", "1"), put("d", "1"), put("e", "1"), on_lease("f", "1")];
         for request in reserved.into_iter().chain(others) {
             model.command(&Command::Put(request), 4).unwrap();
         }
@@ -314,7 +339,11 @@ mod tests {
     #[test]
     fn empty_range_compares_like_a_missing_key() {
         let holds = |target| {
-            KeyValueModel::default().holds(&Compare { range: KeyRange::all(), op: CompareOp::Equal, target })
+            KeyValueModel::default().holds(&Compare {
+                range: KeyRange::all(),
+                op: CompareOp::Equal,
+                target,
+            })
         };
         assert!(!holds(CompareTarget::Value("".into())) && !holds(CompareTarget::Version(1)));
         assert!(holds(CompareTarget::Version(0)) && holds(CompareTarget::Lease(0)));
@@ -323,8 +352,11 @@ mod tests {
     #[test]
     fn compares_use_the_state_before_the_transaction() {
         let mut model = KeyValueModel::default();
-        let absent =
-            Compare { range: KeyRange::key("k"), op: CompareOp::Equal, target: CompareTarget::Version(0) };
+        let absent = Compare {
+            range: KeyRange::key("k"),
+            op: CompareOp::Equal,
+            target: CompareTarget::Version(0),
+        };
         let inner = Txn { compares: vec![absent.clone()], ..Txn::default() };
         let request = Txn {
             compares: vec![absent],
@@ -339,7 +371,8 @@ mod tests {
         assert!(inner.succeeded, "the inner comparison uses the state before the outer put");
         let (events, answer) = model.command(&Command::Txn(request), 3).unwrap();
         assert!(
-            events.is_empty() && matches!(answer, CommandResponse::Txn(TxnResponse { succeeded: false, .. }))
+            events.is_empty()
+                && matches!(answer, CommandResponse::Txn(TxnResponse { succeeded: false, .. }))
         );
     }
 }

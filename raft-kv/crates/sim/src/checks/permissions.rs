@@ -10,8 +10,9 @@ use bytes::Bytes;
 use raft_kv_store::{Command, Proposal, ProposalResult};
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{
-    AuthChange, Caller, DeleteRequest, EventKind, KeyRange, LeaseId, Permission, PermissionKind, PointChange,
-    PutRequest, RequestId, Revision, RevisionEvents, StateClass, Txn, TxnOp, point_range,
+    AuthChange, Caller, DeleteRequest, EventKind, KeyRange, LeaseId, Permission, PermissionKind,
+    PointChange, PutRequest, RequestId, Revision, RevisionEvents, StateClass, Txn, TxnOp,
+    point_range,
 };
 
 use super::model::class;
@@ -53,12 +54,19 @@ impl PermissionCheck {
     }
 
     /// A member has applied entries with these outcomes and changes.
-    pub fn applied(&mut self, outcomes: &[ProposalResult], changes: &[RevisionEvents]) -> CheckResult {
+    pub fn applied(
+        &mut self,
+        outcomes: &[ProposalResult],
+        changes: &[RevisionEvents],
+    ) -> CheckResult {
         let head = self.revision;
         let mut news = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
             let Some(proposal) = self.requests.remove(&outcome.request) else { continue };
-            self.check_request(&proposal, &outcome.result.as_ref().map(drop).map_err(Clone::clone))?;
+            self.check_request(
+                &proposal,
+                &outcome.result.as_ref().map(drop).map_err(Clone::clone),
+            )?;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 self.follow(change);
             }
@@ -77,7 +85,11 @@ impl PermissionCheck {
         }
     }
 
-    fn check_request(&mut self, proposal: &Proposal, actual: &Result<(), Rejection>) -> CheckResult {
+    fn check_request(
+        &mut self,
+        proposal: &Proposal,
+        actual: &Result<(), Rejection>,
+    ) -> CheckResult {
         let command = &proposal.command;
         if let (Command::Auth(change), Ok(())) = (command, actual) {
             let before = self.model.clone();
@@ -89,7 +101,9 @@ impl PermissionCheck {
             _ if !self.model.enabled && self.changes_reserved(command, actual) => {
                 Some(AuthRejection::ReservedKeys)
             }
-            _ if !self.model.enabled => is_administrative(command).then_some(AuthRejection::NotAdministrator),
+            _ if !self.model.enabled => {
+                is_administrative(command).then_some(AuthRejection::NotAdministrator)
+            }
             // The first auth revision is 1.
             _ if *revision != self.changes + 1 => Some(AuthRejection::OldRevision),
             Some(roles) if roles.contains(ROOT) => None,
@@ -103,8 +117,8 @@ impl PermissionCheck {
         if got != expected {
             let roles = self.model.users.get(name);
             let detail = format!(
-                "{command:?} of user {name} returned {actual:?}, expected {expected:?}; the user has the roles \
-                 {roles:?} of {:?}",
+                "{command:?} of user {name} returned {actual:?}, expected {expected:?}; the user \
+                 has the roles {roles:?} of {:?}",
                 self.model.roles
             );
             return violation(CHECK, detail);
@@ -115,19 +129,19 @@ impl PermissionCheck {
         Ok(())
     }
 
-    /// Whether a command would change the keys of an orchestrator. If only a rollback point may have such
-    /// keys, the actual outcome decides.
+    /// Whether a command would change the keys of an orchestrator. If only a rollback point may
+    /// have such keys, the actual outcome decides.
     fn changes_reserved(&self, command: &Command, actual: &Result<(), Rejection>) -> bool {
         let mut reserved = self.leases.keys().filter(|key| class(key, []) != StateClass::UserData);
         match command {
-            Command::Delete(request) => {
-                reserved.any(|key| request.range.contains(key) && class(key, []) != StateClass::Control)
-            }
+            Command::Delete(request) => reserved
+                .any(|key| request.range.contains(key) && class(key, []) != StateClass::Control),
             Command::Point(PointChange::Rollback { point, prefix: None, .. }) => {
                 // The point of a rollback may have a prefix.
                 (!point.starts_with(raft_kv_types::UNDO_PREFIX)
                     && reserved.any(|key| class(key, []) == StateClass::Desired))
-                    || (self.had_objects && *actual == Err(Rejection::Auth(AuthRejection::ReservedKeys)))
+                    || (self.had_objects
+                        && *actual == Err(Rejection::Auth(AuthRejection::ReservedKeys)))
             }
             _ => false,
         }
@@ -238,7 +252,8 @@ impl RbacModel {
 
     /// Whether a user's permissions of a kind cover the whole range without a gap.
     fn covers(&self, name: &str, kind: PermissionKind, range: &KeyRange) -> bool {
-        let roles = self.users.get(name).into_iter().flatten().filter_map(|role| self.roles.get(role));
+        let roles =
+            self.users.get(name).into_iter().flatten().filter_map(|role| self.roles.get(role));
         let all: Vec<&KeyRange> = roles
             .flatten()
             .filter(|one| one.kind == kind || one.kind == PermissionKind::ReadWrite)
@@ -264,7 +279,8 @@ mod tests {
 
     fn rights(kind: PermissionKind, ranges: &[KeyRange]) -> PermissionCheck {
         let mut rights = PermissionCheck::default();
-        let mut ask = |change| rights.check_request(&Command::Auth(change).into(), &Ok(())).unwrap();
+        let mut ask =
+            |change| rights.check_request(&Command::Auth(change).into(), &Ok(())).unwrap();
         ask(AuthChange::UserAdd { name: "u".into(), password: None });
         ask(AuthChange::RoleAdd { role: "r".into() });
         ask(AuthChange::UserGrant { name: "u".into(), role: "r".into() });
@@ -300,7 +316,10 @@ mod tests {
 
     #[test]
     fn outcome_must_match_the_roles() {
-        let check = |revision: u64, key: &'static str, denied: Option<AuthRejection>, expect: bool| {
+        let check = |revision: u64,
+                     key: &'static str,
+                     denied: Option<AuthRejection>,
+                     expect: bool| {
             let mut rights = rights(PermissionKind::Write, &[KeyRange::key("a")]);
             let command = Command::Put(PutRequest::new(key, ""));
             let caller = Caller::User { name: "u".into(), revision };

@@ -13,8 +13,9 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
-    IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
-    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, report, undo_point_name,
+    IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin,
+    PointSchedule, RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX,
+    report, undo_point_name,
 };
 use time::OffsetDateTime;
 
@@ -135,11 +136,15 @@ impl PointCheck {
             let actual = (outcome.revision, outcome.result.clone());
             match self.kept.get(&once) {
                 Some(kept) if *kept == actual => return Ok(()),
-                _ if matches!(outcome.result, Err(Rejection::RequestSuperseded { .. })) => return Ok(()),
+                _ if matches!(outcome.result, Err(Rejection::RequestSuperseded { .. })) => {
+                    return Ok(());
+                }
                 Some(kept) => {
                     return violation(
                         CHECK,
-                        format!("{change:?} returned {kept:?}, but {actual:?} when it was repeated"),
+                        format!(
+                            "{change:?} returned {kept:?}, but {actual:?} when it was repeated"
+                        ),
                     );
                 }
                 None => drop(self.kept.insert(once, actual)),
@@ -151,14 +156,19 @@ impl PointCheck {
             (Err(()), Err(_)) => true,
             // Other checks decide whether an older revision can be read, and whether there is
             // enough space.
-            (Ok(_), Err(Rejection::AlarmActive { .. })) => matches!(change, PointChange::Create { .. }),
+            (Ok(_), Err(Rejection::AlarmActive { .. })) => {
+                matches!(change, PointChange::Create { .. })
+            }
             (Ok(_), Err(Rejection::Compacted { .. } | Rejection::FutureRevision { .. })) => {
                 matches!(change, PointChange::Create { at: Some(_), .. })
             }
             _ => false,
         };
         if !same {
-            return violation(CHECK, format!("{change:?} returned {outcome:?}, expected {expected:?}"));
+            return violation(
+                CHECK,
+                format!("{change:?} returned {outcome:?}, expected {expected:?}"),
+            );
         }
         if let Ok(CommandResponse::Point(reply)) = &outcome.result {
             let prefix = self.restored(&change).unwrap_or_default();
@@ -173,7 +183,11 @@ impl PointCheck {
 
     /// The expected response to a change. The counts of a rollback are taken from the actual
     /// response.
-    fn carry_out(&self, change: &PointChange, outcome: &ProposalResult) -> Result<PointChangeResponse, ()> {
+    fn carry_out(
+        &self,
+        change: &PointChange,
+        outcome: &ProposalResult,
+    ) -> Result<PointChangeResponse, ()> {
         match change {
             PointChange::Create { name, at, expires, author, comment, now } => {
                 if self.points.contains_key(name) {
@@ -199,7 +213,8 @@ impl PointCheck {
             PointChange::Rollback { point, .. } => {
                 self.restored(change).ok_or(())?;
                 let to = self.points.get(point).ok_or(())?.revision;
-                let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(actual))) = &outcome.result
+                let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(actual))) =
+                    &outcome.result
                 else {
                     return Err(());
                 };
@@ -237,11 +252,13 @@ impl PointCheck {
                 self.schedules.remove(name);
             }
             (PointChange::Tidy { now }, _) => self.tidy(*now, revision),
-            (PointChange::Rollback { point, author, now, .. }, PointChangeResponse::RolledBack(done))
-                if done.events > 0 =>
-            {
+            (
+                PointChange::Rollback { point, author, now, .. },
+                PointChangeResponse::RolledBack(done),
+            ) if done.events > 0 => {
                 let prefix = self.restored(change).unwrap_or_default();
-                let origin = PointOrigin::Rollback { to: point.clone(), revision: done.revision, prefix };
+                let origin =
+                    PointOrigin::Rollback { to: point.clone(), revision: done.revision, prefix };
                 self.undo(done.revision, author, *now, origin);
             }
             _ => {}
@@ -278,7 +295,10 @@ impl PointCheck {
         for status in self.schedules.values_mut() {
             let PointSchedule { name, every, keep } = status.schedule.clone();
             let every = every.as_millis() as i64;
-            let due = status.last.map(to_millis).is_none_or(|last| now >= last + every || last > now + every);
+            let due = status
+                .last
+                .map(to_millis)
+                .is_none_or(|last| now >= last + every || last > now + every);
             if !due {
                 continue;
             }
@@ -294,10 +314,12 @@ impl PointCheck {
             });
             self.points.entry(point.name.clone()).or_insert(point);
             let ours = PointOrigin::Schedule { name };
-            let mut made: Vec<_> = self.points.values().filter(|point| point.origin == ours).collect();
+            let mut made: Vec<_> =
+                self.points.values().filter(|point| point.origin == ours).collect();
             made.sort_by_key(|point| (point.revision, point.created, &point.name));
             let too_many = made.len().saturating_sub(keep as usize);
-            let old: Vec<String> = made[..too_many].iter().map(|point| point.name.clone()).collect();
+            let old: Vec<String> =
+                made[..too_many].iter().map(|point| point.name.clone()).collect();
             old.iter().for_each(|name| drop(self.points.remove(name)));
         }
     }
@@ -333,7 +355,8 @@ impl PointCheck {
         for operation in history {
             if let (OperationInput::Command(Command::Point(change)), OperationOutcome::Done(..)) =
                 (&operation.input, &operation.outcome)
-                && let Some((returned, index)) = operation.returned.zip(indexes.get(&change.to_bytes()))
+                && let Some((returned, index)) =
+                    operation.returned.zip(indexes.get(&change.to_bytes()))
             {
                 actual.push((returned, *index));
             }
@@ -362,7 +385,8 @@ impl PointCheck {
 }
 
 fn stamp(millis: i64) -> String {
-    let at = OffsetDateTime::from_unix_timestamp(millis.div_euclid(1000)).expect("the time is in range");
+    let at =
+        OffsetDateTime::from_unix_timestamp(millis.div_euclid(1000)).expect("the time is in range");
     let date = at.date();
     let month = u8::from(at.month());
     format!(
@@ -383,7 +407,14 @@ mod tests {
 
     fn create(name: &str) -> PointChange {
         let (author, comment) = (String::new(), String::new());
-        PointChange::Create { name: name.into(), at: None, expires: None, author, comment, now: 1000 }
+        PointChange::Create {
+            name: name.into(),
+            at: None,
+            expires: None,
+            author,
+            comment,
+            now: 1000,
+        }
     }
 
     fn created(name: &str, revision: Revision) -> Result<CommandResponse, Rejection> {
@@ -435,7 +466,10 @@ mod tests {
         for (position, (change, revision, result)) in changes.iter().enumerate() {
             let request = RequestId { member: NodeId(1), boot: 1, seq: position as u64 };
             let command = Command::Point(change.clone());
-            points.committed(10 + position as Index, &raft_kv_store::Proposal { request, ..command.into() });
+            points.committed(
+                10 + position as Index,
+                &raft_kv_store::Proposal { request, ..command.into() },
+            );
             let outcome = ProposalResult { request, revision: *revision, result: result.clone() };
             let seen = points.applied(10 + position as Index, std::slice::from_ref(&outcome));
             seen.map_err(|violation| violation.detail)?;
@@ -458,13 +492,18 @@ mod tests {
             (roll_back("a"), 9, rolled_back(5, 9, 2, Some("before-rollback-9"))),
             (roll_back("a"), 9, rolled_back(5, 9, 0, None)),
             (roll_back("before-rollback-9"), 10, rolled_back(8, 10, 2, Some("before-rollback-10"))),
-            (PointChange::Tidy { now: 1 }, 10, Ok(CommandResponse::Point(PointChangeResponse::Done))),
+            (
+                PointChange::Tidy { now: 1 },
+                10,
+                Ok(CommandResponse::Point(PointChangeResponse::Done)),
+            ),
         ])
         .unwrap();
         assert_eq!(points.rolled.len(), 3);
         assert!(points.made(9).is_some_and(|rolled| !rolled.is_undo()) && points.made(8).is_none());
         assert!(points.made(10).is_some_and(RollbackRecord::is_undo));
-        let names = |index| points.at(index).points.into_iter().map(|point| point.name).collect::<Vec<_>>();
+        let names =
+            |index| points.at(index).points.into_iter().map(|point| point.name).collect::<Vec<_>>();
         assert_eq!(names(9), Vec::<String>::new());
         assert_eq!(names(11), ["a"]);
         assert_eq!(names(99), ["a", "before-rollback-10", "before-rollback-9"]);
@@ -477,7 +516,10 @@ mod tests {
             ("another revision", vec![(create("a"), 5, created("a", 4))]),
             ("a name twice", vec![a(), (create("a"), 6, created("a", 6))]),
             ("rejected without a reason", vec![(create("a"), 5, taken())]),
-            ("an unknown point", vec![(roll_back("b"), 6, rolled_back(5, 6, 1, Some("before-rollback-6")))]),
+            (
+                "an unknown point",
+                vec![(roll_back("b"), 6, rolled_back(5, 6, 1, Some("before-rollback-6")))],
+            ),
             (
                 "to another revision",
                 vec![a(), (roll_back("a"), 9, rolled_back(4, 9, 1, Some("before-rollback-9")))],
@@ -517,15 +559,20 @@ mod tests {
             points.check_lists(&[made.clone(), listed(10, PointList::default())]).is_err(),
             "a point is missing"
         );
-        assert!(points.check_lists(&[made, listed(9, PointList::default())]).is_err(), "the list is old");
+        assert!(
+            points.check_lists(&[made, listed(9, PointList::default())]).is_err(),
+            "the list is old"
+        );
     }
 
     #[test]
     fn schedules_make_points_and_keep_the_newest() {
         let schedule = PointSchedule { name: "s".into(), every: Duration::from_secs(60), keep: 2 };
         let done = || Ok(CommandResponse::Point(PointChangeResponse::Done));
-        let tidy = |minutes: i64| (PointChange::Tidy { now: minutes * 60_000 }, 5 + minutes, done());
-        let changes = [(PointChange::SetSchedule(schedule), 5, done()), tidy(1), tidy(1), tidy(2), tidy(3)];
+        let tidy =
+            |minutes: i64| (PointChange::Tidy { now: minutes * 60_000 }, 5 + minutes, done());
+        let changes =
+            [(PointChange::SetSchedule(schedule), 5, done()), tidy(1), tidy(1), tidy(2), tidy(3)];
         let points = apply_changes(&changes).unwrap();
         let names: Vec<_> =
             points.at(99).points.into_iter().map(|point| (point.name, point.revision)).collect();

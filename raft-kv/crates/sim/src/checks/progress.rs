@@ -44,7 +44,8 @@ impl ProgressCheck {
             Some(KeyFamily::Fence) => {
                 let before = self.fences.get(key);
                 let after = FenceRecord::from_bytes(event.kv.value.clone()).ok();
-                let Some(risen) = after.filter(|after| before.is_none_or(|before| after.term > before.term))
+                let Some(risen) =
+                    after.filter(|after| before.is_none_or(|before| after.term > before.term))
                 else {
                     return violation(
                         "a fence never falls",
@@ -72,8 +73,11 @@ mod tests {
         let mut check = ProgressCheck::default();
         values.iter().all(|value| {
             let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
-            let kv =
-                KeyValue { key: key.into(), value: value.clone().unwrap_or_default(), ..KeyValue::default() };
+            let kv = KeyValue {
+                key: key.into(),
+                value: value.clone().unwrap_or_default(),
+                ..KeyValue::default()
+            };
             check.changed(&Event { kind, kv, prev: None }).is_ok()
         })
     }

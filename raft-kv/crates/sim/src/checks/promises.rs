@@ -21,7 +21,10 @@ pub fn kept(host: usize, promised: Promise, has: Promise) -> CheckResult {
 pub fn old(id: NodeId) -> CheckResult {
     violation(
         "a member with an old copy of its disk acknowledges nothing",
-        format!("{id} voted or acknowledged entries, although other members had seen later acknowledgments"),
+        format!(
+            "{id} voted or acknowledged entries, although other members had seen later \
+             acknowledgments"
+        ),
     )
 }
 
@@ -35,9 +38,10 @@ pub fn ended(host: usize, why: &StopReason, disk_damaged: bool) -> CheckResult {
             "acknowledged entries survive restarts",
             format!("m{host} lost a part of its log on a healthy disk"),
         ),
-        StopReason::Older(older) if !disk_damaged => {
-            violation("only old copies of a disk are rejected", format!("m{host} was rejected: {older}"))
-        }
+        StopReason::Older(older) if !disk_damaged => violation(
+            "only old copies of a disk are rejected",
+            format!("m{host} was rejected: {older}"),
+        ),
         _ => Ok(()),
     }
 }
@@ -62,6 +66,9 @@ mod tests {
         let failed = StopReason::Storage(StorageFailure::damaged("log", "odd"));
         assert!(ended(0, &failed, true).is_ok() && ended(0, &StopReason::Behind, true).is_ok());
         assert!(ended(0, &failed, false).is_err() && ended(0, &StopReason::Behind, false).is_err());
-        assert!(ended(0, &StopReason::Crashed, false).is_ok() && ended(0, &StopReason::Clean, false).is_ok());
+        assert!(
+            ended(0, &StopReason::Crashed, false).is_ok()
+                && ended(0, &StopReason::Clean, false).is_ok()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A restored cluster equals the original at that time, class by class. Only its fences are closed, and it
-//! has other members and no history.
+//! A restored cluster equals the original at that time, class by class. Only its fences are closed,
+//! and it has other members and no history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,11 @@ pub const CHECK: &str = "a restored cluster equals the original";
 /// All keys of a state.
 pub fn keys(store: &MemoryStore) -> Vec<KeyValue> {
     let found = store.view(|view| read::range(view, &RangeRequest::new(KeyRange::all())));
-    found.expect("the in-memory store does not fail").expect("the current revision is readable").1.kvs
+    found
+        .expect("the in-memory store does not fail")
+        .expect("the current revision is readable")
+        .1
+        .kvs
 }
 
 fn is_fence(kv: &KeyValue) -> bool {
@@ -35,13 +39,22 @@ fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes,
         ));
     }
     store.view(|view| {
-        for table in Table::ALL.into_iter().filter(|table| !matches!(table, Table::Live | Table::Values)) {
-            for (key, value) in view.scan(table, b"", None).map(|pair| pair.expect("it is in memory")) {
+        for table in
+            Table::ALL.into_iter().filter(|table| !matches!(table, Table::Live | Table::Values))
+        {
+            for (key, value) in
+                view.scan(table, b"", None).map(|pair| pair.expect("it is in memory"))
+            {
                 let value = match (table, &key[..]) {
-                    // Places in the log and the responses to its requests mean nothing in another cluster.
-                    (Table::Retries, _) | (Table::Meta, b"applied" | b"erase" | b"retries") => continue,
+                    // Places in the log and the responses to its requests mean nothing in another
+                    // cluster.
+                    (Table::Retries, _) | (Table::Meta, b"applied" | b"erase" | b"retries") => {
+                        continue;
+                    }
                     // The record also has sizes of the history.
-                    (Table::Meta, b"used") => read::usage(view).expect("it is in memory").to_bytes(),
+                    (Table::Meta, b"used") => {
+                        read::usage(view).expect("it is in memory").to_bytes()
+                    }
                     _ => value,
                 };
                 all.entry(class_of(table, &key)).or_default().insert((table, key, value));
@@ -55,11 +68,15 @@ fn compare(original: &MemoryStore, restored: &MemoryStore, except: &[StateClass]
     let mut original = by_class(original);
     let mut restored = by_class(restored);
     for class in StateClass::ALL.iter().filter(|class| !except.contains(class)) {
-        let [one, other] = [&mut original, &mut restored].map(|all| all.remove(class).unwrap_or_default());
+        let [one, other] =
+            [&mut original, &mut restored].map(|all| all.remove(class).unwrap_or_default());
         if one != other {
             let lost: Vec<_> = one.difference(&other).collect();
             let added: Vec<_> = other.difference(&one).collect();
-            return violation(CHECK, format!("of the class {class:?}, it lacks {lost:?}, and has {added:?}"));
+            return violation(
+                CHECK,
+                format!("of the class {class:?}, it lacks {lost:?}, and has {added:?}"),
+            );
         }
     }
     Ok(())
@@ -86,8 +103,8 @@ pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckRe
     compare(original, replayed, &[StateClass::History])
 }
 
-/// Checks the first state of a cluster that was restored or recovered from `original`. Of its security, only
-/// the users and roles are the same, because it rejects the former members.
+/// Checks the first state of a cluster that was restored or recovered from `original`. Of its
+/// security, only the users and roles are the same, because it rejects the former members.
 pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> CheckResult {
     let before = fences(original);
     let after = fences(successor);
@@ -106,9 +123,16 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
     let one = users_and_roles(original);
     let other = users_and_roles(successor);
     if one != other {
-        return violation(CHECK, format!("it has the users and roles {other:?} instead of {one:?}"));
+        return violation(
+            CHECK,
+            format!("it has the users and roles {other:?} instead of {one:?}"),
+        );
     }
-    compare(original, successor, &[StateClass::History, StateClass::Membership, StateClass::Security])
+    compare(
+        original,
+        successor,
+        &[StateClass::History, StateClass::Membership, StateClass::Security],
+    )
 }
 
 #[cfg(test)]

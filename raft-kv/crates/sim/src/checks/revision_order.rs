@@ -13,8 +13,8 @@ use raft_kv_store::read::DiffPosition;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    DiffCounts, EventKind, KeyChange, Moment, PointChangeResponse, Revision, RevisionEvents, RollbackPoint,
-    TxnOpResponse, TxnResponse, report,
+    DiffCounts, EventKind, KeyChange, Moment, PointChangeResponse, Revision, RevisionEvents,
+    RollbackPoint, TxnOpResponse, TxnResponse, report,
 };
 
 use super::changes::{ChangeHistory, FIRST};
@@ -106,7 +106,9 @@ fn wrote(operation: &Operation) -> Option<bool> {
         CommandResponse::Txn(response) => Some(txn_wrote(response)),
         CommandResponse::Point(PointChangeResponse::RolledBack(done)) => Some(done.events > 0),
         CommandResponse::Undone { keys } => Some(*keys > 0),
-        _ if matches!(operation.input, OperationInput::Command(Command::LeaseRevoke { .. })) => None,
+        _ if matches!(operation.input, OperationInput::Command(Command::LeaseRevoke { .. })) => {
+            None
+        }
         _ => Some(false),
     }
 }
@@ -128,7 +130,10 @@ fn writers(
         if wrote(operation) == Some(true) {
             let at = revision(operation).expect("a completed write has a revision");
             if let Some(other) = writers.insert(at, position) {
-                return fail(format!("{operation:?} and {:?} both returned revision {at}", history[other]));
+                return fail(format!(
+                    "{operation:?} and {:?} both returned revision {at}",
+                    history[other]
+                ));
             }
             if changes.get(at).is_none() {
                 return fail(format!(
@@ -141,16 +146,21 @@ fn writers(
         writers.iter().map(|(revision, position)| (*position, *revision)).collect();
     // The values that a rollback or an undo restores were written by earlier requests.
     let restores = |revision| points.made(revision).is_some() || undos.made.contains_key(&revision);
-    for change in changes.iter().filter(|change| !restores(change.revision) && !is_by_programs(change)) {
+    for change in
+        changes.iter().filter(|change| !restores(change.revision) && !is_by_programs(change))
+    {
         let put = change.events.iter().find(|event| event.kind == EventKind::Put);
         let Some(event) = put else { continue };
         let Some(&position) = authors.get(&event.kv.value) else {
             return fail(format!("no request explains {change:?}"));
         };
         let operation = &history[position];
-        let actual = matches!(operation.outcome, OperationOutcome::Rejected(_) | OperationOutcome::NotDone);
+        let actual =
+            matches!(operation.outcome, OperationOutcome::Rejected(_) | OperationOutcome::NotDone);
         if actual {
-            return fail(format!("{operation:?} was reported as not executed, but made {change:?}"));
+            return fail(format!(
+                "{operation:?} was reported as not executed, but made {change:?}"
+            ));
         }
         match done.insert(position, change.revision) {
             Some(before) if before != change.revision => {
@@ -223,7 +233,8 @@ fn replay(
             (None, position) if undos.made.contains_key(&at) => {
                 // `super::undo` checks which keys it changes.
                 let undo = OperationInput::Command(Command::Undo(undos.made[&at].clone()));
-                if position.is_some_and(|position| history[*position].input != undo) || !model.repeat(change)
+                if position.is_some_and(|position| history[*position].input != undo)
+                    || !model.repeat(change)
                 {
                     return fail(format!("{undo:?} does not explain {change:?}"));
                 }
@@ -235,7 +246,12 @@ fn replay(
                 }
             }
             (None, None) => {
-                deletes.explain(history, &mut model, change, changes.time(at).unwrap_or_default())?;
+                deletes.explain(
+                    history,
+                    &mut model,
+                    change,
+                    changes.time(at).unwrap_or_default(),
+                )?;
             }
         }
         check_reads(history, &model, reads.remove(&at), at)?;
@@ -274,35 +290,51 @@ fn roll_back(
     let done = &rolled.done;
     let made = events.len() as u64;
     if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
-        return fail(format!("{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"));
+        return fail(format!(
+            "{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"
+        ));
     }
     Ok(())
 }
 
 /// Checks that every page of differences contains what a rollback would change.
-fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueModel]) -> CheckResult {
+fn differences(
+    history: &[Operation],
+    points: &PointCheck,
+    states: &[KeyValueModel],
+) -> CheckResult {
     for operation in history {
         let (OperationInput::Diff(input), OperationOutcome::Page { index, page }) =
             (&operation.input, &operation.outcome)
         else {
             continue;
         };
-        let position = |page: &Bytes| DiffPosition::from_bytes(page.clone()).expect("a member has made it");
+        let position =
+            |page: &Bytes| DiffPosition::from_bytes(page.clone()).expect("a member has made it");
         let start = input.page.as_ref().map(position);
         let end = page.next.as_ref().map(position);
-        // Later pages compare the revisions of the first one, as long as any point has the earlier one.
+        // Later pages compare the revisions of the first one, as long as any point has the earlier
+        // one.
         let is_compared = |point: &RollbackPoint| match &start {
             None => input.from == Moment::Point(point.name.clone()),
             Some(start) => (start.from, start.to) == (page.from, page.to),
         };
-        if !points.at(*index).points.iter().any(|point| point.revision == page.from && is_compared(point)) {
+        if !points
+            .at(*index)
+            .points
+            .iter()
+            .any(|point| point.revision == page.from && is_compared(point))
+        {
             return fail(format!("{operation:?} does not match its rollback point"));
         }
         let then = state(states, page.from)?;
         let now = state(states, page.to)?;
         let (mut expected, mut kept) = difference(then, now, &input.range);
-        let named =
-            points.at(*index).points.into_iter().find(|it| input.from == Moment::Point(it.name.clone()));
+        let named = points
+            .at(*index)
+            .points
+            .into_iter()
+            .find(|it| input.from == Moment::Point(it.name.clone()));
         let prefix = named.map(|point| point.prefix()).unwrap_or_default();
         let is_on_page = |key: &Bytes| {
             key.starts_with(&prefix)
@@ -324,7 +356,8 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
             kept.clear();
         }
         let fits = input.limit == 0 || counts.differing() <= input.limit;
-        let without_author = |it: &KeyChange| report!(KeyChange { revision: 0, by: None, ..it.clone() });
+        let without_author =
+            |it: &KeyChange| report!(KeyChange { revision: 0, by: None, ..it.clone() });
         if !page.changes.iter().map(without_author).eq(expected.iter().cloned())
             || page.kept != kept
             || page.counts != counts
@@ -360,9 +393,10 @@ fn write(operation: &Operation, model: &mut KeyValueModel, change: &RevisionEven
         return fail(format!("{operation:?} made {change:?}, expected {events:?}"));
     }
     match &operation.outcome {
-        OperationOutcome::Done(_, actual) if *actual != answer => {
-            fail(format!("{operation:?}: expected the response {answer:?} at revision {}", change.revision))
-        }
+        OperationOutcome::Done(_, actual) if *actual != answer => fail(format!(
+            "{operation:?}: expected the response {answer:?} at revision {}",
+            change.revision
+        )),
         _ => Ok(()),
     }
 }
@@ -383,7 +417,9 @@ fn check_reads(
                 }
             }
             (OperationInput::Command(command), OperationOutcome::Done(_, actual)) => {
-                let Some((events, expected)) = model.clone().command(command, at + 1) else { continue };
+                let Some((events, expected)) = model.clone().command(command, at + 1) else {
+                    continue;
+                };
                 if !events.is_empty() || expected != *actual {
                     return fail(format!(
                         "{operation:?} at revision {at}: expected {events:?}, {expected:?}"
@@ -407,7 +443,9 @@ impl Deletes {
             let deletes = matches!(operation.input, OperationInput::Command(Command::Delete(_)));
             deletes && operation.outcome == OperationOutcome::Unknown
         };
-        Self { unknown: (0..history.len()).filter(|position| unknown(&history[*position])).collect() }
+        Self {
+            unknown: (0..history.len()).filter(|position| unknown(&history[*position])).collect(),
+        }
     }
 
     fn explain(
@@ -500,10 +538,14 @@ mod tests {
     #[test]
     fn good_histories_pass() {
         let changes = made(&["a", "b"]);
-        let (a, b) = (put("a", (0, Some(5)), done(2)), put("b", (6, None), OperationOutcome::Unknown));
+        let (a, b) =
+            (put("a", (0, Some(5)), done(2)), put("b", (6, None), OperationOutcome::Unknown));
         check(&[a.clone(), b.clone()], &changes).unwrap();
-        check(&[a.clone(), b.clone(), read(&changes, (7, 9), 2), read(&changes, (10, 12), 3)], &changes)
-            .unwrap();
+        check(
+            &[a.clone(), b.clone(), read(&changes, (7, 9), 2), read(&changes, (10, 12), 3)],
+            &changes,
+        )
+        .unwrap();
         let lost = put("c", (7, None), OperationOutcome::Unknown);
         let rejected = put("d", (7, Some(8)), OperationOutcome::NotDone);
         check(&[a, b, lost, rejected], &changes).unwrap();
@@ -536,8 +578,10 @@ mod tests {
         let input = OperationInput::Command(Command::Point(change.clone()));
         let outcome = OperationOutcome::Done(4, answer);
         let operation = Operation { invoked: MS(9), returned: Some(MS(30)), input, outcome };
-        let (a, b) =
-            (put("a", (0, Some(5)), super::tests::done(2)), put("b", (6, Some(8)), super::tests::done(3)));
+        let (a, b) = (
+            put("a", (0, Some(5)), super::tests::done(2)),
+            put("b", (6, Some(8)), super::tests::done(3)),
+        );
         let rolled = RollbackRecord { index: 9, change, done, prefix: Bytes::new() };
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
@@ -547,7 +591,8 @@ mod tests {
     #[test]
     fn rollback_must_restore_old_values() {
         let (kept, undo) = (KeptCounts::default(), Some("u".into()));
-        let done = report!(RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo });
+        let done =
+            report!(RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo });
         rolled_back(done.clone(), false).unwrap();
         assert!(rolled_back(done.clone(), true).is_err(), "another value was restored");
         let miscounted = report!(RollbackResult { compared: 2, events: 2, ..done.clone() });
@@ -581,7 +626,10 @@ mod tests {
         for (why, bad) in [
             ("a stale read", vec![a.clone(), b(done(3)), read(&changes, (10, 12), 2)]),
             ("a wrong answer", vec![a.clone(), b(done(3)), wrong_answer]),
-            ("an acknowledged write is lost", vec![a.clone(), b(done(3)), put("c", (9, Some(10)), done(4))]),
+            (
+                "an acknowledged write is lost",
+                vec![a.clone(), b(done(3)), put("c", (9, Some(10)), done(4))],
+            ),
             ("two writes, one revision", vec![a.clone(), b(done(2))]),
             ("another's revision", vec![put("a", (0, Some(5)), done(3)), b(done(2))]),
             ("executed although rejected", vec![a.clone(), b(OperationOutcome::NotDone)]),
@@ -592,6 +640,9 @@ mod tests {
             assert!(check(&bad, &changes).is_err(), "{why}");
         }
         let twice = made(&["a", "a"]);
-        assert!(check(&[put("a", (0, None), OperationOutcome::Unknown)], &twice).is_err(), "executed twice");
+        assert!(
+            check(&[put("a", (0, None), OperationOutcome::Unknown)], &twice).is_err(),
+            "executed twice"
+        );
     }
 }

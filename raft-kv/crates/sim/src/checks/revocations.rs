@@ -8,7 +8,8 @@ use raft_kv_types::{Index, NodeId, NodeStanding, RequestId, TrustChange};
 
 use super::{CheckResult, violation};
 
-/// The removals of nodes. Their certificates must outlast the run, because a revocation ends with them.
+/// The removals of nodes. Their certificates must outlast the run, because a revocation ends with
+/// them.
 #[derive(Debug, Default)]
 pub struct RevocationCheck {
     requests: BTreeMap<RequestId, (NodeId, Index)>,
@@ -35,7 +36,8 @@ impl RevocationCheck {
         for (id, index) in self.revoked.iter().filter(|(_, index)| **index <= at) {
             let found = standing(*id);
             if found != NodeStanding::Removed {
-                let detail = format!("{id} was revoked in entry {index}, and is {found:?} after entry {at}");
+                let detail =
+                    format!("{id} was revoked in entry {index}, and is {found:?} after entry {at}");
                 return violation("nothing revoked returns", detail);
             }
         }
@@ -52,7 +54,8 @@ mod tests {
     #[test]
     fn a_node_is_rejected_from_its_removal_on() {
         let mut check = RevocationCheck::default();
-        let proposal = Proposal::from(Command::Trust(TrustChange::NodeRemove { id: NodeId(1), now: 0 }));
+        let proposal =
+            Proposal::from(Command::Trust(TrustChange::NodeRemove { id: NodeId(1), now: 0 }));
         check.committed(5, &proposal);
         check.check(5, |_| NodeStanding::Unknown).unwrap();
         check.applied(&[ProposalResult {

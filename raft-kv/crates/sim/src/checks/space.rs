@@ -2,8 +2,8 @@
 //! change of keys. It checks that:
 //!
 //! - no command raises the size of the live keys above the quota
-//! - no command that needs no space is rejected for lack of space; the keys that report dead workers and
-//!   change the leading manager need none
+//! - no command that needs no space is rejected for lack of space; the keys that report dead
+//!   workers and change the leading manager need none
 //! - no command takes space while the disk space of a voter is low
 //!
 //! The size is computed from events only, never read from the store.
@@ -14,8 +14,8 @@ use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,
-    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
+    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind,
+    NodeId, PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
 };
 
 use super::{CheckResult, violation};
@@ -104,7 +104,8 @@ impl SpaceCheck {
                 continue;
             };
             self.configure(pending.index - 1);
-            let pending = self.requests.remove(&outcome.request).expect("the command was just found");
+            let pending =
+                self.requests.remove(&outcome.request).expect("the command was just found");
             let before = self.live;
             let mut made = None;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
@@ -176,8 +177,10 @@ impl SpaceCheck {
             return violation(CHECK, detail);
         }
         let Some(quota) = self.quota else { return Ok(()) };
-        let grown =
-            made.is_some() && (takes_space(command) || rolls_up) && self.live > before && self.live > quota;
+        let grown = made.is_some()
+            && (takes_space(command) || rolls_up)
+            && self.live > before
+            && self.live > quota;
         let leased = matches!(command, Command::LeaseGrant { .. }) && self.live >= quota;
         if grown || leased {
             let detail = format!(
@@ -229,7 +232,8 @@ impl SpaceCheck {
         violation(
             CHECK,
             format!(
-                "{command:?} was rejected ({rejection}) with {live} live bytes, quota {quota:?}, alarms {:?}",
+                "{command:?} was rejected ({rejection}) with {live} live bytes, quota {quota:?}, \
+                 alarms {:?}",
                 self.alarms
             ),
         )
@@ -256,9 +260,12 @@ fn takes_space(command: &Command) -> bool {
     fn puts(request: &Txn) -> bool {
         request.success.iter().chain(&request.failure).any(|op| match op {
             TxnOp::Put(put) => {
-                let essential = ["f", "k", "q", "w", "a", "e", "t", "s", "tn", "td"].map(str::as_bytes);
-                let family =
-                    put.key.strip_prefix(b"_rk/").and_then(|rest| rest.split(|it| *it == b'/').next());
+                let essential =
+                    ["f", "k", "q", "w", "a", "e", "t", "s", "tn", "td"].map(str::as_bytes);
+                let family = put
+                    .key
+                    .strip_prefix(b"_rk/")
+                    .and_then(|rest| rest.split(|it| *it == b'/').next());
                 !family.is_some_and(|family| essential.contains(&family))
             }
             TxnOp::Txn(nested) => puts(nested),
@@ -297,7 +304,9 @@ mod tests {
         ) -> CheckResult {
             self.index += 1;
             let request = RequestId { member: NodeId(1), boot: 1, seq: self.index };
-            self.space.requests.insert(request, PendingCommand { index: self.index, once: None, command });
+            self.space
+                .requests
+                .insert(request, PendingCommand { index: self.index, once: None, command });
             let revision = self.space.revision + i64::from(!events.is_empty());
             let event = |(key, value): &(&'static str, Option<usize>)| {
                 let kv = KeyValue {
@@ -310,7 +319,11 @@ mod tests {
             };
             let change = RevisionEvents { revision, events: events.iter().map(event).collect() };
             let changes = if events.is_empty() { Vec::new() } else { vec![change] };
-            self.space.applied(self.index, &[ProposalResult { request, revision, result }], &changes)
+            self.space.applied(
+                self.index,
+                &[ProposalResult { request, revision, result }],
+                &changes,
+            )
         }
 
         fn put(&mut self, bytes: usize) -> CheckResult {
@@ -343,7 +356,10 @@ mod tests {
         let wrong = Rejection::QuotaExceeded { live: 3, quota: 11 };
         assert!(log.one(a_put(30), Err(wrong), &[]).is_err(), "live bytes are reported correctly");
         let grant = Command::LeaseGrant { id: 7, ttl: 3 };
-        assert!(log.one(grant, Ok(CommandResponse::Done), &[]).is_err(), "a lease in spite of the quota");
+        assert!(
+            log.one(grant, Ok(CommandResponse::Done), &[]).is_err(),
+            "a lease in spite of the quota"
+        );
     }
 
     #[test]
@@ -356,7 +372,10 @@ mod tests {
         let alarmed = || Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
         log.one(raise(5), Ok(CommandResponse::Done), &[]).unwrap();
         log.put(3).unwrap();
-        assert!(log.one(a_put(3), alarmed(), &[]).is_err(), "the alarm of a nonvoter has no effect");
+        assert!(
+            log.one(a_put(3), alarmed(), &[]).is_err(),
+            "the alarm of a nonvoter has no effect"
+        );
         log.one(raise(4), Ok(CommandResponse::Done), &[]).unwrap();
         log.one(a_put(3), alarmed(), &[]).unwrap();
         assert!(log.put(2).is_err(), "it shrinks, but may take space");
@@ -364,7 +383,10 @@ mod tests {
         assert!(log.one(quota(2), alarmed(), &[]).is_err(), "a quota takes no space");
         log.space.configured(log.index + 1, &ConfChange::Remove(NodeId(4)), &conf);
         log.index += 1;
-        assert!(log.one(a_put(3), alarmed(), &[]).is_err(), "its alarm was removed with the member");
+        assert!(
+            log.one(a_put(3), alarmed(), &[]).is_err(),
+            "its alarm was removed with the member"
+        );
         assert_eq!(log.space.counts.short, 4);
     }
 }

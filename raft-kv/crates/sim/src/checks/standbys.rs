@@ -35,8 +35,10 @@ mod tests {
     fn voting_replicas_are_found() {
         let mut check = StandbyCheck::default();
         let mut passes = |change, voters: &[u64]| {
-            let after =
-                ConfState { voters: voters.iter().copied().map(NodeId).collect(), learners: Vec::new() };
+            let after = ConfState {
+                voters: voters.iter().copied().map(NodeId).collect(),
+                learners: Vec::new(),
+            };
             check.configured(&change, &after).is_ok()
         };
         let replica = MemberRecord { id: NodeId(9), ..MemberRecord::default() };

@@ -35,7 +35,9 @@ impl StateCheck {
             known if known == revision => Ok(()),
             known => violation(
                 "equal states",
-                format!("after entry {index} one member is at revision {known}, m{host} at {revision}"),
+                format!(
+                    "after entry {index} one member is at revision {known}, m{host} at {revision}"
+                ),
             ),
         }
     }
@@ -47,8 +49,8 @@ impl StateCheck {
             known => violation(
                 "equal states",
                 format!(
-                    "at revision and compacted revision {at:?} the checksum of the keys is {known:08x} at \
-                     one member, {sum:08x} at m{host}"
+                    "at revision and compacted revision {at:?} the checksum of the keys is \
+                     {known:08x} at one member, {sum:08x} at m{host}"
                 ),
             ),
         }
@@ -60,7 +62,10 @@ impl StateCheck {
             known if known == hash => Ok(()),
             known => violation(
                 "equal states",
-                format!("after entry {index} the hash is {known:016x} at one member, {hash:016x} at m{host}"),
+                format!(
+                    "after entry {index} the hash is {known:016x} at one member, {hash:016x} at \
+                     m{host}"
+                ),
             ),
         }
     }

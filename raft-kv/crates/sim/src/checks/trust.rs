@@ -16,7 +16,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_types::time::{to_seconds, to_seconds_or_max};
 use raft_kv_types::{
-    CaRotation, CertificateAuthority, CertifiedNode, ConfState, Index, NodeId, RootDigest, TrustState,
+    CaRotation, CertificateAuthority, CertifiedNode, ConfState, Index, NodeId, RootDigest,
+    TrustState,
 };
 
 use super::{CheckResult, violation};
@@ -89,7 +90,8 @@ pub struct RotationCheck {
 }
 
 fn moved(record: &CertifiedNode, target: RootDigest, aborting: bool) -> bool {
-    record.issuer == target && (record.verified == Some(target) || aborting && record.verified.is_none())
+    record.issuer == target
+        && (record.verified == Some(target) || aborting && record.verified.is_none())
 }
 
 impl RotationCheck {
@@ -126,10 +128,13 @@ impl RotationCheck {
         match self.epochs.get(&trusted.trust_revision) {
             // Data keys may be replaced without a new trust revision.
             Some(known)
-                if (&known.rotation, &known.revoked_keys) != (&trusted.rotation, &trusted.revoked_keys) =>
+                if (&known.rotation, &known.revoked_keys)
+                    != (&trusted.rotation, &trusted.revoked_keys) =>
             {
-                let detail =
-                    format!("at trust revision {}: {known:?} and {trusted:?}", trusted.trust_revision);
+                let detail = format!(
+                    "at trust revision {}: {known:?} and {trusted:?}",
+                    trusted.trust_revision
+                );
                 violation("members trust the same roots", detail)
             }
             Some(_) => Ok(()),
@@ -144,8 +149,11 @@ impl RotationCheck {
         nodes: &[CertifiedNode],
         conf: &ConfState,
     ) -> CheckResult {
-        let before =
-            self.epochs.range(..trusted.trust_revision).next_back().map(|(_, before)| before.clone());
+        let before = self
+            .epochs
+            .range(..trusted.trust_revision)
+            .next_back()
+            .map(|(_, before)| before.clone());
         let newest = self.epochs.range(trusted.trust_revision..).next().is_none();
         self.epochs.insert(trusted.trust_revision, trusted.clone());
         // If a later state is already known, the roots that were replaced since are recorded there.
@@ -154,8 +162,10 @@ impl RotationCheck {
         for root in before.roots.iter().filter(|root| !kept(&root.digest)) {
             self.replaced_roots.insert(root.digest, (trusted.trust_revision, root.clone()));
         }
-        let begun =
-            trusted.roots.iter().filter(|root| before.roots.iter().all(|it| it.digest != root.digest));
+        let begun = trusted
+            .roots
+            .iter()
+            .filter(|root| before.roots.iter().all(|it| it.digest != root.digest));
         self.counts.introduced += begun.count() as u64;
         self.counts.on_top +=
             u64::from(before.rotation.is_some() && trusted.roots.len() > before.roots.len());
@@ -168,7 +178,9 @@ impl RotationCheck {
             return Ok(());
         }
         match &before.rotation {
-            Some(ended) if trusted.rotation.is_none() => self.settled(at, ended, trusted, nodes, conf),
+            Some(ended) if trusted.rotation.is_none() => {
+                self.settled(at, ended, trusted, nodes, conf)
+            }
             _ => Ok(()),
         }
     }
@@ -188,10 +200,12 @@ impl RotationCheck {
             let detail = format!("after {ended:?} the trusted roots are {roots:?}");
             return violation("only the new root is trusted after a rotation", detail);
         }
-        let pending: Vec<_> = nodes.iter().filter(|it| !moved(it, ended.target, ended.aborting)).collect();
+        let pending: Vec<_> =
+            nodes.iter().filter(|it| !moved(it, ended.target, ended.aborting)).collect();
         let quorum = |voters: &[NodeId]| {
-            let stands =
-                |id: &&NodeId| nodes.iter().any(|it| it.id == **id) && pending.iter().all(|it| it.id != **id);
+            let stands = |id: &&NodeId| {
+                nodes.iter().any(|it| it.id == **id) && pending.iter().all(|it| it.id != **id)
+            };
             voters.is_empty() || voters.iter().filter(stands).count() > voters.len() / 2
         };
         if !quorum(&conf.voters) {
@@ -212,7 +226,8 @@ impl RotationCheck {
             return violation("no node is excluded before the deadline", detail);
         }
         self.counts.settled_without_all += u64::from(!awaited.is_empty());
-        self.counts.excluded += pending.iter().filter(|it| conf.voters.contains(&it.id)).count() as u64;
+        self.counts.excluded +=
+            pending.iter().filter(|it| conf.voters.contains(&it.id)).count() as u64;
         self.excluded.extend(pending.iter().map(|it| it.id));
         Ok(())
     }
@@ -247,7 +262,9 @@ impl RotationCheck {
         self.let_back(members);
         for (at, one) in members.iter().enumerate() {
             self.forged(now, one)?;
-            for (position, other) in members.iter().enumerate().filter(|(position, _)| *position != at) {
+            for (position, other) in
+                members.iter().enumerate().filter(|(position, _)| *position != at)
+            {
                 let ends = (one.id, other.id);
                 let excused = !one.up
                     || !other.up
@@ -263,8 +280,12 @@ impl RotationCheck {
                     Some(why) => {
                         let since = *self.rejected.entry(ends).or_insert(now);
                         if now - since > TIMEOUT {
-                            let detail = format!("{why:?} since {since:?}: {one:?} dials {other:?}");
-                            return violation("no running member is rejected by another for long", detail);
+                            let detail =
+                                format!("{why:?} since {since:?}: {one:?} dials {other:?}");
+                            return violation(
+                                "no running member is rejected by another for long",
+                                detail,
+                            );
                         }
                     }
                 }
@@ -390,7 +411,8 @@ mod tests {
     /// certificates.
     fn check(moved: &[u64], stolen: bool, now: i64, good: bool) {
         let mut trust = RotationCheck::default();
-        let nodes: Vec<_> = [1, 2, 3].map(|id| record(id, if moved.contains(&id) { 2 } else { 1 })).into();
+        let nodes: Vec<_> =
+            [1, 2, 3].map(|id| record(id, if moved.contains(&id) { 2 } else { 1 })).into();
         trust.holds(1, &trusted(1, &[1, 2], Some((1, stolen))), &nodes, &conf()).unwrap();
         trust.settles(1, now);
         let verdict = trust.holds(2, &trusted(2, &[2], None), &nodes, &conf());
@@ -418,8 +440,11 @@ mod tests {
     #[test]
     fn one_serial_number_has_one_holder() {
         let mut trust = RotationCheck::default();
-        let (one, other) = (record(1, 1), CertifiedNode { serial: record(1, 1).serial, ..record(2, 1) });
-        assert!(trust.holds(1, &trusted(1, &[1], None), &[one.clone(), one.clone()], &conf()).is_ok());
+        let (one, other) =
+            (record(1, 1), CertifiedNode { serial: record(1, 1).serial, ..record(2, 1) });
+        assert!(
+            trust.holds(1, &trusted(1, &[1], None), &[one.clone(), one.clone()], &conf()).is_ok()
+        );
         assert!(trust.holds(2, &trusted(1, &[1], None), &[one, other], &conf()).is_err());
     }
 
@@ -443,7 +468,9 @@ mod tests {
         let mut trust = RotationCheck::default();
         let members = [member(1, 1, &[1]), member(2, 1, &[1])];
         let mut at = |ms, why| {
-            trust.check_members(Duration::from_millis(ms), &members, |_, _| false, |_, _| why).is_ok()
+            trust
+                .check_members(Duration::from_millis(ms), &members, |_, _| false, |_, _| why)
+                .is_ok()
         };
         assert!(
             at(0, Some(HandshakeFailure::UntrustedDialer))
@@ -476,8 +503,12 @@ mod tests {
         let mut trust = RotationCheck::default();
         let (one, shown) = (member(1, 2, &[2]), member(2, 1, &[1]).certificate);
         let mut at = |ms, judged| {
-            trust.open(Duration::from_millis(ms), (NodeId(1), NodeId(2)), true, judged, &shown).is_ok()
+            trust
+                .open(Duration::from_millis(ms), (NodeId(1), NodeId(2)), true, judged, &shown)
+                .is_ok()
         };
-        assert!(at(0, Some(&one)) && at(1000, Some(&one)) && !at(1001, Some(&one)) && at(1002, None));
+        assert!(
+            at(0, Some(&one)) && at(1000, Some(&one)) && !at(1001, Some(&one)) && at(1002, None)
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Undo. It must restore a user's data as it was before its revision, and change nothing else. It must never
-//! overwrite a later change that its request does not allow it to.
+//! Undo. It must restore a user's data as it was before its revision, and change nothing else. It
+//! must never overwrite a later change that its request does not allow it to.
 
 use std::collections::BTreeMap;
 
@@ -48,9 +48,15 @@ impl UndoCheck {
     /// The undos that the state machine has examined, also if it has rejected them.
     pub fn executed(&self) -> impl Iterator<Item = &UndoRequest> {
         let is_examined = |outcome: &ProposalResult| {
-            matches!(outcome.result, Ok(_) | Err(Rejection::Invalid { .. } | Rejection::UndoConflict { .. }))
+            matches!(
+                outcome.result,
+                Ok(_) | Err(Rejection::Invalid { .. } | Rejection::UndoConflict { .. })
+            )
         };
-        self.results.iter().filter(move |(_, outcome)| is_examined(outcome)).map(|(request, _)| request)
+        self.results
+            .iter()
+            .filter(move |(_, outcome)| is_examined(outcome))
+            .map(|(request, _)| request)
     }
 
     /// Checks all results against the changes that were made.
@@ -66,7 +72,9 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
         Ok(CommandResponse::Undone { keys: 0 }) | Err(Rejection::UndoConflict { .. }) => {
             (outcome.revision, &[][..])
         }
-        Ok(CommandResponse::Undone { keys }) if events_of(outcome.revision).len() as u64 == keys => {
+        Ok(CommandResponse::Undone { keys })
+            if events_of(outcome.revision).len() as u64 == keys =>
+        {
             (outcome.revision - 1, events_of(outcome.revision))
         }
         Ok(_) => return fail("its revision has another number of changes"),
@@ -75,10 +83,13 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
     let mut has_later_changes = false;
     let mut has_kept_keys = false;
     let mut restored = 0;
-    for undone in events_of(request.revision).iter().filter(|event| request.range.contains(&event.kv.key)) {
+    for undone in
+        events_of(request.revision).iter().filter(|event| request.range.contains(&event.kv.key))
+    {
         let of_key = |event: &&Event| event.kv.key == undone.kv.key;
-        let last =
-            (request.revision..=before).rev().find_map(|revision| events_of(revision).iter().find(of_key));
+        let last = (request.revision..=before)
+            .rev()
+            .find_map(|revision| events_of(revision).iter().find(of_key));
         let Some(last) = last else { return fail("it precedes the revision that it undoes") };
         let then = undone.prev.as_ref();
         let now = version_after(last);
@@ -110,7 +121,11 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
     if restored != made.len() {
         return fail(&format!("it made {made:?}, which includes other keys"));
     }
-    if outcome.result.is_err() && !has_later_changes { fail("no key has changed since") } else { Ok(()) }
+    if outcome.result.is_err() && !has_later_changes {
+        fail("no key has changed since")
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -126,7 +141,11 @@ mod tests {
     }
 
     /// The same, and the version of revision `leased` has a lease.
-    fn check_undo_with_lease(request: UndoRequest, value: &'static str, leased: Revision) -> CheckResult {
+    fn check_undo_with_lease(
+        request: UndoRequest,
+        value: &'static str,
+        leased: Revision,
+    ) -> CheckResult {
         let (mut changes, mut prev) = (ChangeHistory::default(), None);
         for revision in 2..=5 {
             let mut change = change(revision, &["a"]);
@@ -138,7 +157,11 @@ mod tests {
             changes.made(&change, Duration::ZERO).unwrap();
         }
         let result = Ok(CommandResponse::Undone { keys: 1 });
-        check(&request, &ProposalResult { request: RequestId::default(), revision: 5, result }, &changes)
+        check(
+            &request,
+            &ProposalResult { request: RequestId::default(), revision: 5, result },
+            &changes,
+        )
     }
 
     #[test]
@@ -147,7 +170,13 @@ mod tests {
         check_undo(UndoRequest::new(3).overwrite_until(4), "a2").unwrap();
         assert!(check_undo(UndoRequest::new(4), "a2").is_err(), "another value");
         assert!(check_undo(UndoRequest::new(3), "a2").is_err(), "a later change is lost");
-        assert!(check_undo_with_lease(UndoRequest::new(4), "a3", 3).is_err(), "a key outlives its lease");
-        assert!(check_undo_with_lease(UndoRequest::new(4), "a3", 4).is_err(), "a holder loses its key");
+        assert!(
+            check_undo_with_lease(UndoRequest::new(4), "a3", 3).is_err(),
+            "a key outlives its lease"
+        );
+        assert!(
+            check_undo_with_lease(UndoRequest::new(4), "a3", 4).is_err(),
+            "a holder loses its key"
+        );
     }
 }

@@ -49,8 +49,9 @@ impl WatchCheck {
 
     /// The first revision up to `to` with events that this watcher must still receive.
     fn next_owed(&self, changes: &ChangeHistory, to: Revision) -> Option<Revision> {
-        (self.done + 1..=to)
-            .find(|revision| changes.get(*revision).is_some_and(|change| !self.owed(change).is_empty()))
+        (self.done + 1..=to).find(|revision| {
+            changes.get(*revision).is_some_and(|change| !self.owed(change).is_empty())
+        })
     }
 
     /// The watcher received a batch. `compacted` is the highest revision of all compaction
@@ -69,7 +70,9 @@ impl WatchCheck {
                 Some(parts) => {
                     let new = part.revision;
                     let old = parts.revision;
-                    let why = format!("a part of revision {new} arrived before the rest of revision {old}");
+                    let why = format!(
+                        "a part of revision {new} arrived before the rest of revision {old}"
+                    );
                     return violation("watch", why);
                 }
                 none => *none = Some(part.clone()),
@@ -91,7 +94,8 @@ impl WatchCheck {
                 }
                 if let Some(owed) = self.next_owed(changes, *revision) {
                     let why = format!(
-                        "progress up to revision {revision} was reported, but revision {owed} was not delivered"
+                        "progress up to revision {revision} was reported, but revision {owed} was \
+                         not delivered"
                     );
                     return violation("watch", why);
                 }
@@ -99,7 +103,8 @@ impl WatchCheck {
             }
             WatchBatch::Compacted(revision) if *revision > compacted => {
                 let why = format!(
-                    "revision {revision} was reported as compacted, but no request compacted beyond {compacted}"
+                    "revision {revision} was reported as compacted, but no request compacted \
+                     beyond {compacted}"
                 );
                 return violation("watch", why);
             }
@@ -116,7 +121,10 @@ impl WatchCheck {
     ) -> CheckResult {
         let revision = handed.revision;
         if revision <= self.done {
-            return violation("watch", format!("revision {revision} arrived after revision {}", self.done));
+            return violation(
+                "watch",
+                format!("revision {revision} arrived after revision {}", self.done),
+            );
         }
         if let Some(owed) = self.next_owed(changes, revision - 1) {
             return violation(
@@ -125,7 +133,10 @@ impl WatchCheck {
             );
         }
         let Some(change) = changes.get(revision) else {
-            return violation("watch", format!("revision {revision} arrived, but no member has made it"));
+            return violation(
+                "watch",
+                format!("revision {revision} arrived, but no member has made it"),
+            );
         };
         let mut owed = self.owed(change);
         for (event, handed) in owed.iter_mut().zip(&handed.events) {

@@ -47,8 +47,8 @@ impl WitnessCheck {
         self.leaders.entry(term).or_default().appended.entry(last).or_insert(now);
     }
 
-    /// The leader of `term` sent the witness entries up to `last`. Its disk has the entries up to `persisted`,
-    /// and the other voters with data have acknowledged those up to `matched`.
+    /// The leader of `term` sent the witness entries up to `last`. Its disk has the entries up to
+    /// `persisted`, and the other voters with data have acknowledged those up to `matched`.
     pub fn sent(
         &mut self,
         now: Duration,
@@ -58,14 +58,19 @@ impl WitnessCheck {
     ) -> CheckResult {
         const CHECK: &str = "the witness is not ahead";
         if last > persisted {
-            return violation(CHECK, format!("it got entry {last}, the leader's disk has {persisted}"));
+            return violation(
+                CHECK,
+                format!("it got entry {last}, the leader's disk has {persisted}"),
+            );
         }
         let leader = self.leaders.entry(term).or_default();
         let (before, at) = leader.sent;
         let waited = leader.appended.range(before + 1..).next().map(|(_, since)| now - *since);
         // Within one step, an acknowledgment may have arrived after the leader's decision.
         let is_early = now > at && waited.is_some_and(|waited| waited < SHORTEST_WAIT);
-        if is_early && matched.iter().any(|(id, matched)| *matched < last && leader.in_sync.contains(id)) {
+        if is_early
+            && matched.iter().any(|(id, matched)| *matched < last && leader.in_sync.contains(id))
+        {
             return violation(
                 CHECK,
                 format!("it got entry {last} after {waited:?}, voters have {matched:?}"),
@@ -105,9 +110,13 @@ mod tests {
     fn a_witness_alone_is_found() {
         let mut check = WitnessCheck::default();
         let voters = |ids: &[NodeId]| ConfState { voters: ids.to_vec(), ..ConfState::default() };
-        let (member, witness) = (NodeId(1), MemberRecord { id: NodeId(2), ..MemberRecord::default() });
+        let (member, witness) =
+            (NodeId(1), MemberRecord { id: NodeId(2), ..MemberRecord::default() });
         check
-            .configured(&ConfChange::AddAs(witness.clone(), MemberKind::Witness), &voters(&[member]))
+            .configured(
+                &ConfChange::AddAs(witness.clone(), MemberKind::Witness),
+                &voters(&[member]),
+            )
             .unwrap();
         assert!(check.configured(&ConfChange::Remove(member), &voters(&[witness.id])).is_err());
     }

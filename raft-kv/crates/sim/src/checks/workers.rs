@@ -1,5 +1,5 @@
-//! A dead worker is reported in time: once its session has ended, it does not stay `ready` while the cluster
-//! works.
+//! A dead worker is reported in time: once its session has ended, it does not stay `ready` while
+//! the cluster works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +46,8 @@ impl WorkerCheck {
         }
     }
 
-    /// Is called regularly. `has_worked` tells whether the cluster could serve requests since the last call.
+    /// Is called regularly. `has_worked` tells whether the cluster could serve requests since the
+    /// last call.
     pub fn check(&mut self, now: Duration, has_worked: bool) -> CheckResult {
         if !has_worked {
             self.due.clear();
@@ -54,7 +55,8 @@ impl WorkerCheck {
         for worker in self.ready.difference(&self.sessions) {
             let since = *self.due.entry(worker.clone()).or_insert(now);
             if now > since + TIMEOUT {
-                let detail = format!("{worker:?} is still ready, but has had no session since {since:?}");
+                let detail =
+                    format!("{worker:?} is still ready, but has had no session since {since:?}");
                 return violation("a dead worker is reported in time", detail);
             }
         }
@@ -70,8 +72,11 @@ mod tests {
 
     #[test]
     fn only_time_without_a_session_counts_in_which_the_cluster_works() {
-        let session =
-            |kind| Event { kind, kv: KeyValue { key: "_rk/a/1".into(), ..KeyValue::default() }, prev: None };
+        let session = |kind| Event {
+            kind,
+            kv: KeyValue { key: "_rk/a/1".into(), ..KeyValue::default() },
+            prev: None,
+        };
         let mut workers = WorkerCheck { ready: ["/1".into()].into(), ..WorkerCheck::default() };
         workers.changed(&session(EventKind::Put));
         workers.check(TIMEOUT * 2, true).unwrap();

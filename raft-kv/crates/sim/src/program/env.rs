@@ -66,8 +66,8 @@ impl ProgramEnv {
     /// Connects to another machine.
     ///
     /// # Errors
-    /// [`Disconnected`] if no program accepts connections there. As in a real network, the error may be
-    /// delayed.
+    /// [`Disconnected`] if no program accepts connections there. As in a real network, the error
+    /// may be delayed.
     pub async fn dial(&self, machine: MachineId) -> Result<Connection, Disconnected> {
         let (answer, answered) = oneshot::channel();
         self.mailbox.request(ProgramRequest::Dial(self.process, machine, answer));

@@ -64,8 +64,12 @@ struct MailboxState {
 
 impl Mailbox {
     pub(super) fn new(random: ChaCha8Rng) -> Self {
-        let state =
-            MailboxState { now: Duration::ZERO, walls: Vec::new(), requests: VecDeque::new(), random };
+        let state = MailboxState {
+            now: Duration::ZERO,
+            walls: Vec::new(),
+            requests: VecDeque::new(),
+            random,
+        };
         Self(Arc::new(Mutex::new(state)))
     }
 
@@ -165,7 +169,12 @@ impl Connection {
 
     /// Returns a sender for messages to the other end.
     pub fn sender<T: Send + 'static>(&self) -> MessageSender<T> {
-        MessageSender { mailbox: self.mailbox.clone(), id: self.id, side: self.side, says: PhantomData }
+        MessageSender {
+            mailbox: self.mailbox.clone(),
+            id: self.id,
+            side: self.side,
+            says: PhantomData,
+        }
     }
 
     /// Receives the next message. No message is lost if this future is dropped.

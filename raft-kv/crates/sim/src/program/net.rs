@@ -87,21 +87,29 @@ impl ProgramNetwork {
             ends.insert(side, LinkEndState { process, inbox: Some(inbox), last: Duration::ZERO });
             Connection { mailbox: mailbox.clone(), id, side, peer, receiver }
         };
-        let both =
-            (end(LinkEnd::Caller, caller, called.machine), end(LinkEnd::Called, called, caller.machine));
+        let both = (
+            end(LinkEnd::Caller, caller, called.machine),
+            end(LinkEnd::Called, called, caller.machine),
+        );
         self.links.insert(id, ends);
         both
     }
 
     /// Closes one end.
-    pub(super) fn close(&mut self, link: LinkId, side: LinkEnd, now: Duration) -> Vec<(Duration, Arrival)> {
+    pub(super) fn close(
+        &mut self,
+        link: LinkId,
+        side: LinkEnd,
+        now: Duration,
+    ) -> Vec<(Duration, Arrival)> {
         if let Some(end) = self.links.get_mut(&link).and_then(|ends| ends.get_mut(&side)) {
             end.inbox = None;
         }
         self.send(link, side.other(), None, now)
     }
 
-    /// Sends a message, or the end of the connection, to the end `at`. Returns what arrives, and when.
+    /// Sends a message, or the end of the connection, to the end `at`. Returns what arrives, and
+    /// when.
     pub(super) fn send(
         &mut self,
         link: LinkId,
@@ -119,8 +127,11 @@ impl ProgramNetwork {
 
     /// A process ended. The programs connected to it notice sooner or later.
     pub(super) fn ended(&mut self, process: ProcessId, now: Duration) -> Vec<(Duration, Arrival)> {
-        let of = |ends: &BTreeMap<LinkEnd, LinkEndState>| ends.values().any(|end| end.process == process);
-        let all: Vec<LinkId> = self.links.iter().filter(|(_, ends)| of(ends)).map(|(id, _)| *id).collect();
+        let of = |ends: &BTreeMap<LinkEnd, LinkEndState>| {
+            ends.values().any(|end| end.process == process)
+        };
+        let all: Vec<LinkId> =
+            self.links.iter().filter(|(_, ends)| of(ends)).map(|(id, _)| *id).collect();
         all.into_iter().flat_map(|link| self.break_off(link, now)).collect()
     }
 
@@ -130,7 +141,9 @@ impl ProgramNetwork {
             return Vec::new();
         }
         let hangup = |at| Arrival { link, at, message: None };
-        [LinkEnd::Caller, LinkEnd::Called].map(|side| (now + self.detection_delay(), hangup(side))).into()
+        [LinkEnd::Caller, LinkEnd::Called]
+            .map(|side| (now + self.detection_delay(), hangup(side)))
+            .into()
     }
 
     /// Delivers a message or a close. Returns the notifications to send if the connection is
@@ -138,7 +151,8 @@ impl ProgramNetwork {
     pub(super) fn arrived(&mut self, arrival: Arrival, now: Duration) -> Vec<(Duration, Arrival)> {
         let Arrival { link, at, message } = arrival;
         let Some(ends) = self.links.get_mut(&link) else { return Vec::new() };
-        let machines = (ends[&LinkEnd::Caller].process.machine, ends[&LinkEnd::Called].process.machine);
+        let machines =
+            (ends[&LinkEnd::Caller].process.machine, ends[&LinkEnd::Called].process.machine);
         match message {
             Some(_) if self.broken.contains(&link) => return Vec::new(),
             Some(_) if self.cuts.contains(&machines) => return self.break_off(link, now),

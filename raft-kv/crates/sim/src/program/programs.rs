@@ -11,7 +11,9 @@ use std::time::{Duration, SystemTime};
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{Header, Leadership, RaftRole, RangeRequest, RangeResponse, WatchBatch, WatchRequest};
+use raft_kv_types::{
+    Header, Leadership, RaftRole, RangeRequest, RangeResponse, WatchBatch, WatchRequest,
+};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::env::ProgramEnv;
@@ -166,7 +168,9 @@ impl Programs {
             ClusterEvent::Leadership(host, leadership) => {
                 self.machines[host].leadership.send_replace(leadership);
             }
-            ClusterEvent::Response(host, ticket, result) => self.answered(cluster, host, ticket, result),
+            ClusterEvent::Response(host, ticket, result) => {
+                self.answered(cluster, host, ticket, result)
+            }
             ClusterEvent::Watched(key, batch) => {
                 let ends = matches!(batch, WatchBatch::Compacted(_));
                 if let Some(watcher) = self.watched.get(&key) {
@@ -209,7 +213,8 @@ impl Programs {
         host: HostId,
         request: &RangeRequest,
     ) -> Result<(Header, RangeResponse), Error> {
-        let (revision, response) = cluster.read(host, |view| raft_kv_store::read::range(view, request))??;
+        let (revision, response) =
+            cluster.read(host, |view| raft_kv_store::read::range(view, request))??;
         Ok((Self::header(cluster, host, revision), response))
     }
 
@@ -287,8 +292,10 @@ impl Programs {
 
     fn frozen(&self, cluster: &Cluster) -> BTreeSet<ProcessId> {
         let now = cluster.now();
-        let all = (0..self.machines.len()).filter(|machine| self.machines[*machine].paused_until > now);
-        all.map(|machine| ProcessId { machine, incarnation: self.machines[machine].incarnation }).collect()
+        let all =
+            (0..self.machines.len()).filter(|machine| self.machines[*machine].paused_until > now);
+        all.map(|machine| ProcessId { machine, incarnation: self.machines[machine].incarnation })
+            .collect()
     }
 
     fn wall(&self, cluster: &Cluster, machine: MachineId) -> SystemTime {

@@ -8,7 +8,8 @@ use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
-    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch,
+    WatchRequest,
 };
 use rand::RngCore;
 use tokio::sync::{mpsc, oneshot};
@@ -27,17 +28,25 @@ pub struct MemberStore {
 
 impl MemberStore {
     /// Sends a request and waits for its reply, which never comes if the process has ended.
-    async fn call<T>(&self, request: impl FnOnce(ReplySender<T>) -> ProgramRequest) -> Result<T, Error> {
+    async fn call<T>(
+        &self,
+        request: impl FnOnce(ReplySender<T>) -> ProgramRequest,
+    ) -> Result<T, Error> {
         let (reply, answered) = oneshot::channel();
         self.mailbox.request(request(reply));
-        answered.await.unwrap_or_else(|_| Err(Error::Stopped("no member runs on this machine".into())))
+        answered
+            .await
+            .unwrap_or_else(|_| Err(Error::Stopped("no member runs on this machine".into())))
     }
 
     async fn ask(&self, what: NodeRequest) -> Result<(Header, NodeResponse), Error> {
         self.call(|reply| ProgramRequest::Ask(self.process, what, reply)).await
     }
 
-    async fn change(&self, command: impl Into<NodeRequest>) -> Result<(Header, CommandResponse), Error> {
+    async fn change(
+        &self,
+        command: impl Into<NodeRequest>,
+    ) -> Result<(Header, CommandResponse), Error> {
         match self.ask(command.into()).await? {
             (header, NodeResponse::Applied { answer, .. }) => Ok((header, answer)),
             (_, response) => unreachable!("a command was answered by {response:?}"),
@@ -79,7 +88,11 @@ impl KeyValueStore for MemberStore {
         self.commit(request, Origin::default()).await
     }
 
-    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    async fn txn_once(
+        &self,
+        key: IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
         self.commit(request, Origin { idempotency_key: Some(key), ..Origin::default() }).await
     }
 
@@ -89,7 +102,8 @@ impl KeyValueStore for MemberStore {
 
     async fn watch(&self, request: WatchRequest) -> Result<MemberEvents, Error> {
         let (sender, batches) = mpsc::unbounded_channel();
-        let key = self.call(|reply| ProgramRequest::Watch(self.process, request, sender, reply)).await?;
+        let key =
+            self.call(|reply| ProgramRequest::Watch(self.process, request, sender, reply)).await?;
         Ok(MemberEvents { mailbox: self.mailbox.clone(), key, batches })
     }
 

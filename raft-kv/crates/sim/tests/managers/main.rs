@@ -68,15 +68,17 @@ fn machine_of(worker: usize) -> MachineId {
 fn begin(seed: u64) -> Run {
     let (record, places) = (Record::default(), Places::default());
     let (noted, seen) = (record.clone(), places.clone());
-    let mut simulation = Simulation::new(seed, ClusterOptions::default().hosts(MANAGERS), move |env| {
-        seen.lock().unwrap().insert(env.machine(), env.clone());
-        orchestrator::manager(env, noted.clone())
-    });
+    let mut simulation =
+        Simulation::new(seed, ClusterOptions::default().hosts(MANAGERS), move |env| {
+            seen.lock().unwrap().insert(env.machine(), env.clone());
+            orchestrator::manager(env, noted.clone())
+        });
     let records: Vec<worker::Shared> = (0..WORKERS).map(|_| worker::Shared::default()).collect();
     for (number, records) in records.iter().enumerate() {
         let (records, noted, node) = (records.clone(), record.clone(), NodeId(number as u64 + 1));
-        let machine = simulation
-            .machine(move |env| worker::worker(env, node, MANAGERS, records.clone(), noted.clone()));
+        let machine = simulation.machine(move |env| {
+            worker::worker(env, node, MANAGERS, records.clone(), noted.clone())
+        });
         assert_eq!(machine, machine_of(number));
     }
     let (wanted, quiet) = (Arc::new(Mutex::new(BTreeMap::new())), Arc::new(Mutex::new(false)));
@@ -119,10 +121,12 @@ impl Run {
     fn trouble(&mut self, random: &mut impl Rng, ends: &mut Vec<(Duration, MachineId)>) {
         let any = random.random_range(0..MANAGERS);
         let leader = self.simulation.leader().filter(|_| random.random_bool(0.5));
-        let (manager, worker) = (leader.unwrap_or(any), machine_of(random.random_range(0..WORKERS)));
+        let (manager, worker) =
+            (leader.unwrap_or(any), machine_of(random.random_range(0..WORKERS)));
         let all: Vec<MachineId> = (0..=machine_of(WORKERS)).collect();
-        let but =
-            |one: MachineId| -> Vec<MachineId> { all.iter().copied().filter(|it| *it != one).collect() };
+        let but = |one: MachineId| -> Vec<MachineId> {
+            all.iter().copied().filter(|it| *it != one).collect()
+        };
         let now = self.simulation.now();
         let lasts = Duration::from_millis(random.random_range(200..9_000));
         match random.random_range(0..9) {
@@ -169,7 +173,8 @@ impl Run {
         }
         *self.quiet.lock().unwrap() = true;
         self.simulation.heal();
-        (0..MANAGERS).for_each(|manager| self.simulation.set_clock(manager, self.simulation.time()));
+        (0..MANAGERS)
+            .for_each(|manager| self.simulation.set_clock(manager, self.simulation.time()));
         let until = self.simulation.now() + SETTLE;
         let mut why = String::new();
         while self.simulation.now() < until {
@@ -224,16 +229,22 @@ impl Run {
                     && task.desired == TaskState::Running
                     && task.status.state == TaskState::Running
             };
-            let mut slots: Vec<u64> = seen.tasks.iter().filter(runs).map(|task| task.slot).collect();
+            let mut slots: Vec<u64> =
+                seen.tasks.iter().filter(runs).map(|task| task.slot).collect();
             slots.sort_unstable();
             slots
         };
         for (service, replicas) in &wanted {
-            let stored =
-                seen.services.iter().find(|object| object.key.id == *service).map(orchestrator::wanted);
+            let stored = seen
+                .services
+                .iter()
+                .find(|object| object.key.id == *service)
+                .map(orchestrator::wanted);
             let (found, expect) = (of(service), (1..=*replicas).collect::<Vec<_>>());
             if stored != Some(*replicas) || found != expect {
-                return Err(format!("{service}: {replicas} requested, {stored:?} stored, {found:?} running"));
+                return Err(format!(
+                    "{service}: {replicas} requested, {stored:?} stored, {found:?} running"
+                ));
             }
         }
         for (number, records) in self.records.iter().enumerate() {
@@ -250,7 +261,10 @@ impl Run {
             }
             for task in &seen.tasks {
                 if records.taken.get(&task.id).is_some_and(|state| *state > task.status.state) {
-                    return Err(format!("{} of {task:?} was acknowledged", records.taken[&task.id].as_str()));
+                    return Err(format!(
+                        "{} of {task:?} was acknowledged",
+                        records.taken[&task.id].as_str()
+                    ));
                 }
             }
         }
@@ -294,8 +308,8 @@ fn a_seed_gives_one_run() {
     assert_ne!(first, check(6));
 }
 
-/// Cuts off one leader after another, each until its successor has written. A write that was under way
-/// then reaches the successor. Random faults rarely have this timing.
+/// Cuts off one leader after another, each until its successor has written. A write that was under
+/// way then reaches the successor. Random faults rarely have this timing.
 fn depose_leaders(count: usize) -> Result<(), String> {
     let mut run = begin(0);
     run.simulation.run_for(Duration::from_secs(10));
@@ -323,13 +337,17 @@ fn a_former_leader_changes_nothing() {
     assert!(why.contains("wrote after term"), "{why}");
 }
 
-/// Each mutation must be detected within a number of seeds. The search starts at one that detects it.
+/// Each mutation must be detected within a number of seeds. The search starts at one that detects
+/// it.
 #[test]
 fn mutations_are_detected() {
-    for (bug, from, within) in [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 6, 20)] {
+    for (bug, from, within) in
+        [(mutation::SessionSkipsChange, 0, 20), (mutation::StatusGoesBack, 6, 20)]
+    {
         let seen = |seed| mutation::with(Some(bug), || check(seed)).err().map(|why| (seed, why));
-        let (seed, why) =
-            (from..from + within).find_map(seen).unwrap_or_else(|| panic!("{bug:?} was not detected"));
+        let (seed, why) = (from..from + within)
+            .find_map(seen)
+            .unwrap_or_else(|| panic!("{bug:?} was not detected"));
         println!("{bug:?}: seed {seed}: {why}");
     }
 }

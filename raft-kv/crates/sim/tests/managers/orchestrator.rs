@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings, SessionUpdate, monitor_nodes};
 use raft_kv_orchestration::{
-    Cache, Change, Clock, Controller, FollowTarget, Kind, Leader, LeaderContext, Next, Object, ObjectKey,
-    Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState, run_while_leader,
+    Cache, Change, Clock, Controller, FollowTarget, Kind, Leader, LeaderContext, Next, Object,
+    ObjectKey, Orchestrator, Page, Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState,
+    run_while_leader,
 };
 use raft_kv_sim::{Connection, MemberStore, ProgramClock, ProgramEnv};
 use raft_kv_types::NodeId;
@@ -70,7 +71,10 @@ pub async fn manager(env: ProgramEnv, record: Record) {
             let still_leads = move || {
                 let now = *leadership.borrow();
                 if !now.ready || now.term != duty.term {
-                    record.violation(format!("the control loops of term {} run in {now:?}", duty.term));
+                    record.violation(format!(
+                        "the control loops of term {} run in {now:?}",
+                        duty.term
+                    ));
                 }
             };
             // If one of the loops fails, all of them are restarted.
@@ -134,8 +138,10 @@ async fn reconcile(leader: Leader<MemberStore, ProgramClock>, id: String) -> Res
         leader.set_desired(&task.id, TaskState::Shutdown).await?;
     }
     let slot = (1..=replicas).find(|slot| tasks.iter().all(|task| task.slot != *slot));
-    let ready = state.workers().filter(|worker| worker.state == WorkerState::Ready).map(|worker| worker.id);
-    let load = |node: &NodeId| state.tasks().filter(lives).filter(|task| task.node == Some(*node)).count();
+    let ready =
+        state.workers().filter(|worker| worker.state == WorkerState::Ready).map(|worker| worker.id);
+    let load =
+        |node: &NodeId| state.tasks().filter(lives).filter(|task| task.node == Some(*node)).count();
     if let Some((slot, node)) = slot.zip(ready.min_by_key(load)) {
         let task = Task::new(id, slot, "").id(format!("{:016x}", leader.clock().random()));
         let assign = Change::Assign { id: task.id.clone(), node };
@@ -147,7 +153,11 @@ async fn reconcile(leader: Leader<MemberStore, ProgramClock>, id: String) -> Res
 // ---- every member ----
 
 /// Serves a worker session or a user's request.
-async fn serve(env: ProgramEnv, mut call: Connection, dispatcher: Dispatcher<MemberStore, ProgramClock>) {
+async fn serve(
+    env: ProgramEnv,
+    mut call: Connection,
+    dispatcher: Dispatcher<MemberStore, ProgramClock>,
+) {
     let sender = call.sender::<ToWorker>();
     let (node, resume) = match call.recv().await {
         Ok(ToManager::Open { node, resume }) => (node, resume),
@@ -225,10 +235,16 @@ async fn audit(orch: Orch, record: Record) {
             let now = (task.node, task.status.state);
             if let Some((node, state)) = known.insert(task.id.clone(), now) {
                 if node.is_some() && node != task.node {
-                    record.violation(format!("task {} moved from {node:?} to {:?}", task.id, task.node));
+                    record.violation(format!(
+                        "task {} moved from {node:?} to {:?}",
+                        task.id, task.node
+                    ));
                 }
                 if now.1 < state {
-                    record.violation(format!("task {} went back from {state:?} to {:?}", task.id, now.1));
+                    record.violation(format!(
+                        "task {} went back from {state:?} to {:?}",
+                        task.id, now.1
+                    ));
                 }
             }
             if gone.contains(&task.id) {
@@ -269,6 +285,7 @@ pub struct ClusterView {
 
 pub async fn look(env: &ProgramEnv) -> Result<ClusterView, Error> {
     let orch = Orchestrator::new(env.store(), env.clock());
-    let services = orch.objects("service", raft_kv_orchestration::ObjectBy::All, Page::all()).await?.items;
+    let services =
+        orch.objects("service", raft_kv_orchestration::ObjectBy::All, Page::all()).await?.items;
     Ok(ClusterView { services, tasks: orch.tasks(TaskBy::All, Page::all()).await?.items })
 }

@@ -42,7 +42,13 @@ struct Worker {
     waits: bool,
 }
 
-pub async fn worker(env: ProgramEnv, node: NodeId, managers: usize, records: Shared, record: Record) {
+pub async fn worker(
+    env: ProgramEnv,
+    node: NodeId,
+    managers: usize,
+    records: Shared,
+    record: Record,
+) {
     records.lock().unwrap().running.clear();
     let mut worker = Worker {
         env,
@@ -102,7 +108,10 @@ impl Worker {
         }
     }
 
-    fn update(&mut self, update: raft_kv_orchestration::session::SessionUpdate) -> Result<(), Disconnected> {
+    fn update(
+        &mut self,
+        update: raft_kv_orchestration::session::SessionUpdate,
+    ) -> Result<(), Disconnected> {
         if update.applies_to.is_empty() {
             self.assigned.clear();
         } else if self.token.as_ref() != Some(&update.applies_to) {
@@ -116,7 +125,12 @@ impl Worker {
         if !update.more {
             let gone: Vec<String> = {
                 let records = self.records.lock().unwrap();
-                records.running.iter().filter(|id| !self.assigned.contains_key(*id)).cloned().collect()
+                records
+                    .running
+                    .iter()
+                    .filter(|id| !self.assigned.contains_key(*id))
+                    .cloned()
+                    .collect()
             };
             gone.iter().for_each(|id| self.stop(id));
         }
@@ -145,8 +159,11 @@ impl Worker {
 
     /// Moves each task to its next state, and sends the next report.
     fn advance(&mut self, sender: &MessageSender<ToManager>) {
-        let tasks: Vec<(String, TaskState, TaskState)> =
-            self.assigned.values().map(|task| (task.id.clone(), task.desired, task.reported)).collect();
+        let tasks: Vec<(String, TaskState, TaskState)> = self
+            .assigned
+            .values()
+            .map(|task| (task.id.clone(), task.desired, task.reported))
+            .collect();
         for (id, desired, reported) in tasks {
             if desired >= TaskState::Shutdown {
                 // This includes orphaned tasks, which were given up because the worker was silent
@@ -170,8 +187,10 @@ impl Worker {
             && let Some((id, state)) = self.outbox.front()
         {
             self.waits = true;
-            sender
-                .send(ToManager::Report(vec![(id.clone(), TaskStatus::new(*state, SystemTime::UNIX_EPOCH))]));
+            sender.send(ToManager::Report(vec![(
+                id.clone(),
+                TaskStatus::new(*state, SystemTime::UNIX_EPOCH),
+            )]));
         }
     }
 

@@ -1,12 +1,12 @@
-//! The lines of the audit log that every member writes when it applies a change of trust, users or members, a
-//! rollback or a compaction. So the member that has received the request can't hide it.
+//! The lines of the audit log that every member writes when it applies a change of trust, users or
+//! members, a rollback or a compaction. So the member that has received the request can't hide it.
 //!
 //! A line never contains a password, a token or a key.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    AuthChange, Author, AuthorKind, ConfChange, IssuedFor, KeyRange, MemberAction, NodeId, PointChange,
-    TrustChange, readable,
+    AuthChange, Author, AuthorKind, ConfChange, IssuedFor, KeyRange, MemberAction, NodeId,
+    PointChange, TrustChange, readable,
 };
 
 use super::batch::{ApplyBatch, AuditEvent};
@@ -35,8 +35,9 @@ pub(super) fn command(
             ("member-update", format!("{}, new address {}", label(view, record.id)?, record.addr))
         }
         (Command::Point(PointChange::Rollback { point, prefix, .. }), _) => {
-            let prefix =
-                prefix.as_ref().map_or(String::new(), |prefix| format!(", prefix {}", readable(prefix)));
+            let prefix = prefix
+                .as_ref()
+                .map_or(String::new(), |prefix| format!(", prefix {}", readable(prefix)));
             ("rollback", format!("{point}{prefix}"))
         }
         (Command::Compact { revision }, _) => ("compact", revision.to_string()),
@@ -46,12 +47,18 @@ pub(super) fn command(
     let author = batch.entry.authors.current();
     let caller = caller(view, author)?;
     let through = label(view, author.member)?;
-    batch.output.audit.push(AuditEvent { index: batch.entry.index, action, caller, through, object });
+    batch.output.audit.push(AuditEvent {
+        index: batch.entry.index,
+        action,
+        caller,
+        through,
+        object,
+    });
     Ok(())
 }
 
-/// Adds the event of a membership change that the member `proposer` has asked for, or else the leader. The
-/// client behind it has an event before: see [`TrustChange::MemberRequest`].
+/// Adds the event of a membership change that the member `proposer` has asked for, or else the
+/// leader. The client behind it has an event before: see [`TrustChange::MemberRequest`].
 pub(super) fn membership(
     batch: &mut ApplyBatch,
     change: &ConfChange,
@@ -79,7 +86,9 @@ pub(super) fn membership(
 fn caller(view: &dyn StateView, author: &Author) -> Result<String, StorageFailure> {
     let node = match author.node {
         Some(id) => label(view, id)?,
-        None if author.kind == AuthorKind::ExternalClient => format!("client {} (client CA)", author.name),
+        None if author.kind == AuthorKind::ExternalClient => {
+            format!("client {} (client CA)", author.name)
+        }
         None => String::new(),
     };
     Ok(if author.user.is_empty() { node } else { format!("user {}, {node}", author.user) })
@@ -91,7 +100,9 @@ fn label(view: &dyn StateView, id: NodeId) -> Result<String, StorageFailure> {
         return Ok(format!("member {} ({id})", member.name));
     }
     Ok(match (trust::node(view, id)?, trust::revocation(view, id)?) {
-        (Some(node), _) => format!("{} {} ({id})", rights(node.role.as_str(), &node.issued_for), node.name),
+        (Some(node), _) => {
+            format!("{} {} ({id})", rights(node.role.as_str(), &node.issued_for), node.name)
+        }
         (None, Some(removed)) => format!("{} {} ({id})", removed.role, removed.name),
         (None, None) => format!("node ({id})"),
     })
@@ -106,24 +117,37 @@ fn rights(role: &str, issued_for: &IssuedFor) -> String {
     }
 }
 
-/// The name and the object of a change; `None` for the steps that members take by themselves and that grant nothing.
+/// The name and the object of a change; `None` for the steps that members take by themselves and
+/// that grant nothing.
 fn trust_action(
     view: &dyn StateView,
     change: &TrustChange,
 ) -> Result<Option<(&'static str, String)>, StorageFailure> {
     Ok(Some(match change {
-        TrustChange::Rotate { authority, .. } => ("ca-rotate", format!("root {}", authority.digest)),
+        TrustChange::Rotate { authority, .. } => {
+            ("ca-rotate", format!("root {}", authority.digest))
+        }
         TrustChange::Abort { .. } => ("ca-abort", String::new()),
         TrustChange::Settle { .. } => {
             ("ca-settle", format!("root {}", trust::trusted(view)?.active_root().digest))
         }
         TrustChange::Issue { node, renewal, .. } => {
-            let token = if node.token.is_empty() { String::new() } else { format!(", token {}", node.token) };
-            (if *renewal { "cert-renew" } else { "cert-issue" }, format!("{}{token}", label(view, node.id)?))
+            let token = if node.token.is_empty() {
+                String::new()
+            } else {
+                format!(", token {}", node.token)
+            };
+            (
+                if *renewal { "cert-renew" } else { "cert-issue" },
+                format!("{}{token}", label(view, node.id)?),
+            )
         }
         TrustChange::TokenCreate { id, token, .. } => (
             "token-create",
-            format!("{id} ({})", rights(token.role.as_str(), &token.issued_for).trim_end_matches(':')),
+            format!(
+                "{id} ({})",
+                rights(token.role.as_str(), &token.issued_for).trim_end_matches(':')
+            ),
         ),
         TrustChange::TokenRotate { id, .. } => ("token-rotate", id.clone()),
         TrustChange::TokenRevoke { id } => ("token-revoke", id.clone()),
@@ -171,7 +195,9 @@ pub fn auth_action(change: &AuthChange) -> (&'static str, String) {
         AuthChange::UserDelete { name } => ("user-delete", name.clone()),
         AuthChange::UserPassword { name, .. } => ("user-passwd", name.clone()),
         AuthChange::UserGrant { name, role } => ("user-grant-role", format!("{name}, role {role}")),
-        AuthChange::UserRevoke { name, role } => ("user-revoke-role", format!("{name}, role {role}")),
+        AuthChange::UserRevoke { name, role } => {
+            ("user-revoke-role", format!("{name}, role {role}"))
+        }
         AuthChange::RoleAdd { role } => ("role-add", role.clone()),
         AuthChange::RoleDelete { role } => ("role-delete", role.clone()),
         AuthChange::RoleGrant { role, permission } => {

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision, RevisionEvents,
-    SnapshotMeta, Term,
+    ClusterVersion, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision,
+    RevisionEvents, SnapshotMeta, Term,
 };
 
 use super::overlay::Overlay;
@@ -26,8 +26,8 @@ use crate::lease::LeaseChange;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{
-    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
-    log_key, meta, past_key, value_key,
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load,
+    load_meta, log_key, meta, past_key, value_key,
 };
 use crate::tables::{StateBatch, StateView, Table};
 
@@ -54,8 +54,8 @@ pub struct ApplyOutput {
     /// One result for each proposal, in order, including membership changes that a request waits
     /// for.
     pub outcomes: Vec<ProposalResult>,
-    /// The new revisions in ascending order. Every event contains the previous version of its key, unless
-    /// nobody [wants it](crate::StateMachine::want_previous).
+    /// The new revisions in ascending order. Every event contains the previous version of its key,
+    /// unless nobody [wants it](crate::StateMachine::want_previous).
     pub changes: Vec<RevisionEvents>,
     /// Whether the members or their records changed.
     pub members_changed: bool,
@@ -318,15 +318,20 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// Moves the record of a version to the `Past` table. A separately stored value stays where it is.
-    /// Returns the version for its event, unless that needs a read which nobody wants.
-    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> Result<Option<KeyValue>, StorageFailure> {
+    /// Moves the record of a version to the `Past` table. A separately stored value stays where it
+    /// is. Returns the version for its event, unless that needs a read which nobody wants.
+    fn supersede(
+        &mut self,
+        key: &Bytes,
+        before: VersionRecord,
+    ) -> Result<Option<KeyValue>, StorageFailure> {
         let end = self.next();
         assert!(before.mod_revision < end, "a key changes at most once in a revision");
         let past = SupersededVersion { end, stored: before };
         self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
         self.value_bytes += past.stored.value_len();
-        let is_loaded = self.options.wants_previous || matches!(past.stored.value, StoredValue::Inline(_));
+        let is_loaded =
+            self.options.wants_previous || matches!(past.stored.value, StoredValue::Inline(_));
         is_loaded.then(|| past.stored.load(&self.overlay, key.clone())).transpose()
     }
 
@@ -357,8 +362,8 @@ impl<'a> ApplyBatch<'a> {
         }
     }
 
-    /// Writes the record of the revisions that were completed since the last one. Must be called after
-    /// each entry, because all members must write the same records.
+    /// Writes the record of the revisions that were completed since the last one. Must be called
+    /// after each entry, because all members must write the same records.
     pub fn write_log(&mut self) {
         if !self.unlogged.changes.is_empty() {
             let record = LogRecord::encode(
@@ -382,7 +387,8 @@ impl<'a> ApplyBatch<'a> {
         let revision = self.next();
         self.entry.authors.note_revision();
         let changes = std::mem::take(&mut self.open.changes);
-        let record = LogRecord::encode(self.used_before.history, &changes, &self.entry.authors.take());
+        let record =
+            LogRecord::encode(self.used_before.history, &changes, &self.entry.authors.take());
         self.overlay.write(Table::Log, log_key(revision, part), Some(record));
         let many = events.len() as u64;
         if !of_many {
@@ -407,8 +413,8 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// Adds a change to the record of the revision. Also records that the key changed after the newest
-    /// rollback point, unless that is recorded already.
+    /// Adds a change to the record of the revision. Also records that the key changed after the
+    /// newest rollback point, unless that is recorded already.
     fn note_changed(&mut self, kind: EventKind, key: &Bytes, before: Option<&VersionRecord>) {
         self.state.used.add_history(key, before.map_or(0, VersionRecord::value_len));
         self.open.changes.push(ChangeRecord {

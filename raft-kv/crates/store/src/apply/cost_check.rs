@@ -15,7 +15,8 @@ use crate::history::points::{check_client_point, check_client_rollback, has_part
 use crate::history::undo;
 use crate::kv::txn;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
+    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS,
+    SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{Pairs, STORE, StateView, Table};
@@ -37,10 +38,9 @@ pub fn depends_on_keys(command: &Command) -> bool {
 /// The number of values that a transaction may read; `usize::MAX` if it contains a range.
 fn values_read(request: &Txn) -> usize {
     let of = |range: &KeyRange, single| if range.is_single() { single } else { usize::MAX };
-    let compares = request
-        .compares
-        .iter()
-        .map(|compare| of(&compare.range, usize::from(matches!(compare.target, CompareTarget::Value(_)))));
+    let compares = request.compares.iter().map(|compare| {
+        of(&compare.range, usize::from(matches!(compare.target, CompareTarget::Value(_))))
+    });
     let ops = request.success.iter().chain(&request.failure).map(|op| match op {
         TxnOp::Range(request) => of(&request.range, 1),
         TxnOp::Delete(request) => of(&request.range, 0),
@@ -52,12 +52,16 @@ fn values_read(request: &Txn) -> usize {
 
 /// Returns the number of keys that a validated command reads and deletes, or the maximum for one
 /// without a limit. Every [`SKIPPED_KEYS_PER_READ`] deleted keys that the store still has to skip
-/// count as another key; `None` if these are too many. Rejects a command that exceeds another limit;
-/// all other errors are left to the actual execution.
+/// count as another key; `None` if these are too many. Rejects a command that exceeds another
+/// limit; all other errors are left to the actual execution.
 ///
 /// If the state includes all writes that were confirmed earlier, a rejection can be returned to the
 /// client instead of proposing the command.
-pub fn check_cost(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<Option<u64>> {
+pub fn check_cost(
+    view: &dyn StateView,
+    caller: &Caller,
+    command: &Command,
+) -> StateResult<Option<u64>> {
     // While an entry is partially applied, the records are newer than the current revision. The
     // command has to wait for that entry in any case. Commands in several batches are checked even
     // then, because the members do not limit them when they apply them.

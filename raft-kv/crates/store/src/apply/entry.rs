@@ -37,12 +37,18 @@ pub fn apply_entry(
     match entry.payload {
         CommittedPayload::Proposals(data) if data.is_empty() => {}
         CommittedPayload::Proposals(data) => {
-            let EntryData { mut proposals, time } = EntryData::from_bytes(data).unwrap_or_else(|error| {
-                panic!("entry {} does not contain valid proposals: {error}", entry.index)
-            });
+            let EntryData { mut proposals, time } =
+                EntryData::from_bytes(data).unwrap_or_else(|error| {
+                    panic!("entry {} does not contain valid proposals: {error}", entry.index)
+                });
             if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
                 let proposal = proposals.remove(0);
-                return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, time, proposal }));
+                return Ok(Some(MultiBatchEntry {
+                    index: entry.index,
+                    term: entry.term,
+                    time,
+                    proposal,
+                }));
             }
             batch.entry.authors.begin(time);
             batch.entry.term = entry.term;
@@ -68,7 +74,10 @@ pub fn apply_entry(
     Ok(None)
 }
 
-fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<ProposalResult, StorageFailure> {
+fn apply_proposal(
+    batch: &mut ApplyBatch,
+    proposal: &Proposal,
+) -> Result<ProposalResult, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
     if let Command::Undo(_) = command {
         // It reads the record of a revision, which may belong to the same entry.
@@ -83,7 +92,9 @@ fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<Proposa
     batch.command.proposer = request.member;
     batch.command.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
-        None if batch.options.clients == Some((request.member, request.boot)) => ReadResults::Returned,
+        None if batch.options.clients == Some((request.member, request.boot)) => {
+            ReadResults::Returned
+        }
         None => ReadResults::Ignored,
     };
     let result = match origin.idempotency_key {
@@ -94,7 +105,10 @@ fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<Proposa
 }
 
 /// Executes a command whose response is stored for retries.
-fn apply_repeatable(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
+fn apply_repeatable(
+    batch: &mut ApplyBatch,
+    command: &Command,
+) -> Result<CommandResponse, ApplyError> {
     validate_repeatable(command)?;
     let response = apply_command(batch, command)?;
     idempotency::check_response(&response)?;
@@ -118,7 +132,9 @@ pub fn apply_step(
     batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
     let Proposal { command, .. } = proposal;
-    let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
+    let Command::Point(change) = command else {
+        unreachable!("no other command needs several batches")
+    };
     let step = |batch: &mut ApplyBatch| {
         if first {
             check_point_change(batch, command)?;
@@ -137,10 +153,16 @@ pub fn apply_step(
 
 /// Rejects a [`Command::Point`] before it begins if it is invalid, or if there is no space for it.
 pub fn check_point_change(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Command::Point(change) = command else { unreachable!("the caller passes only changes of points") };
+    let Command::Point(change) = command else {
+        unreachable!("the caller passes only changes of points")
+    };
     validate(command)?;
     alarm::check(batch, command)?;
-    points::check_stolen_secrets(batch.view(), change, trust::sealing(batch.view())?.stolen_object_keys)?;
+    points::check_stolen_secrets(
+        batch.view(),
+        change,
+        trust::sealing(batch.view())?.stolen_object_keys,
+    )?;
     quota::check_rollback(batch, change)?;
     Ok(())
 }
@@ -153,7 +175,11 @@ fn result_without_execution(
 ) -> Result<Option<ProposalResult>, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
     let rejected = |batch: &ApplyBatch, rejection| {
-        Ok(Some(ProposalResult { request: *request, revision: batch.state.revision, result: Err(rejection) }))
+        Ok(Some(ProposalResult {
+            request: *request,
+            revision: batch.state.revision,
+            result: Err(rejection),
+        }))
     };
     if let Some(node) = origin.node
         && let Err(rejection) = split_rejection(trust::admit(batch, node))?
@@ -196,7 +222,10 @@ fn finish_proposal(
 }
 
 /// Executes a command. If it returns an error, the caller must revert its changes.
-pub fn apply_command(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
+pub fn apply_command(
+    batch: &mut ApplyBatch,
+    command: &Command,
+) -> Result<CommandResponse, ApplyError> {
     validate(command)?;
     alarm::check(batch, command)?;
     let response = execute(batch, command)?;
@@ -217,7 +246,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
             kv::check_put(batch, request)?;
             Ok(CommandResponse::Put(kv::put(batch, request, budget)?))
         }
-        Command::Delete(request) => Ok(CommandResponse::Delete(kv::delete(batch, request, budget)?)),
+        Command::Delete(request) => {
+            Ok(CommandResponse::Delete(kv::delete(batch, request, budget)?))
+        }
         Command::Txn(request) => txn::txn(batch, request, budget),
         Command::Compact { revision } => compact::compact(batch, *revision),
         Command::LeaseGrant { id, ttl } | Command::SessionLeaseGrant { id, ttl } => {
@@ -235,7 +266,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::FutureCommand { mark } => next_version::mark(batch, *mark),
         Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
         Command::RecordRun { id, run } => runs::record(batch, *id, *run),
-        Command::ResetFence { key } => crate::kv::fences::reset(batch, key).map(|()| CommandResponse::Done),
+        Command::ResetFence { key } => {
+            crate::kv::fences::reset(batch, key).map(|()| CommandResponse::Done)
+        }
         Command::Point(change) => {
             batch.command.may_change_points = true;
             points::change(batch, change)

@@ -56,7 +56,8 @@ pub fn repeated(
     key: IdempotencyKey,
     owner: &str,
 ) -> Result<Option<StoredResult>, StorageFailure> {
-    let stored: Option<StoredResponse> = load(batch.view(), Table::Retries, &client_key(key.client))?;
+    let stored: Option<StoredResponse> =
+        load(batch.view(), Table::Retries, &client_key(key.client))?;
     Ok(match stored {
         Some(stored) if stored.owner != owner => {
             Some((batch.state.revision, Err(Rejection::Auth(AuthRejection::Denied))))
@@ -80,8 +81,8 @@ pub fn is_repeated(view: &dyn StateView, key: IdempotencyKey) -> Result<bool, St
 pub fn check_response(response: &CommandResponse) -> Result<(), ApplyError> {
     if response.to_bytes().len() > MAX_RETRY_RESPONSE_BYTES {
         let why = format!(
-            "the response has more than {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for retries; \
-            request less data, or send the request without a retry ID"
+            "the response has more than {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for \
+             retries; request less data, or send the request without a retry ID"
         );
         return Err(Rejection::invalid("retry ID", why).into());
     }
@@ -97,8 +98,10 @@ pub fn keep(
     revision: Revision,
     result: &Result<CommandResponse, Rejection>,
 ) -> Result<(), StorageFailure> {
-    let mut counter: UseCounter = load(batch.view(), Table::Meta, meta::RETRY_CLIENTS)?.unwrap_or_default();
-    let before: Option<StoredResponse> = load(batch.view(), Table::Retries, &client_key(key.client))?;
+    let mut counter: UseCounter =
+        load(batch.view(), Table::Meta, meta::RETRY_CLIENTS)?.unwrap_or_default();
+    let before: Option<StoredResponse> =
+        load(batch.view(), Table::Retries, &client_key(key.client))?;
     match before {
         Some(before) => batch.overlay.remove(Table::Retries, used_key(before.used)),
         None if counter.clients >= MAX_RETRY_CLIENTS => forget_oldest(batch)?,
@@ -106,7 +109,13 @@ pub fn keep(
     }
     counter.used += 1;
     let owner = owner.to_owned();
-    let stored = StoredResponse { seq: key.seq, owner, used: counter.used, revision, result: result.clone() };
+    let stored = StoredResponse {
+        seq: key.seq,
+        owner,
+        used: counter.used,
+        revision,
+        result: result.clone(),
+    };
     batch.overlay.put(Table::Retries, client_key(key.client), &stored);
     batch.overlay.put(Table::Retries, used_key(counter.used), &key.client);
     batch.overlay.put(Table::Meta, meta::RETRY_CLIENTS, &counter);

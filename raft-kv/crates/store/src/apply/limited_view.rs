@@ -39,7 +39,11 @@ impl LimitedView<'_> {
         self.left.set(left);
         // `read_limited` never returns this error.
         let stop = || {
-            report!(StorageFailure { file: STORE.into(), why: "too many keys".into(), next: String::new() })
+            report!(StorageFailure {
+                file: STORE.into(),
+                why: "too many keys".into(),
+                next: String::new()
+            })
         };
         left.map(drop).ok_or_else(stop)
     }
@@ -92,7 +96,8 @@ mod tests {
         let record = |key: &'static str, value: usize| {
             (Table::Live, Bytes::from_static(key.as_bytes()), Some(Bytes::from(vec![0; value])))
         };
-        let writes = vec![record("a", 0), record("b", VALUE_READ_BYTES - 1), record("c", VALUE_READ_BYTES)];
+        let writes =
+            vec![record("a", 0), record("b", VALUE_READ_BYTES - 1), record("c", VALUE_READ_BYTES)];
         store.write(StateBatch { writes }).unwrap();
         let scan = |view: &dyn StateView| {
             view.scan(Table::Live, b"", None).map(|pair| pair.map(drop)).collect::<Result<_, _>>()

@@ -81,7 +81,8 @@ impl<'a> Overlay<'a> {
         self.write(table, key.into(), None);
     }
 
-    /// The archived records except leases that were written since the last call, even if that was reverted.
+    /// The archived records except leases that were written since the last call, even if that was
+    /// reverted.
     pub fn take_archived(&mut self) -> Vec<(Table, Bytes)> {
         std::mem::take(&mut self.archived)
     }

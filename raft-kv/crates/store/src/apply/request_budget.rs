@@ -9,8 +9,8 @@ use raft_kv_types::{KeyRange, KeyValue};
 use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RANGE_BYTES, MAX_TXN_READ_KEYS,
-    SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
+    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RANGE_BYTES,
+    MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
 use crate::tables::StateView;
 
@@ -35,8 +35,8 @@ pub struct RequestBudget {
     deleted: u64,
     /// The parts of [`VALUE_READ_BYTES`] that their values had.
     deleted_parts: u64,
-    /// The number of keys that may still be deleted, where every [`VALUE_READ_BYTES`] of a deleted or replaced
-    /// value count as another.
+    /// The number of keys that may still be deleted, where every [`VALUE_READ_BYTES`] of a deleted
+    /// or replaced value count as another.
     changes: u64,
     /// The number of keys that a transaction may still read; `None` once its ranges needed more.
     keys: Option<u64>,
@@ -56,7 +56,8 @@ impl RequestBudget {
         }
     }
 
-    /// The limits of a new command, whose caller may [be limited](crate::auth::Authorizer::is_limited).
+    /// The limits of a new command, whose caller may [be
+    /// limited](crate::auth::Authorizer::is_limited).
     pub fn for_write(is_limited: bool) -> Self {
         Self { changes: if is_limited { MAX_CLIENT_CHANGED_KEYS } else { u64::MAX }, ..Self::new() }
     }
@@ -75,7 +76,8 @@ impl RequestBudget {
 
     /// Deducts the previous version of a changed key that the response contains.
     pub fn take_previous(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
-        self.previous = self.previous.checked_sub(response_size(key, value)).ok_or_else(too_large)?;
+        self.previous =
+            self.previous.checked_sub(response_size(key, value)).ok_or_else(too_large)?;
         Ok(())
     }
 
@@ -104,18 +106,20 @@ impl RequestBudget {
 
     fn take_changes(&mut self, keys: u64, value: usize) -> Result<(), Rejection> {
         let left = self.changes.checked_sub(keys + (value / VALUE_READ_BYTES) as u64);
-        self.changes = left.ok_or_else(|| too_many_changes("request", "split it into smaller ranges"))?;
+        self.changes =
+            left.ok_or_else(|| too_many_changes("request", "split it into smaller ranges"))?;
         Ok(())
     }
 
     fn take_deleted(&mut self, bytes: usize) -> Result<(), Rejection> {
         let why = || {
             format!(
-                "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for each \
-                key; delete it in parts"
+                "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
+                 each key; delete it in parts"
             )
         };
-        self.deletes = self.deletes.checked_sub(bytes).ok_or_else(|| Rejection::invalid("range", why()))?;
+        self.deletes =
+            self.deletes.checked_sub(bytes).ok_or_else(|| Rejection::invalid("range", why()))?;
         Ok(())
     }
 
@@ -154,9 +158,9 @@ impl RequestBudget {
         self.keys.is_none() || self.ranges + self.previous < MAX_RANGE_BYTES
     }
 
-    /// The number of keys that the request has read and deleted, where every [`VALUE_READ_BYTES`] of
-    /// a value count as another key. Rejects a transaction whose response would be incomplete or too
-    /// large.
+    /// The number of keys that the request has read and deleted, where every [`VALUE_READ_BYTES`]
+    /// of a value count as another key. Rejects a transaction whose response would be incomplete or
+    /// too large.
     pub fn visited(&self) -> Result<u64, Rejection> {
         match self.keys {
             None => Err(too_many_keys("read the ranges in a request of their own")),
@@ -171,19 +175,21 @@ pub fn too_large() -> Rejection {
     Rejection::ResponseTooLarge { max: MAX_RANGE_BYTES as u64 }
 }
 
-/// The error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` says how to do it in parts.
+/// The error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` says how to do it in
+/// parts.
 pub fn too_many_changes(field: &'static str, advice: &str) -> Rejection {
     let why = format!(
-        "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys, where every {VALUE_READ_BYTES} bytes of a value \
-        count as another key, and all other writes would wait for it; {advice}, or ask an administrator"
+        "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys, where every {VALUE_READ_BYTES} bytes \
+         of a value count as another key, and all other writes would wait for it; {advice}, or ask \
+         an administrator"
     );
     Rejection::invalid(field, why)
 }
 
 fn too_many_keys(advice: &str) -> Rejection {
     let why = format!(
-        "it may change keys, so its conditions and ranges can read at most {MAX_TXN_READ_KEYS} keys, where \
-        every {VALUE_READ_BYTES} bytes of a value count as another key; {advice}"
+        "it may change keys, so its conditions and ranges can read at most {MAX_TXN_READ_KEYS} \
+         keys, where every {VALUE_READ_BYTES} bytes of a value count as another key; {advice}"
     );
     Rejection::invalid("transaction", why)
 }
@@ -201,7 +207,8 @@ mod tests {
             budget.take_delete(1, 0).unwrap();
         }
         let all = KeyRange::all();
-        let searches = (MAX_DELETE_BYTES - many * (DELETE_KEY_BYTES + 1)) / (many * SKIPPED_KEY_BYTES);
+        let searches =
+            (MAX_DELETE_BYTES - many * (DELETE_KEY_BYTES + 1)) / (many * SKIPPED_KEY_BYTES);
         for _ in 0..searches {
             budget.take_search(&all).unwrap();
         }

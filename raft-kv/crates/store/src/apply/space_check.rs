@@ -29,7 +29,8 @@ pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
     }
 }
 
-/// Returns the rejection that an undo or a rollback of an authorized caller would get when it is applied.
+/// Returns the rejection that an undo or a rollback of an authorized caller would get when it is
+/// applied.
 pub fn dry_run(view: &dyn StateView, command: &Command) -> StateResult<()> {
     split_rejection(try_command(view, command))
 }
@@ -42,7 +43,9 @@ fn try_command(view: &dyn StateView, command: &Command) -> Result<(), ApplyError
     }
     let state = AppliedState::load(view)?;
     let mut batch = ApplyBatch::new(view, &state);
-    let Command::Point(change) = command else { return apply_command(&mut batch, command).map(drop) };
+    let Command::Point(change) = command else {
+        return apply_command(&mut batch, command).map(drop);
+    };
     check_point_change(&mut batch, command)?;
     if let PointChange::Rollback { point, .. } = change {
         known(view, point)?;

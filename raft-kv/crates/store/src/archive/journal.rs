@@ -1,7 +1,7 @@
 //! The recent changes of archived records, in the memory of a member.
 //!
-//! It is not stored, because it would keep secrets that are sealed with a retired data key. A reader that
-//! needs more than it has must get all records, and never only some of the changes.
+//! It is not stored, because it would keep secrets that are sealed with a retired data key. A
+//! reader that needs more than it has must get all records, and never only some of the changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,10 +29,9 @@ struct Entries {
 }
 
 fn size(changes: &RecordChanges) -> usize {
-    let records = changes
-        .writes
-        .iter()
-        .map(|((_, key), value)| RECORD_BYTES + key.len() + value.as_ref().map_or(0, |value| value.len()));
+    let records = changes.writes.iter().map(|((_, key), value)| {
+        RECORD_BYTES + key.len() + value.as_ref().map_or(0, |value| value.len())
+    });
     ENTRY_BYTES + records.sum::<usize>()
 }
 
@@ -55,7 +54,8 @@ impl Journal {
         }
     }
 
-    /// The changes after the entry `since` up to the entry `now`; `None` if some are no longer known.
+    /// The changes after the entry `since` up to the entry `now`; `None` if some are no longer
+    /// known.
     pub(super) fn known_since(&self, since: Index, now: Index) -> Option<Vec<RecordChanges>> {
         if now == since {
             return Some(Vec::new());

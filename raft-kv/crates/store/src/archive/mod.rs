@@ -1,8 +1,9 @@
 //! What an archive holds besides the events of keys, and how a state is rebuilt from it.
 //!
-//! A member's [`Journal`] tells which other records have changed, entry by entry. A [`Replay`] applies
-//! these changes and the events to a full backup. [`later_revocations`] names what a restore to an earlier
-//! time would undo. Files, clocks and encryption belong to the crate `raft-kv`.
+//! A member's [`Journal`] tells which other records have changed, entry by entry. A [`Replay`]
+//! applies these changes and the events to a full backup. [`later_revocations`] names what a
+//! restore to an earlier time would undo. Files, clocks and encryption belong to the crate
+//! `raft-kv`.
 
 pub(crate) mod journal;
 mod pages;

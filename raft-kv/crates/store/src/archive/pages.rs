@@ -1,7 +1,9 @@
-//! Transfers the changes in a [`Journal`], or all records if it has lost some, in messages of a limited size.
+//! Transfers the changes in a [`Journal`], or all records if it has lost some, in messages of a
+//! limited size.
 //!
-//! The journal always fits in one, but all records may not. Their pages are read from different states, and
-//! maybe from different members. So the changes since the first page are applied to them in the end.
+//! The journal always fits in one, but all records may not. Their pages are read from different
+//! states, and maybe from different members. So the changes since the first page are applied to
+//! them in the end.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, wire_struct};
@@ -68,8 +70,12 @@ impl PageReader {
         Self { request: PageRequest { since, from: None }, attempts: 0, all: None }
     }
 
-    /// Adds the requested page. After the last one, it returns the changes that lead to the state of that page.
-    pub fn add(&mut self, Page { position, mut changes, next }: Page) -> Option<Vec<RecordChanges>> {
+    /// Adds the requested page. After the last one, it returns the changes that lead to the state
+    /// of that page.
+    pub fn add(
+        &mut self,
+        Page { position, mut changes, next }: Page,
+    ) -> Option<Vec<RecordChanges>> {
         match (std::mem::replace(&mut self.request.from, next), self.all.take()) {
             (Some(_), Some(mut all)) => {
                 all.writes.extend(changes.into_iter().flat_map(|part| part.writes));

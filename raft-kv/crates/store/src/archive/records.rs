@@ -1,5 +1,5 @@
-//! The records that are archived although they are no keys. Their class selects them, so a new kind of
-//! record is archived without a change here.
+//! The records that are archived although they are no keys. Their class selects them, so a new kind
+//! of record is archived without a change here.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,8 @@ use crate::tables::{Pairs, StateView, Table};
 /// About what a record needs in memory besides its key and value. In a message it needs less.
 pub(super) const RECORD_BYTES: usize = 96;
 
-/// A place in the changes of a cluster. A revision alone is too coarse, because the records that are no
-/// keys change without one.
+/// A place in the changes of a cluster. A revision alone is too coarse, because the records that
+/// are no keys change without one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Position {
     /// The keys have the changes up to this revision.
@@ -71,7 +71,8 @@ pub struct RecordChanges {
     pub position: Position,
     /// The time of the entry in milliseconds since 1970; 0 if it has none.
     pub time: i64,
-    /// Whether these are all records. Others are removed, and it is not known when each one changed.
+    /// Whether these are all records. Others are removed, and it is not known when each one
+    /// changed.
     pub is_complete: bool,
     /// The new values by table and key; `None` for a record that was removed.
     pub writes: BTreeMap<RecordKey, Option<Bytes>>,
@@ -84,8 +85,8 @@ impl RecordChanges {
         Ok(Self::page(view, None, usize::MAX)?.0)
     }
 
-    /// The archived records that begin with `from` and fit in `room` bytes, but at least one. Also returns the
-    /// next one, if there are more.
+    /// The archived records that begin with `from` and fit in `room` bytes, but at least one. Also
+    /// returns the next one, if there are more.
     pub(super) fn page(
         view: &dyn StateView,
         from: Option<&RecordKey>,
@@ -154,8 +155,9 @@ impl StateView for Records {
     fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
         let to = to.map(Bytes::copy_from_slice);
         let rest = self.0.writes.range((table, Bytes::copy_from_slice(from))..);
-        let within =
-            rest.take_while(move |((of, key), _)| *of == table && to.as_ref().is_none_or(|to| key < to));
+        let within = rest.take_while(move |((of, key), _)| {
+            *of == table && to.as_ref().is_none_or(|to| key < to)
+        });
         Box::new(within.filter_map(|((_, key), value)| Some(Ok((key.clone(), value.clone()?)))))
     }
 }

@@ -1,7 +1,7 @@
 //! Applies archived changes to the state of a full backup, in their order.
 //!
-//! It can stop anywhere. A key always has the lease that it was written with, and the sizes of leases
-//! are computed from the keys, never taken from the archive.
+//! It can stop anywhere. A key always has the lease that it was written with, and the sizes of
+//! leases are computed from the keys, never taken from the archive.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,8 @@ fn unusable(why: impl Into<String>) -> StorageFailure {
 }
 
 fn open<S: StateStore>(store: S) -> Result<StateMachine<S>, StorageFailure> {
-    StateMachine::open(store)?.ok_or_else(|| StorageFailure::damaged(STORE, "the copy contains no state"))
+    StateMachine::open(store)?
+        .ok_or_else(|| StorageFailure::damaged(STORE, "the copy contains no state"))
 }
 
 impl<S: StateStore> Replay<S> {
@@ -72,17 +73,20 @@ impl<S: StateStore> Replay<S> {
         Ok(result)
     }
 
-    /// Applies the next revision from its events, as watchers received them. A lease that is not known yet
-    /// is created with the shortest time to live.
+    /// Applies the next revision from its events, as watchers received them. A lease that is not
+    /// known yet is created with the shortest time to live.
     ///
     /// # Errors
-    /// [`StorageFailure`] if it is not the next revision or the result would differ from the original one.
+    /// [`StorageFailure`] if it is not the next revision or the result would differ from the
+    /// original one.
     pub fn revision(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
         self.write(|batch, assumed| {
             let follows = change.revision == batch.next() && !change.events.is_empty();
             if !follows || points::has_partial_entry(batch.view())? {
-                let why =
-                    format!("revision {} does not follow revision {}", change.revision, batch.state.revision);
+                let why = format!(
+                    "revision {} does not follow revision {}",
+                    change.revision, batch.state.revision
+                );
                 return Err(unusable(why));
             }
             change.events.iter().try_for_each(|event| replay_event(batch, assumed, event))?;
@@ -123,7 +127,8 @@ impl<S: StateStore> Replay<S> {
         Ok(())
     }
 
-    /// Takes the times to live of leases that had to be assumed from changes that are too late to be applied.
+    /// Takes the times to live of leases that had to be assumed from changes that are too late to
+    /// be applied.
     pub fn learn_leases(&mut self, later: &RecordChanges) -> Result<(), StorageFailure> {
         if self.assumed.is_empty() || later.position.index <= self.index {
             return Ok(());

@@ -1,8 +1,8 @@
 //! The access that a state grants and a later state of the same cluster has taken away.
 //!
-//! No right is taken from the later state, because a restore may be meant to get rid of what an intruder has
-//! added. Only the key of a renewed certificate is, since its node has no other one. A thief may have
-//! renewed it, so each such node is named.
+//! No right is taken from the later state, because a restore may be meant to get rid of what an
+//! intruder has added. Only the key of a renewed certificate is, since its node has no other one. A
+//! thief may have renewed it, so each such node is named.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -27,7 +27,8 @@ pub struct LaterRevocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Remedy {
     RemoveNode(NodeId),
-    /// The later record of a node that has renewed its certificate, or has first used its newest one.
+    /// The later record of a node that has renewed its certificate, or has first used its newest
+    /// one.
     KeepRenewal {
         node: Box<CertifiedNode>,
         has_new_key: bool,
@@ -83,7 +84,9 @@ impl LaterRevocation {
                     batch.overlay.put(Table::Trust, auth::user_key(name), &user.without_password());
                 }
             }
-            Remedy::Auth(change) => return Ok(split_rejection(auth::change(batch, change))?.is_ok()),
+            Remedy::Auth(change) => {
+                return Ok(split_rejection(auth::change(batch, change))?.is_ok());
+            }
             Remedy::Impossible => return Ok(false),
         }
         Ok(true)
@@ -92,9 +95,9 @@ impl LaterRevocation {
 
 type Found<'a> = &'a mut dyn FnMut(String, Remedy);
 
-/// What a cluster that is restored from `then` would accept again although `later` does not, in the order in
-/// which it can be [kept](super::Replay::keep). A cluster that is restored without its secrets accepts no
-/// certificate, token or password of the old one anyway.
+/// What a cluster that is restored from `then` would accept again although `later` does not, in the
+/// order in which it can be [kept](super::Replay::keep). A cluster that is restored without its
+/// secrets accepts no certificate, token or password of the old one anyway.
 pub fn later_revocations(
     then: &dyn StateView,
     later: &dyn StateView,
@@ -133,14 +136,22 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
     let old = trust::sealing(then)?;
     let new = trust::sealing(later)?;
     if new.unlock.is_some() && new.version != old.version {
-        let what = if old.unlock.is_some() { "the unlock key was replaced" } else { "autolock was enabled" };
+        let what = if old.unlock.is_some() {
+            "the unlock key was replaced"
+        } else {
+            "autolock was enabled"
+        };
         found(what.into(), Remedy::Impossible);
     }
     Ok(())
 }
 
 /// Members and their tokens are left out, because every restore removes them.
-fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
+fn nodes_and_tokens(
+    then: &dyn StateView,
+    later: &dyn StateView,
+    found: Found,
+) -> Result<(), StorageFailure> {
     let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
     let trusted = trust::trusted(then)?;
     for node in trust::nodes(then)?.into_iter().filter(|node| !node.role.is_member()) {
@@ -149,8 +160,9 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
             found(format!("{label} was removed"), Remedy::RemoveNode(node.id));
         }
         // An excluded node has no access to take away, and its later certificate would readmit it.
-        let is_renewed =
-            |new: &CertifiedNode| trusted.accepts(node.issuer) && certificate(new) != certificate(&node);
+        let is_renewed = |new: &CertifiedNode| {
+            trusted.accepts(node.issuer) && certificate(new) != certificate(&node)
+        };
         if let Some(new) = trust::node(later, node.id)?.filter(is_renewed) {
             let has_new_key = new.key != node.key;
             let what = match has_new_key {
@@ -175,13 +187,25 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
     Ok(())
 }
 
-fn rights_of_user(name: &str, old: &UserRecord, new: Option<UserRecord>, with_secrets: bool, found: Found) {
+fn rights_of_user(
+    name: &str,
+    old: &UserRecord,
+    new: Option<UserRecord>,
+    with_secrets: bool,
+    found: Found,
+) {
     let Some(new) = new.filter(|new| new.created == old.created) else {
         let delete = AuthChange::UserDelete { name: name.into() };
         return found(format!("user {name:?} was deleted"), Remedy::Auth(delete));
     };
-    if with_secrets && old.usable_password().is_some() && new.password_revision != old.password_revision {
-        found(format!("the password of user {name:?} was changed"), Remedy::RemovePassword(name.into()));
+    if with_secrets
+        && old.usable_password().is_some()
+        && new.password_revision != old.password_revision
+    {
+        found(
+            format!("the password of user {name:?} was changed"),
+            Remedy::RemovePassword(name.into()),
+        );
     }
     for role in old.roles.iter().filter(|role| !new.roles.contains(role)) {
         let revoke = AuthChange::UserRevoke { name: name.into(), role: role.clone() };
@@ -192,11 +216,15 @@ fn rights_of_user(name: &str, old: &UserRecord, new: Option<UserRecord>, with_se
 fn roles(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
     for role in auth::names(then, false)? {
         let Some(new) = auth::role(later, &role)? else {
-            found(format!("role {role:?} was deleted"), Remedy::Auth(AuthChange::RoleDelete { role }));
+            found(
+                format!("role {role:?} was deleted"),
+                Remedy::Auth(AuthChange::RoleDelete { role }),
+            );
             continue;
         };
         for Permission { kind, range } in auth::role(then, &role)?.unwrap_or_default().permissions {
-            let what = format!("role {role:?} lost a permission for \"{}\"", range.key.escape_ascii());
+            let what =
+                format!("role {role:?} lost a permission for \"{}\"", range.key.escape_ascii());
             let role = role.clone();
             let change = match new.permissions.iter().find(|new| new.range == range) {
                 Some(new) if new.kind == kind || new.kind == PermissionKind::ReadWrite => continue,

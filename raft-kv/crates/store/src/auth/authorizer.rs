@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use raft_kv_types::error::{AuthRejection, Rejection, StorageFailure};
 use raft_kv_types::{
-    Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest, Txn,
-    TxnOp, UndoRequest, point_range,
+    Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest,
+    Txn, TxnOp, UndoRequest, point_range,
 };
 
 use super::key_range_set::KeyRangeSet;
@@ -123,7 +123,9 @@ impl Authorizer {
             _ if !status.enabled => Access::Disabled,
             Caller::Anonymous | Caller::Orchestrator | Caller::EtcdClient => Access::NoUser,
             // Tokens are resolved when a request is received, so none should arrive here.
-            Caller::Bearer { .. } => return Err(Rejection::Auth(AuthRejection::InvalidToken).into()),
+            Caller::Bearer { .. } => {
+                return Err(Rejection::Auth(AuthRejection::InvalidToken).into());
+            }
             Caller::User { revision: checked, .. } if *checked != revision => {
                 return Err(Rejection::Auth(AuthRejection::OldRevision).into());
             }
@@ -137,8 +139,8 @@ impl Authorizer {
         matches!(self.access, Access::Unchecked | Access::Root)
     }
 
-    /// Whether [`MAX_CLIENT_CHANGED_KEYS`](crate::limits::MAX_CLIENT_CHANGED_KEYS) applies to all requests of
-    /// the caller: authentication is enabled, and it is not an administrator.
+    /// Whether [`MAX_CLIENT_CHANGED_KEYS`](crate::limits::MAX_CLIENT_CHANGED_KEYS) applies to all
+    /// requests of the caller: authentication is enabled, and it is not an administrator.
     pub fn is_limited(&self) -> bool {
         !self.is_administrator() && !matches!(self.access, Access::Disabled | Access::Orchestrator)
     }
@@ -232,9 +234,13 @@ impl UserAccess<'_> {
         Ok(match operation {
             AccessRequest::Open | AccessRequest::Named => true,
             AccessRequest::Admin => false,
-            AccessRequest::Orchestration => self.write.cover(&KeyRange::prefix(ORCHESTRATION_PREFIX)),
+            AccessRequest::Orchestration => {
+                self.write.cover(&KeyRange::prefix(ORCHESTRATION_PREFIX))
+            }
             AccessRequest::Everything => self.everything(),
-            AccessRequest::Command(command) => !command.rules().is_administrative && self.command(command)?,
+            AccessRequest::Command(command) => {
+                !command.rules().is_administrative && self.command(command)?
+            }
             AccessRequest::Range(range) | AccessRequest::Watch(range) => self.read.cover(range),
             AccessRequest::ReadTxn(request) => self.txn(request)?,
             AccessRequest::LeaseKeys(id) => self.leased(*id, self.read)?,
@@ -258,7 +264,9 @@ impl UserAccess<'_> {
             // Keeping history affects all users, as compaction does.
             Command::Point(_) => self.everything(),
             // This must not depend on the keys of the revision, or a rejection would reveal them.
-            Command::Undo(UndoRequest { range, .. }) => self.read.cover(range) && self.write.cover(range),
+            Command::Undo(UndoRequest { range, .. }) => {
+                self.read.cover(range) && self.write.cover(range)
+            }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,
             _ => false,

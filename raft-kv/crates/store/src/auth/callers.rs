@@ -13,7 +13,11 @@ use crate::command::Command;
 use crate::tables::StateView;
 
 /// Checks whether `caller` may perform `operation`, according to the users and roles in `view`.
-pub fn authorize(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+pub fn authorize(
+    view: &dyn StateView,
+    caller: &Caller,
+    operation: &AccessRequest,
+) -> StateResult<()> {
     if caller.is_unrestricted() || *operation == AccessRequest::Open {
         return Ok(Ok(()));
     }
@@ -22,7 +26,11 @@ pub fn authorize(view: &dyn StateView, caller: &Caller, operation: &AccessReques
 
 /// Like [`authorize`], for a caller that was authenticated earlier. Users and roles may have
 /// changed since then; the current ones are used.
-pub fn still_authorized(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+pub fn still_authorized(
+    view: &dyn StateView,
+    caller: &Caller,
+    operation: &AccessRequest,
+) -> StateResult<()> {
     authorize(view, &refreshed(view, caller)?, operation)
 }
 
@@ -45,7 +53,11 @@ pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, Storag
 
 /// The user that a certificate was issued for, who was added at the revision `created`. The caller
 /// is anonymous if this user was deleted, even if another one has the name now.
-pub fn certificate_user(view: &dyn StateView, name: &str, created: u64) -> Result<Caller, StorageFailure> {
+pub fn certificate_user(
+    view: &dyn StateView,
+    name: &str,
+    created: u64,
+) -> Result<Caller, StorageFailure> {
     let status = status(view)?;
     let is_same = |user: UserRecord| user.created == created;
     if status.enabled && user(view, name)?.is_some_and(is_same) {
@@ -54,8 +66,8 @@ pub fn certificate_user(view: &dyn StateView, name: &str, created: u64) -> Resul
     Ok(Caller::Anonymous)
 }
 
-/// The user with the common name of a certificate from the client CA. Programs that issue certificates
-/// there must not become administrators, so users with the role root have to log in.
+/// The user with the common name of a certificate from the client CA. Programs that issue
+/// certificates there must not become administrators, so users with the role root have to log in.
 pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFailure> {
     let status = status(view)?;
     let is_root = user(view, name)?.is_some_and(|user| user.is_root());
@@ -65,7 +77,8 @@ pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFai
     Ok(Caller::User { name: name.to_owned(), revision: status.revision })
 }
 
-/// Whether a certificate with these rights is that of an administrator, or of a user with the role root.
+/// Whether a certificate with these rights is that of an administrator, or of a user with the role
+/// root.
 pub fn administers(view: &dyn StateView, issued_for: &IssuedFor) -> Result<bool, StorageFailure> {
     Ok(match issued_for {
         IssuedFor::Anyone | IssuedFor::Orchestrator => false,

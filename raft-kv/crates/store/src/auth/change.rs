@@ -8,14 +8,15 @@ use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, PurgeReport, SealedSecret};
 
 use super::records::{
-    AuthStatus, ROOT, RoleRecord, UserRecord, role, role_key, status, status_key, user, user_key, users,
+    AuthStatus, ROOT, RoleRecord, UserRecord, role, role_key, status, status_key, user, user_key,
+    users,
 };
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
-    MAX_USERS,
+    MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES,
+    MAX_USER_ROLES, MAX_USERS,
 };
 use crate::tables::Table;
 use crate::trust::check_key;
@@ -40,7 +41,9 @@ pub fn validate(change: &AuthChange) -> Result<(), Rejection> {
             &[name]
         }
         AuthChange::UserDelete { name } => &[name],
-        AuthChange::UserGrant { name, role } | AuthChange::UserRevoke { name, role } => &[name, role],
+        AuthChange::UserGrant { name, role } | AuthChange::UserRevoke { name, role } => {
+            &[name, role]
+        }
         AuthChange::RoleAdd { role } | AuthChange::RoleDelete { role } => &[role],
         AuthChange::RoleGrant { role, permission } => {
             check_range(&permission.range)?;
@@ -63,7 +66,10 @@ pub fn validate(change: &AuthChange) -> Result<(), Rejection> {
 /// The log may only contain sealed secrets.
 fn check_sealed(field: &str, secret: &SealedSecret) -> Result<(), Rejection> {
     if secret.key().is_none() || secret.0.len() > MAX_SECRET_BYTES {
-        return Err(Rejection::invalid(field, "it is not sealed; send it to a member, which seals it"));
+        return Err(Rejection::invalid(
+            field,
+            "it is not sealed; send it to a member, which seals it",
+        ));
     }
     Ok(())
 }
@@ -77,7 +83,10 @@ fn check_password(hash: &PasswordHash) -> Result<(), Rejection> {
 
 /// Returns a password hash as it is stored. Rejects one that is sealed with a retired data key,
 /// because no member could decrypt it.
-fn stored(batch: &ApplyBatch, password: &Option<PasswordHash>) -> Result<Option<SealedSecret>, ApplyError> {
+fn stored(
+    batch: &ApplyBatch,
+    password: &Option<PasswordHash>,
+) -> Result<Option<SealedSecret>, ApplyError> {
     match password {
         None => Ok(None),
         Some(PasswordHash::Sealed(hash)) => {
@@ -116,7 +125,9 @@ pub fn change(batch: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResp
         AuthChange::Disable => std::mem::take(&mut status.enabled),
         AuthChange::UserAdd { name, password } => user_add(batch, &mut status, name, password)?,
         AuthChange::UserDelete { name } => user_delete(batch, &mut status, name)?,
-        AuthChange::UserPassword { name, password } => user_password(batch, &status, name, password)?,
+        AuthChange::UserPassword { name, password } => {
+            user_password(batch, &status, name, password)?
+        }
         AuthChange::UserGrant { name, role } => user_grant(batch, name, role)?,
         AuthChange::UserRevoke { name, role } => user_revoke(batch, &status, name, role)?,
         AuthChange::RoleAdd { role } => role_add(batch, &mut status, role)?,
@@ -255,7 +266,12 @@ fn user_grant(batch: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult
     Ok(true)
 }
 
-fn user_revoke(batch: &mut ApplyBatch, status: &AuthStatus, name: &str, revoked: &str) -> ChangeResult {
+fn user_revoke(
+    batch: &mut ApplyBatch,
+    status: &AuthStatus,
+    name: &str,
+    revoked: &str,
+) -> ChangeResult {
     if status.enabled && name == ROOT && revoked == ROOT {
         return rejected(AuthRejection::InvalidAuthManagement);
     }
@@ -301,7 +317,8 @@ fn role_delete(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> C
 }
 
 fn place(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
-    let order = |held: &Permission| held.range.key.cmp(&range.key).then(held.range.end.cmp(&range.end));
+    let order =
+        |held: &Permission| held.range.key.cmp(&range.key).then(held.range.end.cmp(&range.end));
     record.permissions.binary_search_by(order)
 }
 

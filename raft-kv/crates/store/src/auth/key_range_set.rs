@@ -61,7 +61,10 @@ impl KeyRangeSet {
     /// Whether the set contains every key of a list. `next` returns the first key of the list that
     /// is at or after the given one. It is called at most once for each range of the set, and once
     /// more.
-    pub fn cover_all<E>(&self, next: impl Fn(&[u8]) -> Result<Option<Bytes>, E>) -> Result<bool, E> {
+    pub fn cover_all<E>(
+        &self,
+        next: impl Fn(&[u8]) -> Result<Option<Bytes>, E>,
+    ) -> Result<bool, E> {
         let mut from: &[u8] = b"";
         while let Some(key) = next(from)? {
             let after = self.0.partition_point(|(start, _)| *start <= key);
@@ -89,7 +92,11 @@ mod tests {
     }
 
     fn check(held: &[KeyRange], operation: KeyRange, expect: bool) {
-        assert_eq!(KeyRangeSet::of(held.iter()).cover(&operation), expect, "{held:?} cover {operation:?}");
+        assert_eq!(
+            KeyRangeSet::of(held.iter()).cover(&operation),
+            expect,
+            "{held:?} cover {operation:?}"
+        );
     }
 
     #[test]

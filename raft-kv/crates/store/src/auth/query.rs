@@ -27,9 +27,15 @@ fn response(view: &dyn StateView, query: &AuthQuery) -> Result<AuthQueryResponse
         AuthQuery::Role(name) => {
             let role = role(view, name)?.ok_or(Rejection::Auth(AuthRejection::RoleNotFound))?;
             // The role `root` has all permissions, regardless of its record.
-            let everything =
-                Permission { kind: PermissionKind::ReadWrite, range: KeyRange::span(&b""[..], &b"\0"[..]) };
-            AuthQueryResponse::Permissions(if name == ROOT { vec![everything] } else { role.permissions })
+            let everything = Permission {
+                kind: PermissionKind::ReadWrite,
+                range: KeyRange::span(&b""[..], &b"\0"[..]),
+            };
+            AuthQueryResponse::Permissions(if name == ROOT {
+                vec![everything]
+            } else {
+                role.permissions
+            })
         }
     })
 }

@@ -30,7 +30,8 @@ pub struct AuthStatus {
     /// The key that signs users' tokens. It is secret, and replaced whenever authentication is
     /// enabled, and with every data key. It is empty from a purge until the next data key.
     pub token_key: SealedSecret,
-    /// The revision of the last purge; 0 if there was none. Callers that were identified before it are invalid.
+    /// The revision of the last purge; 0 if there was none. Callers that were identified before it
+    /// are invalid.
     pub purged: u64,
     /// The number of users.
     pub users: u64,

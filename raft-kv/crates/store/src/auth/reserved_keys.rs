@@ -1,8 +1,8 @@
 //! Protects the keys of tasks and state from clients while authentication is disabled. While it is
 //! enabled, the permissions for these keys decide.
 //!
-//! The member that receives a request rejects all other writes to these keys, without looking at the
-//! state; see `service/access/reserved_keys`.
+//! The member that receives a request rejects all other writes to these keys, without looking at
+//! the state; see `service/access/reserved_keys`.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{DESIRED_PREFIX, KeyRange, LeaseId, PointChange, Txn, TxnOp, point_range};
@@ -15,7 +15,8 @@ use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;
 
-/// Whether a command could delete reserved keys or roll them back. Looks at few keys for each range.
+/// Whether a command could delete reserved keys or roll them back. Looks at few keys for each
+/// range.
 pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool, StorageFailure> {
     match command {
         Command::Delete(request) => deletes(view, &request.range),
@@ -28,8 +29,9 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
             else {
                 return Ok(false);
             };
-            let exists =
-                |at| Ok::<_, StorageFailure>(versions(view, &desired, at).next().transpose()?.is_some());
+            let exists = |at| {
+                Ok::<_, StorageFailure>(versions(view, &desired, at).next().transpose()?.is_some())
+            };
             // A rollback could also restore keys that were deleted since the point.
             Ok(exists(None)? || exists(pin)?)
         }
@@ -40,7 +42,8 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
 /// Whether a reserved key is attached to a lease.
 pub fn holds_reserved(view: &dyn StateView, id: LeaseId) -> Result<bool, StorageFailure> {
     let reserved = KeyRange::prefix(ORCHESTRATION_PREFIX);
-    let others = [KeyRange::span(&b"\0"[..], reserved.key), KeyRange::span(reserved.end, &b"\0"[..])];
+    let others =
+        [KeyRange::span(&b"\0"[..], reserved.key), KeyRange::span(reserved.end, &b"\0"[..])];
     Ok(!lease::is_within(view, id, &KeyRangeSet::of(others.iter()))?)
 }
 

@@ -11,7 +11,10 @@ pub fn text(field: &str, text: &str, max: usize) -> Result<(), Rejection> {
         return Err(Rejection::invalid(field, "it is empty; use at least one character"));
     }
     if text.len() > max {
-        return Err(Rejection::invalid(field, format!("it has {} bytes, the limit is {max}", text.len())));
+        return Err(Rejection::invalid(
+            field,
+            format!("it has {} bytes, the limit is {max}", text.len()),
+        ));
     }
     if text.chars().any(char::is_control) {
         return Err(Rejection::invalid(field, "it contains control characters; remove them"));

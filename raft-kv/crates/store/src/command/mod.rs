@@ -10,9 +10,9 @@ pub mod validate;
 use std::time::Duration;
 
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member, MemberRecord,
-    MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse, Retention, Revision, Term,
-    TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member,
+    MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
+    Retention, Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -37,8 +37,8 @@ pub enum Command {
         /// The time to live, in seconds.
         ttl: i64,
     },
-    /// Grants the lease of a worker's session, which no lack of space prevents. Like the session's key, only
-    /// a member's own process can ask for it.
+    /// Grants the lease of a worker's session, which no lack of space prevents. Like the session's
+    /// key, only a member's own process can ask for it.
     SessionLeaseGrant {
         /// The ID; not 0.
         id: LeaseId,
@@ -125,8 +125,8 @@ wire_enum!(Command {
 pub enum RetentionChange {
     /// Sets the limits.
     Set(Retention),
-    /// Notes what the options of a member ask for. That sets the limits only if nobody has chosen any
-    /// yet, or if its options have changed. So members with different ones do not take turns.
+    /// Notes what the options of a member ask for. That sets the limits only if nobody has chosen
+    /// any yet, or if its options have changed. So members with different ones do not take turns.
     Options {
         /// The name of the member.
         member: String,
@@ -140,12 +140,14 @@ pub enum RetentionChange {
         /// The time since its last such command was applied, or else since it began to lead.
         elapsed: Duration,
     },
-    /// Sets how many bytes the disks can spare for a history whose size is not chosen; `None` for enough.
-    /// Proposed by the leader.
+    /// Sets how many bytes the disks can spare for a history whose size is not chosen; `None` for
+    /// enough. Proposed by the leader.
     DiskShare(Option<u64>),
 }
 wire_enum!(RetentionChange {
-    1 => Set(retention), 2 => Options { member, retention }, 3 => Enforce { term, elapsed as micros },
+    1 => Set(retention),
+    2 => Options { member, retention },
+    3 => Enforce { term, elapsed as micros },
     4 => DiskShare(bytes),
 });
 
@@ -210,7 +212,9 @@ impl raft_kv_types::codec::Wire for FutureValue {
     fn encode(&self, out: &mut bytes::BytesMut) {
         self.0.encode(out);
     }
-    fn decode(input: &mut raft_kv_types::codec::Reader) -> Result<Self, raft_kv_types::codec::Malformed> {
+    fn decode(
+        input: &mut raft_kv_types::codec::Reader,
+    ) -> Result<Self, raft_kv_types::codec::Malformed> {
         if crate::members::newer_build::runs() {
             Ok(Self(u64::decode(input)?))
         } else {

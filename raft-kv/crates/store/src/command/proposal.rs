@@ -1,7 +1,7 @@
 //! The data of a log entry: commands, each with its origin.
 //!
-//! The member that receives a command sets its origin, from the certificate and the user that it has
-//! verified. Requests of clients have no field for it.
+//! The member that receives a command sets its origin, from the certificate and the user that it
+//! has verified. Requests of clients have no field for it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};

@@ -40,7 +40,9 @@ impl Command {
             | Self::Txn(_)
             | Self::Undo(_)
             | Self::LeaseGrant { .. }
-            | Self::Point(PointChange::Create { .. }) => CommandRules { may_need_space: true, ..KEYS },
+            | Self::Point(PointChange::Create { .. }) => {
+                CommandRules { may_need_space: true, ..KEYS }
+            }
             Self::Delete(_)
             | Self::Compact { .. }
             | Self::SessionLeaseGrant { .. }

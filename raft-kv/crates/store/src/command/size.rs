@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use raft_kv_types::{
-    Annotation, AuthChange, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId, PasswordHash,
-    PointChange, PutRequest, TrustChange, Txn, TxnOp,
+    Annotation, AuthChange, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId,
+    PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
 use super::proposal::Origin;
@@ -40,7 +40,9 @@ impl Command {
                 Self::Point(change) => point_change_size(change),
                 Self::Retention(RetentionChange::Options { member, .. }) => member.len(),
                 Self::Undo(request) => range_size(&request.range),
-                Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),
+                Self::RaiseClusterVersion { counted, .. } => {
+                    counted.len() * size_of::<(NodeId, MemberRun)>()
+                }
                 #[cfg(any(test, feature = "test-hooks"))]
                 Self::FutureCommand { .. } => 0,
                 Self::Compact { .. }
@@ -62,9 +64,15 @@ fn trust_change_size(change: &TrustChange) -> usize {
         TrustChange::Rotate { authority, .. } => {
             let via: usize = authority.via.iter().map(Bytes::len).sum();
             let other = authority.key.as_ref().map_or(0, |key| key.0.len());
-            authority.root.len() + via + other + authority.cross.as_ref().map_or(0, Bytes::len) + 128
+            authority.root.len()
+                + via
+                + other
+                + authority.cross.as_ref().map_or(0, Bytes::len)
+                + 128
         }
-        TrustChange::Settle { tokens, .. } => tokens.iter().map(|(id, new)| id.len() + new.0.len() + 8).sum(),
+        TrustChange::Settle { tokens, .. } => {
+            tokens.iter().map(|(id, new)| id.len() + new.0.len() + 8).sum()
+        }
         TrustChange::Issue { node, .. } => {
             node.name.len() + node.issued_for.user_name().len() + node.token.len() + 256
         }
@@ -80,9 +88,13 @@ fn trust_change_size(change: &TrustChange) -> usize {
         TrustChange::TokenRotate { id, secret, .. } => id.len() + secret.0.len(),
         TrustChange::ObjectKey { key, .. } => key.0.len(),
         TrustChange::TokenRevoke { id } => id.len(),
-        TrustChange::Purge(purge) => {
-            purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users).map(|name| name.len() + 4).sum()
-        }
+        TrustChange::Purge(purge) => purge
+            .remove
+            .iter()
+            .chain(&purge.keep)
+            .chain(&purge.keep_users)
+            .map(|name| name.len() + 4)
+            .sum(),
         TrustChange::KeyActivate { token_key, .. } => token_key.0.len(),
         TrustChange::Unlock { key, .. } => key.as_ref().map_or(0, |key| key.0.len()),
         TrustChange::Reseal { items } => {
@@ -103,7 +115,9 @@ fn trust_change_size(change: &TrustChange) -> usize {
 
 fn point_change_size(change: &PointChange) -> usize {
     match change {
-        PointChange::Create { name, author, comment, .. } => name.len() + author.len() + comment.len(),
+        PointChange::Create { name, author, comment, .. } => {
+            name.len() + author.len() + comment.len()
+        }
         PointChange::Remove { name } | PointChange::RemoveSchedule { name } => name.len(),
         PointChange::SetSchedule(schedule) => schedule.name.len(),
         PointChange::Tidy { .. } => 0,

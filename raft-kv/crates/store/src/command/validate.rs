@@ -33,7 +33,8 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
             Ok(())
         }
         Command::LeaseExpire { ids, .. } if ids.len() > MAX_LEASES_PER_EXPIRY => {
-            let why = format!("{} leases in one step, the limit is {MAX_LEASES_PER_EXPIRY}", ids.len());
+            let why =
+                format!("{} leases in one step, the limit is {MAX_LEASES_PER_EXPIRY}", ids.len());
             Err(Rejection::invalid("ids", why))
         }
         Command::MemberUpdate(record) if record.is_announced() => Err(Rejection::invalid(
@@ -46,9 +47,9 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::Auth(change) => crate::auth::validate(change),
         Command::Point(change) => crate::history::points::validate(change),
         Command::Undo(request) => crate::history::undo::validate(request),
-        Command::Retention(RetentionChange::Set(retention) | RetentionChange::Options { retention, .. }) => {
-            retention.validate()
-        }
+        Command::Retention(
+            RetentionChange::Set(retention) | RetentionChange::Options { retention, .. },
+        ) => retention.validate(),
         Command::Quota { bytes: Some(0) } => {
             Err(Rejection::invalid("quota", "it is 0; use at least 1 byte, or none for no quota"))
         }
@@ -72,11 +73,15 @@ impl Origin {
     pub fn validate(&self) -> Result<(), Rejection> {
         self.annotation.as_deref().map_or(Ok(()), validate_annotation)?;
         match &self.caller {
-            Caller::User { name, .. } if name.len() > MAX_AUTH_NAME_BYTES => Err(Rejection::invalid(
-                "caller",
-                format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes"),
-            )),
-            Caller::Bearer { .. } => Err(Rejection::invalid("caller", "its token has not been checked")),
+            Caller::User { name, .. } if name.len() > MAX_AUTH_NAME_BYTES => {
+                Err(Rejection::invalid(
+                    "caller",
+                    format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes"),
+                ))
+            }
+            Caller::Bearer { .. } => {
+                Err(Rejection::invalid("caller", "its token has not been checked"))
+            }
             _ => Ok(()),
         }
     }
@@ -101,8 +106,8 @@ fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
 pub fn validate_repeatable(command: &Command) -> Result<(), Rejection> {
     match command {
         Command::Txn(request) if reads_ranges(request) => {
-            let why = "a transaction with a retry ID can read only single keys; read ranges in a request of \
-                       their own";
+            let why = "a transaction with a retry ID can read only single keys; read ranges in a \
+                       request of their own";
             Err(Rejection::invalid("retry ID", why))
         }
         _ => Ok(()),
@@ -143,7 +148,10 @@ pub fn validate_txn_within(request: &Txn, ops: usize) -> Result<(), Rejection> {
     txn_level(request, ops, 1, &mut size)?;
     let TxnSize { bytes, ranges } = size;
     if bytes > MAX_REQUEST_BYTES {
-        return Err(Rejection::RequestTooLarge { len: bytes as u64, max: MAX_REQUEST_BYTES as u64 });
+        return Err(Rejection::RequestTooLarge {
+            len: bytes as u64,
+            max: MAX_REQUEST_BYTES as u64,
+        });
     }
     if ranges > MAX_TXN_RANGES {
         let why = format!("it has {ranges} ranges, the limit is {MAX_TXN_RANGES}; split it");
@@ -165,7 +173,11 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
     ];
     for (list, len) in lists {
         if len > ops {
-            return Err(Rejection::TooManyOps { list: list.into(), len: len as u64, max: ops as u64 });
+            return Err(Rejection::TooManyOps {
+                list: list.into(),
+                len: len as u64,
+                max: ops as u64,
+            });
         }
     }
     let left = ops - lists.into_iter().map(|(_, len)| len).max().unwrap_or(0);

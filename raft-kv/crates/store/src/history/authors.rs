@@ -1,5 +1,5 @@
-//! The authors of revisions: identified when a proposal is applied, and stored after the changes in the
-//! records of [`Table::Log`].
+//! The authors of revisions: identified when a proposal is applied, and stored after the changes in
+//! the records of [`Table::Log`].
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use crate::tables::{StateView, Table};
 /// The authors in the entry that is being applied.
 #[derive(Debug, Default)]
 pub struct EntryAuthors {
-    /// The time of the entry, in milliseconds since 1970. `None` while revisions are replayed from an
-    /// archive, which has no authors.
+    /// The time of the entry, in milliseconds since 1970. `None` while revisions are replayed from
+    /// an archive, which has no authors.
     time: Option<i64>,
     /// Each author once, so that its name is read once.
     known: Vec<Author>,
@@ -26,7 +26,8 @@ pub struct EntryAuthors {
 }
 
 impl EntryAuthors {
-    /// Begins the next entry. Members group entries differently, so nothing may be kept between them.
+    /// Begins the next entry. Members group entries differently, so nothing may be kept between
+    /// them.
     pub fn begin(&mut self, time: i64) {
         self.time = Some(time);
         self.known.clear();
@@ -37,8 +38,8 @@ impl EntryAuthors {
         self.time
     }
 
-    /// Makes the sender of `proposal` the author of the next revisions. `read_node` returns the record of a
-    /// node.
+    /// Makes the sender of `proposal` the author of the next revisions. `read_node` returns the
+    /// record of a node.
     pub fn identify(
         &mut self,
         proposal: &Proposal,
@@ -123,9 +124,12 @@ impl EntryAuthors {
     }
 }
 
-/// Returns the first record with changes of `revision`. It may already be removed if the revision is
-/// below the compacted one.
-pub fn record_of(view: &dyn StateView, revision: Revision) -> Result<Option<LogRecord>, StorageFailure> {
+/// Returns the first record with changes of `revision`. It may already be removed if the revision
+/// is below the compacted one.
+pub fn record_of(
+    view: &dyn StateView,
+    revision: Revision,
+) -> Result<Option<LogRecord>, StorageFailure> {
     let first = view.scan(Table::Log, &log_key(revision, 0), None).next().transpose()?;
     let record = first.map(|(key, value)| LogRecord::decode(&key, value)).transpose()?;
     Ok(record.filter(|record| !record.changes_of(revision).is_empty()))

@@ -17,7 +17,9 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::tables::format::{LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key};
+use crate::tables::format::{
+    LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key,
+};
 use crate::tables::{StateBatch, StateView, Table};
 
 /// The compacted revision before the first compaction. As in etcd, revision 0 can still be
@@ -41,10 +43,16 @@ wire_struct!(CompactionProgress { revision, part, done });
 /// Moves the compacted revision for a client.
 pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
     if revision <= batch.state.compacted {
-        return Err(Rejection::Compacted { requested: revision, compacted: batch.state.compacted }.into());
+        return Err(
+            Rejection::Compacted { requested: revision, compacted: batch.state.compacted }.into()
+        );
     }
     if revision > batch.state.revision {
-        return Err(Rejection::FutureRevision { requested: revision, current: batch.state.revision }.into());
+        return Err(Rejection::FutureRevision {
+            requested: revision,
+            current: batch.state.revision,
+        }
+        .into());
     }
     compact_to(batch, revision);
     Ok(CommandResponse::Done)
@@ -64,7 +72,10 @@ pub fn is_collected(view: &dyn StateView) -> Result<bool, StorageFailure> {
 
 /// Returns the next batch of removals, and whether there are more. Returns `None` if nothing is
 /// left to remove.
-pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
+pub fn step(
+    view: &dyn StateView,
+    compacted: Revision,
+) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     // A partially applied entry must find the same data again when it continues.
     if has_partial_entry(view)? {
         return Ok(None);
@@ -95,7 +106,8 @@ fn collect_revisions(
         }
         let (key, value) = pair?;
         let (revision, part) = split_log(&key)?;
-        let done = if (revision, part) == (start.revision, start.part) { start.done as usize } else { 0 };
+        let done =
+            if (revision, part) == (start.revision, start.part) { start.done as usize } else { 0 };
         let record = LogRecord::decode(&key, value)?;
         let logged = &record.changes;
         let due = logged.partition_point(|(changed, _)| *changed <= compacted);
@@ -103,7 +115,10 @@ fn collect_revisions(
             break;
         }
         let Some(rest) = logged.get(done..due) else {
-            return Err(damaged(Table::Meta, "the compaction progress exceeds the compacted changes"));
+            return Err(damaged(
+                Table::Meta,
+                "the compaction progress exceeds the compacted changes",
+            ));
         };
         let mut at = done;
         for (changed, change) in rest {
@@ -121,7 +136,11 @@ fn collect_revisions(
             if !pins.is_empty()
                 && let Some(by) = record.attribution(*changed)
             {
-                let kept = KeptChange { revision: *changed, is_delete: change.kind == EventKind::Delete, by };
+                let kept = KeptChange {
+                    revision: *changed,
+                    is_delete: change.kind == EventKind::Delete,
+                    by,
+                };
                 keep(view, pins, &change.key, &kept, &mut writes)?;
             }
             if !pins.is_empty() && change.kind == EventKind::Delete {

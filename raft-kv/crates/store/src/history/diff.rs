@@ -10,15 +10,18 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, report, wire_struct,
+    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, report,
+    wire_struct,
 };
 
 use super::authors::AuthorReader;
 use super::key_history::{
-    ChangedKeys, PageBuilder, Position, Revisions, decode_page, invalid_page, is_after, revision_at,
-    validate_keys, with_value,
+    ChangedKeys, PageBuilder, Position, Revisions, decode_page, invalid_page, is_after,
+    revision_at, validate_keys, with_value,
 };
-use super::points::{ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix};
+use super::points::{
+    ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix,
+};
 use crate::apply::error::ApplyError;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at};
@@ -27,18 +30,26 @@ use crate::tables::{StateView, Table};
 
 /// Whether the whole history was discarded after `time`.
 fn is_discarded(view: &dyn StateView, time: SystemTime) -> Result<bool, StorageFailure> {
-    Ok(load::<i64>(view, Table::Meta, meta::DISCARDED)?.is_some_and(|discarded| discarded > to_millis(time)))
+    Ok(load::<i64>(view, Table::Meta, meta::DISCARDED)?
+        .is_some_and(|discarded| discarded > to_millis(time)))
 }
 
-fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Result<Revision, ApplyError> {
+fn resolve(
+    view: &dyn StateView,
+    revisions: Revisions,
+    moment: &Moment,
+) -> Result<Revision, ApplyError> {
     match moment {
         Moment::Now => Ok(revisions.current),
         Moment::Revision(revision) if *revision > 0 => Ok(*revision),
         Moment::Revision(_) => Err(Rejection::invalid("revision", "it must be 1 or higher").into()),
         Moment::Point(name) => Ok(known(view, name)?.revision),
-        Moment::Time { at } if is_discarded(view, *at)? || is_after(view, revisions.compacted, *at)? => {
+        Moment::Time { at }
+            if is_discarded(view, *at)? || is_after(view, revisions.compacted, *at)? =>
+        {
             let why = format!(
-                "the state at that time was compacted; use a later time, revision {}, or a rollback point",
+                "the state at that time was compacted; use a later time, revision {}, or a \
+                 rollback point",
                 revisions.compacted
             );
             Err(Rejection::invalid("time", why).into())
@@ -64,7 +75,9 @@ wire_struct!(DiffPosition { from, to, after, next });
 /// The keys of a request. For a rollback, only those that its point keeps.
 fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange, ApplyError> {
     let range = request.range.clone();
-    let (Moment::Point(name), true) = (&request.from, request.for_rollback) else { return Ok(range) };
+    let (Moment::Point(name), true) = (&request.from, request.for_rollback) else {
+        return Ok(range);
+    };
     let prefix = known(view, name)?.prefix();
     if range.is_below(&prefix) {
         Ok(range)
@@ -78,8 +91,11 @@ fn compared_keys(view: &dyn StateView, request: &DiffRequest) -> Result<KeyRange
                 .unwrap_or(range.end),
         ))
     } else {
-        Err(Rejection::invalid("prefix", "the point undoes a rollback of other keys, and has only those")
-            .into())
+        Err(Rejection::invalid(
+            "prefix",
+            "the point undoes a rollback of other keys, and has only those",
+        )
+        .into())
     }
 }
 
@@ -138,7 +154,14 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         std::mem::swap(&mut counts.created, &mut counts.deleted);
         changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
     }
-    Ok(report!(DiffPage { from, to, changes, kept, counts, next: has_more.then(|| position.to_bytes()) }))
+    Ok(report!(DiffPage {
+        from,
+        to,
+        changes,
+        kept,
+        counts,
+        next: has_more.then(|| position.to_bytes())
+    }))
 }
 
 /// A page of differences between two revisions.
@@ -159,8 +182,8 @@ impl Differences<'_> {
         self.page.take_step() && self.counts.differing() < self.page.limit
     }
 
-    /// Adds keys after `after`, if a rollback point has the earlier revision. Returns whether there are
-    /// more.
+    /// Adds keys after `after`, if a rollback point has the earlier revision. Returns whether there
+    /// are more.
     fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
         let is_kept = self.later == Revisions::load(self.view)?.current
@@ -222,13 +245,15 @@ impl Differences<'_> {
         let (revision, by) = match last_change(self.view, &key, self.compacted, self.later)? {
             Some(revision) => (revision, self.authors.of(revision)?),
             None => {
-                let kept =
-                    kept_changes(self.view, &key)?.into_iter().find(|kept| kept.revision <= self.later);
+                let kept = kept_changes(self.view, &key)?
+                    .into_iter()
+                    .find(|kept| kept.revision <= self.later);
                 let fits = |kept: &KeptChange| match made {
                     Some(made) => kept.revision == made,
                     None => kept.is_delete && kept.revision > self.earlier,
                 };
-                kept.filter(fits).map_or((made.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
+                kept.filter(fits)
+                    .map_or((made.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
             }
         };
         let old = with_value(self.view, &key, found.then)?;

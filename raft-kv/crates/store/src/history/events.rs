@@ -10,8 +10,8 @@ use raft_kv_types::{Event, EventKind, KeyValue, Revision, RevisionEvents};
 use crate::apply::error::ApplyError;
 use crate::kv::versions::version_made;
 use crate::tables::format::{
-    ChangeRecord, SupersededVersion, VersionRecord, damaged, load, log_key, logged_changes, past_key,
-    split_log,
+    ChangeRecord, SupersededVersion, VersionRecord, damaged, load, log_key, logged_changes,
+    past_key, split_log,
 };
 use crate::tables::{StateView, Table};
 
@@ -23,7 +23,8 @@ pub fn keys_changed(
     part: u32,
 ) -> Result<Option<Vec<(EventKind, Bytes)>>, StorageFailure> {
     let key = log_key(revision, part);
-    let logged = view.get(Table::Log, &key)?.map(|value| logged_changes(&key, value)).transpose()?;
+    let logged =
+        view.get(Table::Log, &key)?.map(|value| logged_changes(&key, value)).transpose()?;
     Ok(logged.map(|logged| logged.into_iter().map(|(_, one)| (one.kind, one.key)).collect()))
 }
 
@@ -77,7 +78,9 @@ impl KeyRecord {
     /// Its changes of one revision.
     pub fn changes_of(&self, revision: Revision) -> impl Iterator<Item = &ChangeRecord> {
         let first = self.changes.partition_point(|(other, _)| *other < revision);
-        self.changes[first..].iter().map_while(move |(other, change)| (*other == revision).then_some(change))
+        self.changes[first..]
+            .iter()
+            .map_while(move |(other, change)| (*other == revision).then_some(change))
     }
 }
 
@@ -128,7 +131,8 @@ impl<'a> EventBatch<'a> {
             self.bytes += event.prev.as_ref().map_or(0, |prev| prev.key.len() + prev.value.len());
             events.push(event);
         }
-        if self.bytes > self.max_bytes && self.changes.first().is_some_and(|first| first.revision != revision)
+        if self.bytes > self.max_bytes
+            && self.changes.first().is_some_and(|first| first.revision != revision)
         {
             // Include a revision completely or not at all.
             self.changes.retain(|change| change.revision != revision);

@@ -1,7 +1,8 @@
 //! The history of keys for people: changes with their authors, the newest first.
 //!
 //! One key is followed through its versions, so the number of other keys does not matter. For
-//! a range, the records of all revisions are searched. Every page examines a limited number of changes.
+//! a range, the records of all revisions are searched. Every page examines a limited number of
+//! changes.
 
 use std::time::SystemTime;
 
@@ -9,8 +10,8 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyRange, KeyValue, Revision,
-    report, wire_struct,
+    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyRange, KeyValue,
+    Revision, report, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
@@ -46,8 +47,8 @@ impl Revisions {
     }
 }
 
-/// The position of a change: its revision, the record of that revision, and the changes of the revision
-/// that precede it in that record.
+/// The position of a change: its revision, the record of that revision, and the changes of the
+/// revision that precede it in that record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Position {
     pub revision: Revision,
@@ -155,11 +156,13 @@ impl PageBuilder {
     }
 
     pub fn push(&mut self, change: KeyChange) {
-        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        let size =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
         let texts = change.by.as_ref().map_or(0, |Attribution { author, .. }| {
             author.user.len() + author.name.len() + author.reason.len() + author.on_behalf_of.len()
         });
-        self.bytes += CHANGE_OVERHEAD + change.key.len() + size(&change.old) + size(&change.new) + texts;
+        self.bytes +=
+            CHANGE_OVERHEAD + change.key.len() + size(&change.old) + size(&change.new) + texts;
         self.changes.push(change);
     }
 
@@ -191,7 +194,10 @@ pub fn decode_page<T: Wire>(page: &Bytes) -> Result<T, Rejection> {
 }
 
 pub fn invalid_page() -> Rejection {
-    Rejection::invalid("page", "it does not come from a previous response; omit it for the first page")
+    Rejection::invalid(
+        "page",
+        "it does not come from a previous response; omit it for the first page",
+    )
 }
 
 /// Returns one page of changes.
@@ -241,8 +247,8 @@ fn change(
     Ok(report!(KeyChange { key, revision, by, old, new, compacted: false }))
 }
 
-/// Adds the changes of one key in the revisions `after + 1..=newest`, followed by those that rollback
-/// points keep. Returns where the next page continues.
+/// Adds the changes of one key in the revisions `after + 1..=newest`, followed by those that
+/// rollback points keep. Returns where the next page continues.
 fn changes_of_key(
     view: &dyn StateView,
     request: &HistoryRequest,
@@ -256,7 +262,8 @@ fn changes_of_key(
             return Ok(Some(Position::first_of(revision)));
         }
         let record = record_of(view, revision)?;
-        page.steps += record.as_ref().map_or(0, |record| record.changes.len() as u64 / CHANGES_PER_READ);
+        page.steps +=
+            record.as_ref().map_or(0, |record| record.changes.len() as u64 / CHANGES_PER_READ);
         let by = record.and_then(|record| record.attribution(revision));
         if is_wanted(request, by.as_ref()) {
             page.push(change(view, key.clone(), revision, by)?);
@@ -275,7 +282,14 @@ fn changes_of_key(
         let new = with_value(view, key, version_made(view, key, revision)?)?;
         // The version is missing if its rollback point was removed a moment ago.
         if new.is_some() != kept.is_delete {
-            page.push(report!(KeyChange { key: key.clone(), revision, by, old: None, new, compacted: true }));
+            page.push(report!(KeyChange {
+                key: key.clone(),
+                revision,
+                by,
+                old: None,
+                new,
+                compacted: true
+            }));
         }
     }
     Ok(None)
@@ -294,8 +308,8 @@ fn changes_of_range(
         if !page.take_step() {
             return Ok(Some(position));
         }
-        let is_left_out =
-            request.without_tasks && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
+        let is_left_out = request.without_tasks
+            && KeyFamily::of(&key).is_some_and(|family| family != KeyFamily::Object);
         if request.range.contains(&key) && !is_left_out {
             let by = keys.attribution();
             if is_wanted(request, by.as_ref()) {
@@ -307,8 +321,8 @@ fn changes_of_range(
 
 /// The last revision that was made at or before `time`, or the compacted one if it is later.
 ///
-/// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the revisions
-/// at which the times pass `time`.
+/// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the
+/// revisions at which the times pass `time`.
 pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
     let Revisions { compacted: mut low, current: mut high } = Revisions::load(view)?;
     while low < high {
@@ -318,6 +332,10 @@ pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, S
     Ok(low)
 }
 
-pub fn is_after(view: &dyn StateView, revision: Revision, time: SystemTime) -> Result<bool, StorageFailure> {
+pub fn is_after(
+    view: &dyn StateView,
+    revision: Revision,
+    time: SystemTime,
+) -> Result<bool, StorageFailure> {
     Ok(AuthorReader::new(view).of(revision)?.is_some_and(|by| by.time > time))
 }

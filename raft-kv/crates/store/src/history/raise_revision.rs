@@ -22,8 +22,8 @@ pub fn raise(batch: &mut ApplyBatch, to: Revision, now: i64) -> Result<(), Apply
     Ok(())
 }
 
-/// Makes the current revision the oldest one. It may have no changes and so no time of its own, so `now` is
-/// recorded instead, in milliseconds since 1970.
+/// Makes the current revision the oldest one. It may have no changes and so no time of its own, so
+/// `now` is recorded instead, in milliseconds since 1970.
 pub fn discard_history(batch: &mut ApplyBatch, now: i64) {
     batch.state.compacted = batch.state.revision;
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.state.compacted);

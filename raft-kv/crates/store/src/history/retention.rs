@@ -1,12 +1,12 @@
 //! Compacts the history when it exceeds the cluster's [`Retention`].
 //!
-//! **Size.** Every change adds to a counter, and every record of the log notes the counter before it. So the
-//! size of the history after any revision takes one read. The limit is enforced while entries are
-//! applied, so no writer can outrun it.
+//! **Size.** Every change adds to a counter, and every record of the log notes the counter before
+//! it. So the size of the history after any revision takes one read. The limit is enforced while
+//! entries are applied, so no writer can outrun it.
 //!
-//! **Age.** The times of revisions are not used, because a wrong system clock must not delete history early.
-//! Leaders report the time that has passed on their monotonic clocks, and the state adds it up. A restart or
-//! another leader only loses the time since the last report.
+//! **Age.** The times of revisions are not used, because a wrong system clock must not delete
+//! history early. Leaders report the time that has passed on their monotonic clocks, and the state
+//! adds it up. A restart or another leader only loses the time since the last report.
 
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ use crate::tables::{StateView, Table};
 const SIZE_STEPS: u64 = 16;
 /// The age is known for about this many revisions.
 const AGE_STEPS: u32 = 20;
-/// Leaders report the time this often within the age that is kept, and at least at the longest interval.
+/// Leaders report the time this often within the age that is kept, and at least at the longest
+/// interval.
 const REPORTS_PER_AGE: u32 = 100;
 const LONGEST_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -47,7 +48,10 @@ fn ages(view: &dyn StateView) -> Result<Vec<RevisionAge>, StorageFailure> {
 }
 
 /// Applies a validated change, and compacts what exceeds the limits afterwards.
-pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<CommandResponse, ApplyError> {
+pub fn change(
+    batch: &mut ApplyBatch,
+    change: &RetentionChange,
+) -> Result<CommandResponse, ApplyError> {
     let mut record = RetentionRecord::load(batch.view())?;
     match change {
         RetentionChange::Set(retention) => record.retention = *retention,
@@ -80,7 +84,9 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
     let mut ages = ages(batch.view())?;
     ages.retain(|known| known.revision > batch.state.compacted);
     ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
-    if ages.last().is_none_or(|last| last.revision < batch.state.revision && last.age >= max_age / AGE_STEPS)
+    if ages
+        .last()
+        .is_none_or(|last| last.revision < batch.state.revision && last.age >= max_age / AGE_STEPS)
     {
         ages.push(RevisionAge { revision: batch.state.revision, age: Duration::ZERO });
     }
@@ -132,7 +138,8 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
     let History { retention, max_bytes, revision, compacted, .. } = history;
     let length = u64::try_from(revision - compacted.max(0)).unwrap_or(0);
-    let is_long = retention.revisions.is_some_and(|most| length >= most.saturating_add((most / 10).max(1)));
+    let is_long =
+        retention.revisions.is_some_and(|most| length >= most.saturating_add((most / 10).max(1)));
     let bytes = history.bytes_after(compacted)?;
     if !is_long && max_bytes.is_none_or(|most| bytes <= most) {
         return Ok(false);
@@ -155,7 +162,8 @@ struct History<'a> {
 
 impl<'a> History<'a> {
     fn of(batch: &'a ApplyBatch) -> Self {
-        let AppliedState { retention, quota, disk_share, revision, compacted, used, .. } = batch.state;
+        let AppliedState { retention, quota, disk_share, revision, compacted, used, .. } =
+            batch.state;
         let max_bytes = retention.max_bytes(quota.into_iter().chain(disk_share).min());
         Self { view: batch.view(), retention, max_bytes, revision, compacted, total: used.history }
     }
@@ -190,8 +198,9 @@ impl<'a> History<'a> {
         Ok(oldest)
     }
 
-    /// The revision up to which the limit on the size asks for a compaction. A record is only given up when
-    /// the newer ones nearly fill the limit. So the largest revision stays readable as long as any other.
+    /// The revision up to which the limit on the size asks for a compaction. A record is only given
+    /// up when the newer ones nearly fill the limit. So the largest revision stays readable as long
+    /// as any other.
     fn oldest_within(&self, max_bytes: u64) -> Result<Revision, StorageFailure> {
         let keep = max_bytes - max_bytes / SIZE_STEPS;
         let mut enough = self.compacted.max(0);
@@ -204,13 +213,16 @@ impl<'a> History<'a> {
             if self.bytes_after(middle)? >= keep { enough = middle } else { too_little = middle }
         }
         // That revision may be in the middle of its record.
-        let record =
-            self.record_after(enough)?.map(|(key, value)| LogRecord::decode(&key, value)).transpose()?;
+        let record = self
+            .record_after(enough)?
+            .map(|(key, value)| LogRecord::decode(&key, value))
+            .transpose()?;
         let first = record.and_then(|record| Some(record.changes.first()?.0));
         Ok(first.map_or(self.compacted, |first| self.compacted.max(first - 1)))
     }
 
-    /// The size of the records with changes after `revision`, and of the versions that these replaced.
+    /// The size of the records with changes after `revision`, and of the versions that these
+    /// replaced.
     fn bytes_after(&self, revision: Revision) -> Result<u64, StorageFailure> {
         let Some((_, record)) = self.record_after(revision)? else { return Ok(0) };
         Ok(self.total.saturating_sub(LogRecord::history_before(record)?))

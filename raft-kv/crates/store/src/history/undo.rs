@@ -1,24 +1,28 @@
 //! Undo: writes the keys of one revision as they were before it, in one new revision.
 //!
-//! It never overwrites a later change unless the request allows it. The preview and the undo use the
-//! same plan, so they can't disagree.
+//! It never overwrites a later change unless the request allows it. The preview and the undo use
+//! the same plan, so they can't disagree.
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview, UndoRequest,
-    readable, report,
+    DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview,
+    UndoRequest, readable, report,
 };
 
 use super::authors::AuthorReader;
-use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
+use super::key_history::{
+    CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value,
+};
 use super::points::{Differing, differing, restore_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::too_many_changes;
 use crate::command::CommandResponse;
 use crate::kv::versions::{last_change, version_at};
-use crate::limits::{DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES};
+use crate::limits::{
+    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES,
+};
 use crate::mutation;
 use crate::tables::StateView;
 
@@ -73,8 +77,9 @@ fn changed_keys(
             return Err(too_many_changes("revision", "undo single keys").into());
         }
         if searched > MAX_CHANGES {
-            let why =
-                format!("it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback");
+            let why = format!(
+                "it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback"
+            );
             return Err(Rejection::invalid("revision", why).into());
         }
         keys.extend(range.contains(&key).then_some(key));
@@ -94,14 +99,16 @@ fn plan(
     }
     if revision <= compacted {
         let why = format!(
-            "the changes up to revision {compacted} were compacted; roll back to a rollback point instead"
+            "the changes up to revision {compacted} were compacted; roll back to a rollback point \
+             instead"
         );
         return Err(Rejection::invalid("revision", why).into());
     }
     let (keys, search_cost) = changed_keys(view, request, is_limited)?;
     if keys.is_empty() {
-        let what =
-            format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
+        let what = format!(
+            "change of these keys in revision {revision}; `raft-kv history` lists their changes"
+        );
         return Err(Rejection::ObjectNotFound { what }.into());
     }
     let mut steps = Vec::new();
@@ -110,8 +117,11 @@ fn plan(
     let mut bytes = 0;
     let mut cost = 0;
     for key in keys {
-        let len =
-            |at| Ok::<_, StorageFailure>(version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()));
+        let len = |at| {
+            Ok::<_, StorageFailure>(
+                version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()),
+            )
+        };
         let values = len(revision - 1)? + len(current)?;
         cost += 1 + (values / VALUE_READ_BYTES) as u64;
         if is_limited && cost > MAX_CLIENT_CHANGED_KEYS {
@@ -120,8 +130,8 @@ fn plan(
         bytes += key.len() + values + DELETE_KEY_BYTES;
         if bytes > MAX_DELETE_BYTES {
             let why = format!(
-                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
-                each key; undo it in parts, by prefix"
+                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
+                 {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix"
             );
             return Err(Rejection::invalid("revision", why).into());
         }
@@ -130,8 +140,9 @@ fn plan(
             Effect::Reverted => {}
             Effect::Rejected => {
                 let why = format!(
-                    "it changed objects, which depend on each other; undo other keys with --prefix, and roll back \
-                    the prefix {DESIRED_PREFIX} to a point from `raft-kv rollback point create NAME --rev {}`",
+                    "it changed objects, which depend on each other; undo other keys with \
+                     --prefix, and roll back the prefix {DESIRED_PREFIX} to a point from `raft-kv \
+                     rollback point create NAME --rev {}`",
                     revision - 1
                 );
                 return Err(Rejection::invalid("revision", why).into());
@@ -147,20 +158,29 @@ fn plan(
             Some(_) => last_change(view, &key, revision.max(overwrite_until), current)?,
             None => None,
         };
-        steps.push(UndoStep { key, versions, conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)) });
+        steps.push(UndoStep {
+            key,
+            versions,
+            conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)),
+        });
     }
     if steps.is_empty() && !kept.is_empty() {
         let why = format!(
-            "nothing of it can be undone, because an undo restores only data ({kept_keys}); write new values \
-            instead"
+            "nothing of it can be undone, because an undo restores only data ({kept_keys}); write \
+             new values instead"
         );
         return Err(Rejection::invalid("revision", why).into());
     }
     Ok(UndoPlan { steps, kept, kept_keys, cost: cost + search_cost })
 }
 
-/// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as another.
-pub fn cost(view: &dyn StateView, request: &UndoRequest, is_limited: bool) -> Result<u64, ApplyError> {
+/// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as
+/// another.
+pub fn cost(
+    view: &dyn StateView,
+    request: &UndoRequest,
+    is_limited: bool,
+) -> Result<u64, ApplyError> {
     Ok(plan(view, Revisions::load(view)?, request, is_limited)?.cost)
 }
 
@@ -206,7 +226,14 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
             let new = with_value(view, &key, now.clone())?;
             let by = authors.of(revision)?;
-            conflicts.push(report!(KeyChange { key: key.clone(), revision, by, old, new, compacted: false }));
+            conflicts.push(report!(KeyChange {
+                key: key.clone(),
+                revision,
+                by,
+                old,
+                new,
+                compacted: false
+            }));
         }
         if changes.take_step() {
             let new = with_value(view, &key, then)?;

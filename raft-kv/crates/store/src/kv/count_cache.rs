@@ -84,18 +84,27 @@ impl CountCache {
         if request.range.is_single() {
             return;
         }
-        self.remember(request.range.clone(), CachedCount { revision: at, count: response.count }, false);
+        self.remember(
+            request.range.clone(),
+            CachedCount { revision: at, count: response.count },
+            false,
+        );
         if !response.more || request.has_filters() || !request.in_key_order() {
             return;
         }
         if let Some((keys, last)) = response.kvs.last_key() {
             let count = response.count - keys as i64;
-            self.remember(range_after(&request.range, last), CachedCount { revision: at, count }, true);
+            self.remember(
+                range_after(&request.range, last),
+                CachedCount { revision: at, count },
+                true,
+            );
         }
     }
 
     fn remember(&mut self, range: KeyRange, one: CachedCount, page: bool) {
-        if one.count < self.min_count || range.key.len() + range.end.len() > MAX_CACHED_RANGE_BYTES {
+        if one.count < self.min_count || range.key.len() + range.end.len() > MAX_CACHED_RANGE_BYTES
+        {
             return;
         }
         let page = page || self.entries.iter().any(|known| known.page && known.range == range);

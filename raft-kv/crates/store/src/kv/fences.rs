@@ -1,7 +1,8 @@
 //! The rules for the keys of fences. They hold for every writer, also in a member's own process.
 //!
-//! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's term,
-//! so the leader can always acquire it. No quota applies to fences and cursors, so their number is limited.
+//! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's
+//! term, so the leader can always acquire it. No quota applies to fences and cursors, so their
+//! number is limited.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -25,7 +26,11 @@ pub fn is_fence(key: &[u8]) -> bool {
     key.starts_with(STORE_FENCE) && KeyFamily::of(key) == Some(KeyFamily::Fence)
 }
 
-fn held(view: &dyn StateView, key: &[u8], version: &VersionRecord) -> Result<FenceRecord, StorageFailure> {
+fn held(
+    view: &dyn StateView,
+    key: &[u8],
+    version: &VersionRecord,
+) -> Result<FenceRecord, StorageFailure> {
     decode(Table::Live, version.value(view, key)?)
 }
 
@@ -36,17 +41,25 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         is_plain && !new.is_closed && (request.key != STORE_FENCE || new.term <= batch.entry.term)
     };
     let Some(new) = FenceRecord::from_bytes(request.value.clone()).ok().filter(is_allowed) else {
-        return Err(
-            Rejection::invalid("key", "it holds a fence; change it only with `Fence::acquire`").into()
-        );
+        return Err(Rejection::invalid(
+            "key",
+            "it holds a fence; change it only with `Fence::acquire`",
+        )
+        .into());
     };
     if new.term > batch.entry.term.max(batch.state.revision as u64).saturating_add(MAX_FENCE_LEAD) {
-        let why = "it is so high that no later leader might exceed it; use a revision, such as that of the leader's \
-                   key in its election, and not a time";
+        let why = "it is so high that no later leader might exceed it; use a revision, such as \
+                   that of the leader's key in its election, and not a time";
         return Err(Rejection::invalid("term", why).into());
     }
-    match batch.live(&request.key)?.map(|version| held(batch.view(), &request.key, &version)).transpose()? {
-        Some(old) if old.term >= new.term => Err(Rejection::Fenced { term: new.term, held: old.term }.into()),
+    match batch
+        .live(&request.key)?
+        .map(|version| held(batch.view(), &request.key, &version))
+        .transpose()?
+    {
+        Some(old) if old.term >= new.term => {
+            Err(Rejection::Fenced { term: new.term, held: old.term }.into())
+        }
         _ => Ok(()),
     }
 }
@@ -69,13 +82,14 @@ pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// The number of fences that managers have acquired. That of the store's own loops is not among them.
+/// The number of fences that managers have acquired. That of the store's own loops is not among
+/// them.
 pub fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(versions::count(view, &KeyFamily::Fence.keys(), None)? as u64)
 }
 
-/// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current one.
-/// Changes nothing if there are no fences.
+/// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current
+/// one. Changes nothing if there are no fences.
 pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
     let all = KeyRange::prefix(STORE_FENCE);
     let mut fences = versions(batch.view(), &all, None).collect::<Result<Vec<_>, _>>()?;

@@ -9,13 +9,15 @@ use raft_kv_types::{Revision, SnapshotMeta};
 
 use crate::history::points::{pinned, pins};
 use crate::tables::format::{
-    StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key, split_past,
-    unescape,
+    StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key,
+    split_past, unescape,
 };
 use crate::tables::{StateView, Table};
 
-/// The tables from which each member removes compacted versions at its own pace. All others are hashed whole.
-const VERSION_TABLES: [Table; 5] = [Table::Live, Table::Past, Table::Values, Table::Log, Table::Changed];
+/// The tables from which each member removes compacted versions at its own pace. All others are
+/// hashed whole.
+const VERSION_TABLES: [Table; 5] =
+    [Table::Live, Table::Past, Table::Values, Table::Log, Table::Changed];
 /// The records of [`Table::Meta`] whose bytes may differ between members. All others are hashed.
 const LOCAL_RECORDS: [&[u8]; 3] = [meta::APPLIED, meta::COLLECTED, meta::ERASE_TO];
 
@@ -64,7 +66,11 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
 ///
 /// The table that contains a version depends on how far the member is, so both tables are merged.
 /// Versions that ended at or before `compacted` may have been removed and are skipped.
-pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Result<u32, StorageFailure> {
+pub fn keys(
+    view: &dyn StateView,
+    revision: Revision,
+    compacted: Revision,
+) -> Result<u32, StorageFailure> {
     let live = view.scan(Table::Live, b"", None).map(|pair| {
         let (key, value) = pair?;
         let stored: VersionRecord = decode(Table::Live, value)?;
@@ -92,7 +98,9 @@ pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Re
         }
         let end = if end <= revision { end } else { 0 };
         sum.add(&key);
-        for number in [stored.create_revision, stored.mod_revision, stored.version, stored.lease, end] {
+        for number in
+            [stored.create_revision, stored.mod_revision, stored.version, stored.lease, end]
+        {
             sum.add(&number.to_le_bytes());
         }
         sum.add(&stored.value(view, &unescape(&split_past(&key)?.0)?)?);
@@ -178,8 +186,14 @@ mod tests {
 
     #[test]
     fn a_sum_is_that_of_all_bytes_however_they_are_gathered() {
-        let parts =
-            [vec![1; 3], Vec::new(), vec![2; GATHERED], vec![3; 5], vec![4; 3 * GATHERED], vec![5; 1]];
+        let parts = [
+            vec![1; 3],
+            Vec::new(),
+            vec![2; GATHERED],
+            vec![3; 5],
+            vec![4; 3 * GATHERED],
+            vec![5; 1],
+        ];
         let (mut sum, mut all) = (ChecksumBuilder::default(), Vec::new());
         for part in parts {
             sum.add(&part);

@@ -10,8 +10,8 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    KeyCollector, KeyRange, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision, SortOrder,
-    SortTarget,
+    KeyCollector, KeyRange, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision,
+    SortOrder, SortTarget,
 };
 
 use super::count_cache::range_after;
@@ -104,8 +104,9 @@ pub fn range(
     Ok(RangeResponse { kvs, more, count: known.unwrap_or(seen + rest) })
 }
 
-/// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the form
-/// `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed to it directly from the store.
+/// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the
+/// form `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed to it
+/// directly from the store.
 pub fn collect<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -125,10 +126,15 @@ pub fn collect<K: KeyCollector>(
             return Ok(RangeResponse { kvs, more: false, count: 0 });
         };
         let key = range.key.clone();
-        kvs.add_owned(if request.keys_only { stored.without_value(key) } else { stored.load(view, key)? });
+        kvs.add_owned(if request.keys_only {
+            stored.without_value(key)
+        } else {
+            stored.load(view, key)?
+        });
         return Ok(RangeResponse { kvs, more: false, count: 1 });
     }
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let limit =
+        usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let mut found = 0;
     let mut bytes = 0_usize;
     let mut add = |key: &[u8], record: &[u8]| -> Result<(), ApplyError> {
@@ -163,7 +169,9 @@ pub fn collect<K: KeyCollector>(
     added?;
     let count = match (known, kvs.last_key()) {
         (Some(count), _) => count,
-        (None, Some((_, last))) if more => found as i64 + count(view, &range_after(range, last), None)?,
+        (None, Some((_, last))) if more => {
+            found as i64 + count(view, &range_after(range, last), None)?
+        }
         _ => found as i64,
     };
     Ok(RangeResponse { kvs, more, count })

@@ -22,7 +22,8 @@ pub fn tree(
     [prefix, search, page].into_iter().try_for_each(|part| key_len(part))?;
     let all = KeyRange::prefix(prefix.clone());
     // The page must not reach keys outside of the prefix, for which the caller may lack permission.
-    let from = |key: Bytes| versions(view, &KeyRange::span(key.max(all.key.clone()), all.end.clone()), at);
+    let from =
+        |key: Bytes| versions(view, &KeyRange::span(key.max(all.key.clone()), all.end.clone()), at);
     let mut keys = from(page.clone());
     let mut entries = Vec::<TreeEntry>::new();
     let mut read = 0;
@@ -30,7 +31,8 @@ pub fn tree(
         read += 1;
         let name = &key[prefix.len()..];
         let bytes = (key.len() + version.value_len()) as u64;
-        if let Some(folder) = entries.last_mut().filter(|last| last.is_folder && key.starts_with(&last.path))
+        if let Some(folder) =
+            entries.last_mut().filter(|last| last.is_folder && key.starts_with(&last.path))
         {
             if folder.keys < MAX_COUNTED_FOLDER_KEYS {
                 folder.keys += 1;
@@ -43,7 +45,8 @@ pub fn tree(
             return Ok(report!(TreePage { entries, next: Some(key) }));
         } else if search.is_empty() || memchr::memmem::find(name, search).is_some() {
             let slash = name.iter().position(|byte| *byte == b'/').filter(|_| search.is_empty());
-            let path = Bytes::copy_from_slice(&key[..slash.map_or(key.len(), |at| prefix.len() + at + 1)]);
+            let path =
+                Bytes::copy_from_slice(&key[..slash.map_or(key.len(), |at| prefix.len() + at + 1)]);
             entries.push(report!(TreeEntry {
                 path,
                 is_folder: slash.is_some(),
@@ -71,13 +74,16 @@ mod tests {
 
     /// The entries as text, read with at most `reads` records.
     fn list(bench: &Bench, request: &TreeRequest, mut reads: u64) -> (Vec<String>, Option<Bytes>) {
-        let page = bench.view(|view| read_limited(view, &mut reads, |view| read::tree(view, request)));
+        let page =
+            bench.view(|view| read_limited(view, &mut reads, |view| read::tree(view, request)));
         let TreePage { entries, next, .. } = page.unwrap().expect("few records are read").unwrap();
         let more = |entry: &TreeEntry| if entry.has_more { "+" } else { "" };
         (
             entries
                 .iter()
-                .map(|it| format!("{} {}{} {}", it.path.escape_ascii(), it.keys, more(it), it.bytes))
+                .map(|it| {
+                    format!("{} {}{} {}", it.path.escape_ascii(), it.keys, more(it), it.bytes)
+                })
                 .collect(),
             next,
         )
@@ -86,7 +92,9 @@ mod tests {
     #[test]
     fn slashes_make_folders() {
         let bench = bench(["a", "a/", "a/b", "a/c/d", "b/c"].map(String::from));
-        let check = |request: TreeRequest, expect: &[&str]| assert_eq!(list(&bench, &request, 20).0, expect);
+        let check = |request: TreeRequest, expect: &[&str]| {
+            assert_eq!(list(&bench, &request, 20).0, expect)
+        };
         let all = TreeRequest::default;
         check(all(), &["a 1 2", "a/ 3 13", "b/ 1 4"]);
         check(all().prefix("a/"), &["a/ 1 3", "a/b 1 4", "a/c/ 1 6"]);

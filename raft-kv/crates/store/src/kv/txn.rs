@@ -2,8 +2,8 @@
 //! they are executed.
 //!
 //! All conditions, including nested ones, are evaluated on the state before the transaction. Once
-//! the first operation has been executed, only the size of what is deleted, replaced or returned can
-//! cause a rejection.
+//! the first operation has been executed, only the size of what is deleted, replaced or returned
+//! can cause a rejection.
 //!
 //! Every member checks the ranges in a transaction, so that all of them accept the same
 //! transactions. Only a member that needs the result [reads them](ReadResults).
@@ -107,7 +107,11 @@ pub fn read_only(
     Ok(TxnResponse { succeeded: plan.succeeded, responses })
 }
 
-fn plan<'t>(view: &dyn StateView, request: &'t Txn, at: Option<Revision>) -> Result<TxnPlan<'t>, ApplyError> {
+fn plan<'t>(
+    view: &dyn StateView,
+    request: &'t Txn,
+    at: Option<Revision>,
+) -> Result<TxnPlan<'t>, ApplyError> {
     let mut succeeded = true;
     for compare in &request.compares {
         if !holds(view, compare, at)? {
@@ -128,7 +132,11 @@ fn plan<'t>(view: &dyn StateView, request: &'t Txn, at: Option<Revision>) -> Res
 
 /// Whether every key in the range satisfies the condition. An empty range counts as one missing
 /// key.
-fn holds(view: &dyn StateView, compare: &Compare, at: Option<Revision>) -> Result<bool, ApplyError> {
+fn holds(
+    view: &dyn StateView,
+    compare: &Compare,
+    at: Option<Revision>,
+) -> Result<bool, ApplyError> {
     let mut any = false;
     for pair in versions(view, &compare.range, at) {
         let (key, stored) = pair?;
@@ -198,7 +206,9 @@ fn read_range(
     request: &RangeRequest,
     budget: &mut RequestBudget,
 ) -> Result<RangeResponse, StorageFailure> {
-    let Some(mut keys) = budget.take_keys(&request.range) else { return Ok(RangeResponse::default()) };
+    let Some(mut keys) = budget.take_keys(&request.range) else {
+        return Ok(RangeResponse::default());
+    };
     match read_limited(view, &mut keys, |view| range(view, request, None, budget)) {
         Ok(Some(response)) => {
             budget.give_back(keys);
@@ -217,16 +227,22 @@ fn run(
     let mut responses = Vec::with_capacity(planned.steps.len());
     for step in &planned.steps {
         responses.push(match step {
-            PlanStep::Op(TxnOp::Range(request)) => TxnOpResponse::Range(match batch.command.read_results {
-                ReadResults::Ignored => RangeResponse::default(),
-                ReadResults::Returned => read_range(batch.view(), request, budget)?,
-                ReadResults::Stored => range(batch.view(), request, None, budget)?,
-            }),
-            PlanStep::Op(TxnOp::Put(request)) => TxnOpResponse::Put(kv::put(batch, request, budget)?),
+            PlanStep::Op(TxnOp::Range(request)) => {
+                TxnOpResponse::Range(match batch.command.read_results {
+                    ReadResults::Ignored => RangeResponse::default(),
+                    ReadResults::Returned => read_range(batch.view(), request, budget)?,
+                    ReadResults::Stored => range(batch.view(), request, None, budget)?,
+                })
+            }
+            PlanStep::Op(TxnOp::Put(request)) => {
+                TxnOpResponse::Put(kv::put(batch, request, budget)?)
+            }
             PlanStep::Op(TxnOp::Delete(request)) => {
                 TxnOpResponse::Delete(kv::delete(batch, request, budget)?)
             }
-            PlanStep::Op(TxnOp::Txn(_)) => unreachable!("a nested transaction has a plan of its own"),
+            PlanStep::Op(TxnOp::Txn(_)) => {
+                unreachable!("a nested transaction has a plan of its own")
+            }
             PlanStep::Txn(nested) => TxnOpResponse::Txn(run(batch, nested, budget)?),
         });
     }

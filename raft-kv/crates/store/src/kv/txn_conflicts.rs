@@ -35,13 +35,18 @@ fn changes(ops: &[TxnOp]) -> Result<KeyChanges, Rejection> {
         match op {
             TxnOp::Range(_) => {}
             TxnOp::Put(request) => all.check_put(&request.key)?,
-            TxnOp::Delete(request) => all.check_delete(&request.range.key, request.range.upper().as_ref())?,
+            TxnOp::Delete(request) => {
+                all.check_delete(&request.range.key, request.range.upper().as_ref())?
+            }
             TxnOp::Txn(nested) => {
                 let branches = [changes(&nested.success)?, changes(&nested.failure)?];
                 // Each branch is compared with the operations beside it, not with the other branch.
                 for branch in &branches {
                     branch.puts.iter().try_for_each(|key| all.check_put(key))?;
-                    branch.deletes.iter().try_for_each(|(from, to)| all.check_delete(from, to.as_ref()))?;
+                    branch
+                        .deletes
+                        .iter()
+                        .try_for_each(|(from, to)| all.check_delete(from, to.as_ref()))?;
                 }
                 branches.into_iter().for_each(|branch| all.add(branch));
                 continue;

@@ -22,7 +22,8 @@ use crate::tables::{Pairs, StateView, Table};
 const STEPS_BEFORE_SEEK: u32 = 16;
 
 /// Keys with their versions, in ascending order of the keys.
-pub type Versions<'a> = Box<dyn Iterator<Item = Result<(Bytes, VersionRecord), StorageFailure>> + 'a>;
+pub type Versions<'a> =
+    Box<dyn Iterator<Item = Result<(Bytes, VersionRecord), StorageFailure>> + 'a>;
 
 /// Returns the version of `key` at the revision `at`, or the current one for `None`.
 pub fn version_at(
@@ -67,8 +68,8 @@ pub fn version_made(
     Ok(past.map(|past| past.stored))
 }
 
-/// Returns the revision of the last change of `key` after the revision `after` and up to `at`. `after`
-/// must not be below the compacted revision.
+/// Returns the revision of the last change of `key` after the revision `after` and up to `at`.
+/// `after` must not be below the compacted revision.
 pub fn last_change(
     view: &dyn StateView,
     key: &[u8],
@@ -81,7 +82,9 @@ pub fn last_change(
         None => {
             let from = past_key(key, at);
             let to = past_key(key, 0);
-            let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
+            let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else {
+                return Ok(None);
+            };
             let past: SupersededVersion = decode(Table::Past, pair?.1)?;
             // No version follows it up to `at`, so it can only have ended by a delete.
             if past.end <= at { past.end } else { past.stored.mod_revision }
@@ -92,7 +95,11 @@ pub fn last_change(
 
 /// Returns all keys in `range` with their versions at the revision `at`, or the current ones for
 /// `None`.
-pub fn versions<'a>(view: &'a dyn StateView, range: &KeyRange, at: Option<Revision>) -> Versions<'a> {
+pub fn versions<'a>(
+    view: &'a dyn StateView,
+    range: &KeyRange,
+    at: Option<Revision>,
+) -> Versions<'a> {
     if range.is_single() {
         let key = range.key.clone();
         let found = version_at(view, &key, at).transpose();
@@ -109,16 +116,21 @@ pub fn versions<'a>(view: &'a dyn StateView, range: &KeyRange, at: Option<Revisi
     let Some(at) = at else { return Box::new(live) };
     // For each key, either its live version or one of its past versions is visible at `at`, never
     // both.
-    let live: Versions = Box::new(
-        live.filter(move |pair| pair.as_ref().map_or(true, |(_, stored)| stored.mod_revision <= at)),
-    );
+    let live: Versions =
+        Box::new(live.filter(move |pair| {
+            pair.as_ref().map_or(true, |(_, stored)| stored.mod_revision <= at)
+        }));
     let past: Versions = Box::new(PastVersions::new(view, &range.key, upper.as_deref(), at));
     Box::new(MergedVersions { left: live.peekable(), right: past.peekable() })
 }
 
 /// Counts the keys in `range` at the revision `at`, or the current ones for `None`. Does not read
 /// values.
-pub fn count(view: &dyn StateView, range: &KeyRange, at: Option<Revision>) -> Result<i64, StorageFailure> {
+pub fn count(
+    view: &dyn StateView,
+    range: &KeyRange,
+    at: Option<Revision>,
+) -> Result<i64, StorageFailure> {
     let mut count = 0;
     if at.is_none() {
         view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |_, _| {
@@ -186,7 +198,11 @@ impl<'a> PastVersions<'a> {
         Ok(())
     }
 
-    fn step(&mut self, key: &Bytes, value: Bytes) -> Result<Option<(Bytes, VersionRecord)>, StorageFailure> {
+    fn step(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+    ) -> Result<Option<(Bytes, VersionRecord)>, StorageFailure> {
         let (escaped, made) = split_past(key)?;
         let at = self.at;
         if escaped == self.done {

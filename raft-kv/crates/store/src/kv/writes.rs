@@ -55,7 +55,13 @@ pub fn put(
     }
     if lease != 0 {
         let same = before.as_ref().filter(|before| before.lease == lease);
-        lease::check_lease_size(batch, lease, &request.key, value.len(), same.map(VersionRecord::value_len))?;
+        lease::check_lease_size(
+            batch,
+            lease,
+            &request.key,
+            value.len(),
+            same.map(VersionRecord::value_len),
+        )?;
     }
     let wanted = before.as_ref().filter(|_| request.prev_kv);
     let prev = wanted.map(|before| before.load(batch.view(), request.key.clone())).transpose()?;
@@ -75,7 +81,9 @@ pub fn search_deletes(
     found: &mut dyn FnMut(Bytes, VersionRecord),
 ) -> Result<(), ApplyError> {
     if request.range.is_single() && fences::is_fence(&request.range.key) {
-        return Err(Rejection::invalid("key", "it holds a fence; use `raft-kv state reset-fence`").into());
+        return Err(
+            Rejection::invalid("key", "it holds a fence; use `raft-kv state reset-fence`").into()
+        );
     }
     budget.take_search(&request.range)?;
     for pair in versions(view, &request.range, None) {

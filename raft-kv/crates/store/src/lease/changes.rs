@@ -36,16 +36,22 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
     Ok(CommandResponse::Done)
 }
 
-/// Ends the leases that the leader of term `decided` found expired. It ends as many as may be deleted at
-/// once, but at least one; the leader proposes the others again.
-pub fn expire(batch: &mut ApplyBatch, ids: &[LeaseId], decided: Term) -> Result<CommandResponse, ApplyError> {
+/// Ends the leases that the leader of term `decided` found expired. It ends as many as may be
+/// deleted at once, but at least one; the leader proposes the others again.
+pub fn expire(
+    batch: &mut ApplyBatch,
+    ids: &[LeaseId],
+    decided: Term,
+) -> Result<CommandResponse, ApplyError> {
     let applied = batch.entry.term;
     if decided != applied {
         return Err(Rejection::StaleLeader { decided, applied }.into());
     }
     let mut left = MAX_DELETE_BYTES as u64;
     for (at, &id) in ids.iter().enumerate() {
-        let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else { continue };
+        let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else {
+            continue;
+        };
         match left.checked_sub(record.held) {
             None if at > 0 => break,
             rest => left = rest.unwrap_or(0),
@@ -60,9 +66,9 @@ fn end(batch: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
     let keys = keys(batch.view(), id)?;
     batch.overlay.remove(Table::Lease, lease_key(id));
     for key in keys {
-        let stored = batch
-            .live(&key)?
-            .ok_or_else(|| damaged(Table::Attached, "a key that is attached to a lease does not exist"))?;
+        let stored = batch.live(&key)?.ok_or_else(|| {
+            damaged(Table::Attached, "a key that is attached to a lease does not exist")
+        })?;
         batch.delete(key, stored)?;
     }
     batch.output.leases.push(LeaseChange::Ended { id });

@@ -43,7 +43,8 @@ pub fn attached<'a>(
     from: &[u8],
 ) -> impl Iterator<Item = Result<Bytes, StorageFailure>> + use<'a> {
     let to = id.checked_add(1).map(lease_key);
-    view.scan(Table::Attached, &attached_key(id, from), to.as_deref()).map(|pair| Ok(pair?.0.slice(8..)))
+    view.scan(Table::Attached, &attached_key(id, from), to.as_deref())
+        .map(|pair| Ok(pair?.0.slice(8..)))
 }
 
 /// Returns the keys that are attached to the lease, in ascending order.
@@ -53,7 +54,11 @@ pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, StorageFail
 
 /// Whether `ranges` contains all keys that are attached to the lease. Looks at one key for each of
 /// the ranges, because a lease can have very many keys.
-pub fn is_within(view: &dyn StateView, id: LeaseId, ranges: &KeyRangeSet) -> Result<bool, StorageFailure> {
+pub fn is_within(
+    view: &dyn StateView,
+    id: LeaseId,
+    ranges: &KeyRangeSet,
+) -> Result<bool, StorageFailure> {
     ranges.cover_all(|from| attached(view, id, from).next().transpose())
 }
 
@@ -63,16 +68,30 @@ fn weight(key: &[u8], value: usize) -> u64 {
 }
 
 /// Adds a key to the size of its lease. Has no effect if the lease is being ended.
-pub fn hold(state: &mut Overlay, id: LeaseId, key: &[u8], value: usize) -> Result<(), StorageFailure> {
+pub fn hold(
+    state: &mut Overlay,
+    id: LeaseId,
+    key: &[u8],
+    value: usize,
+) -> Result<(), StorageFailure> {
     counted(state, id, |held| held.saturating_add(weight(key, value)))
 }
 
 /// Subtracts a key that is detached or deleted from the size of its lease.
-pub fn release(state: &mut Overlay, id: LeaseId, key: &[u8], value: usize) -> Result<(), StorageFailure> {
+pub fn release(
+    state: &mut Overlay,
+    id: LeaseId,
+    key: &[u8],
+    value: usize,
+) -> Result<(), StorageFailure> {
     counted(state, id, |held| held.saturating_sub(weight(key, value)))
 }
 
-fn counted(state: &mut Overlay, id: LeaseId, count: impl Fn(u64) -> u64) -> Result<(), StorageFailure> {
+fn counted(
+    state: &mut Overlay,
+    id: LeaseId,
+    count: impl Fn(u64) -> u64,
+) -> Result<(), StorageFailure> {
     let record: Option<LeaseRecord> = load(state, Table::Lease, &lease_key(id))?;
     if let Some(record) = record {
         let held = count(record.held);
@@ -116,7 +135,10 @@ pub fn grants(view: &dyn StateView) -> Result<Vec<LeaseChange>, StorageFailure> 
     records(view, |id, LeaseRecord { ttl, node, .. }| LeaseChange::Granted { id, ttl, node })
 }
 
-fn records<T>(view: &dyn StateView, item: fn(LeaseId, LeaseRecord) -> T) -> Result<Vec<T>, StorageFailure> {
+fn records<T>(
+    view: &dyn StateView,
+    item: fn(LeaseId, LeaseRecord) -> T,
+) -> Result<Vec<T>, StorageFailure> {
     view.scan(Table::Lease, b"", None)
         .map(|pair| {
             let (key, value) = pair?;

@@ -4,7 +4,9 @@
 //! before it is proposed. The ID of a removed member is never used again.
 
 use raft_kv_types::error::{MemberField, Rejection, StorageFailure};
-use raft_kv_types::{ConfChange, ConfState, MemberKind, MemberKinds, MemberRecord, NodeId, SnapshotMeta};
+use raft_kv_types::{
+    ConfChange, ConfState, MemberKind, MemberKinds, MemberRecord, NodeId, SnapshotMeta,
+};
 
 use super::{kinds, runs};
 use crate::apply::batch::ApplyBatch;
@@ -102,8 +104,12 @@ fn note_kind(kinds: &mut MemberKinds, change: &ConfChange) {
 
 /// Changes the name or address of a member. The address may be in use: members that exchange their
 /// addresses announce them one after the other.
-pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandResponse, ApplyError> {
-    let Some(old) = load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))? else {
+pub fn update(
+    batch: &mut ApplyBatch,
+    record: &MemberRecord,
+) -> Result<CommandResponse, ApplyError> {
+    let Some(old) = load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))?
+    else {
         return Err(Rejection::MemberNotFound { id: record.id }.into());
     };
     // Only a join ends an announcement.
@@ -153,7 +159,11 @@ fn check_unique(
 }
 
 /// Rejects a new member that could not be added even after the member `old` was removed.
-pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
+pub fn admit_replacement(
+    view: &dyn StateView,
+    change: &ConfChange,
+    old: NodeId,
+) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let mut members = list(view, &applied.conf)?;
     let mut kinds = kinds::kinds(view)?;
@@ -173,13 +183,17 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             field_limits::member(record)?;
             if removed(view, record.id)? {
-                let why = "was removed, and its ID can't be used again; empty its data directory and let it \
-                    join again";
-                return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
+                let why = "was removed, and its ID can't be used again; empty its data directory \
+                           and let it join again";
+                return Err(
+                    Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into()
+                );
             }
             if conf.votes(record.id) {
                 let why = "is already a voter";
-                return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
+                return Err(
+                    Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into()
+                );
             }
             if !known.contains(&record.id) {
                 check_room(&list(view, &conf)?, change.adds_replica())?;

@@ -35,15 +35,16 @@ pub fn check_supported(cluster_version: ClusterVersion) -> Result<(), StorageFai
         return Ok(());
     }
     let next = if cluster_version > supported {
-        "this build is too old: start this member with the newer raft-kv that the other members use; its \
-        data is unchanged"
+        "this build is too old: start this member with the newer raft-kv that the other members \
+         use; its data is unchanged"
     } else {
         "this build is too new: upgrade all members to an intermediate release first"
     };
     Err(report!(StorageFailure {
         file: STORE.into(),
         why: format!(
-            "the cluster version is {cluster_version}, but this build supports only versions {OLDEST} to {supported}"
+            "the cluster version is {cluster_version}, but this build supports only versions \
+             {OLDEST} to {supported}"
         ),
         next: next.into(),
     }))

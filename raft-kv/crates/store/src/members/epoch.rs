@@ -12,8 +12,8 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, ConfState, MemberKinds, MemberRecord, NodeId, Purge, PurgeReport, Revision, SnapshotMeta,
-    Term,
+    CertifiedNode, ConfState, MemberKinds, MemberRecord, NodeId, Purge, PurgeReport, Revision,
+    SnapshotMeta, Term,
 };
 
 use super::{changes, runs};
@@ -44,7 +44,8 @@ pub struct NewEpoch {
     pub last_committed: Revision,
 }
 
-/// Returns the epoch of the cluster. It starts at 1 and increases with each recovery and each restore.
+/// Returns the epoch of the cluster. It starts at 1 and increases with each recovery and each
+/// restore.
 pub fn epoch(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(load(view, Table::Meta, meta::EPOCH)?.unwrap_or(1))
 }
@@ -61,8 +62,8 @@ impl<S: StateStore> StateMachine<S> {
         Ok(self.applied())
     }
 
-    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge that trusts the member with the previous ID
-    /// `old_id`. If that is rejected, nothing is changed.
+    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge that trusts the member with
+    /// the previous ID `old_id`. If that is rejected, nothing is changed.
     pub fn begin_epoch_after_theft(
         &mut self,
         new: &NewEpoch,
@@ -80,7 +81,11 @@ impl<S: StateStore> StateMachine<S> {
         let is_partial = self.store.view(read::is_partially_applied)?;
         assert!(!is_partial, "no entry is partially applied");
         let known = self.store.view(|view| trust::standing(view, new.member.id))?;
-        assert_eq!(known, raft_kv_types::NodeStanding::Unknown, "the member of a new epoch has a new ID");
+        assert_eq!(
+            known,
+            raft_kv_types::NodeStanding::Unknown,
+            "the member of a new epoch has a new ID"
+        );
         let applied = self.applied();
         assert!(
             new.term > applied.term && new.revision > self.revision(),

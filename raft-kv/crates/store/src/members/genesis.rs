@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, ClusterId, DataKeyId, MemberRecord, NodeId, Revision, SealedSecret,
-    TokenRecord,
+    CertificateAuthority, CertifiedNode, ClusterId, DataKeyId, MemberRecord, NodeId, Revision,
+    SealedSecret, TokenRecord,
 };
 
 /// The parameters of a new cluster.
@@ -19,11 +19,11 @@ pub struct Genesis {
     pub authority: CertificateAuthority,
     /// The certificate record of the first member.
     pub node: CertifiedNode,
-    /// Join tokens with their IDs: the cluster token, if there is one. Only simulations and tests begin
-    /// with others, because members create them on request.
+    /// Join tokens with their IDs: the cluster token, if there is one. Only simulations and tests
+    /// begin with others, because members create them on request.
     pub tokens: Vec<(String, TokenRecord)>,
-    /// The number of voters with which the cluster begins to accept changes. 1 if the first member is
-    /// sufficient.
+    /// The number of voters with which the cluster begins to accept changes. 1 if the first member
+    /// is sufficient.
     pub voters: u64,
 }
 
@@ -42,7 +42,8 @@ pub struct RestoreOptions {
     pub tokens: Vec<(String, TokenRecord)>,
     /// A new root and data key if the secrets in the copy cannot be decrypted; otherwise `None`.
     pub fresh: Option<(CertificateAuthority, DataKeyId)>,
-    /// The keys of secret objects by their numbers, sealed with the active data key. All others are lost.
+    /// The keys of secret objects by their numbers, sealed with the active data key. All others are
+    /// lost.
     pub object_keys: BTreeMap<u64, SealedSecret>,
     /// Nodes that were removed after the copy was made.
     pub without: Vec<NodeId>,

@@ -1,12 +1,15 @@
 //! Fills the state of a new cluster with the data of another store, before its first member starts.
 //!
-//! Keys keep their revisions and versions. The result is like a state that was compacted at its last revision.
-//! Limits apply only to the keys that remain, because a key that violates one may have been deleted since.
+//! Keys keep their revisions and versions. The result is like a state that was compacted at its
+//! last revision. Limits apply only to the keys that remain, because a key that violates one may
+//! have been deleted since.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AuthChange, EventKind, KeyValue, LeaseId, Revision, SealedSecret, Term, is_user_key};
+use raft_kv_types::{
+    AuthChange, EventKind, KeyValue, LeaseId, Revision, SealedSecret, Term, is_user_key,
+};
 
 use super::epoch;
 use crate::apply::batch::ApplyBatch;
@@ -14,11 +17,13 @@ use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::auth::UserRecord;
 use crate::history::raise_revision;
 use crate::kv::fences;
-use crate::limits::{MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_VALUE_BYTES, MIN_LEASE_TTL, ORCHESTRATION_PREFIX};
+use crate::limits::{
+    MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_VALUE_BYTES, MIN_LEASE_TTL, ORCHESTRATION_PREFIX,
+};
 use crate::machine::PreparedBatch;
 use crate::tables::format::{
-    ChangeRecord, LeaseRecord, LogRecord, StoredValue, VersionRecord, attached_key, decode, lease_key, load,
-    log_key, value_key,
+    ChangeRecord, LeaseRecord, LogRecord, StoredValue, VersionRecord, attached_key, decode,
+    lease_key, load, log_key, value_key,
 };
 use crate::tables::{STORE, StateBatch, StateStore, Table};
 use crate::{ApplyOutput, StateMachine, auth, lease};
@@ -55,8 +60,8 @@ pub struct Import<S: StateStore> {
 impl<S: StateStore> Import<S> {
     /// Begins with the result of [`StateMachine::create`]. Nothing else may use the store.
     pub fn open(store: S, options: ImportOptions) -> Result<Self, StorageFailure> {
-        let machine =
-            StateMachine::open(store)?.ok_or_else(|| StorageFailure::damaged(STORE, "it is empty"))?;
+        let machine = StateMachine::open(store)?
+            .ok_or_else(|| StorageFailure::damaged(STORE, "it is empty"))?;
         Ok(Self { machine, options, last_changes: Vec::new() })
     }
 
@@ -64,9 +69,9 @@ impl<S: StateStore> Import<S> {
     pub fn lease(&mut self, id: LeaseId, ttl: i64) -> Result<(), StorageFailure> {
         let ttl = ttl.clamp(MIN_LEASE_TTL, MAX_LEASE_TTL);
         let record = LeaseRecord { ttl, held: 0, node: None };
-        self.machine
-            .store
-            .write(StateBatch { writes: vec![(Table::Lease, lease_key(id), Some(record.to_bytes()))] })
+        self.machine.store.write(StateBatch {
+            writes: vec![(Table::Lease, lease_key(id), Some(record.to_bytes()))],
+        })
     }
 
     /// Changes users or roles.
@@ -78,10 +83,18 @@ impl<S: StateStore> Import<S> {
     }
 
     /// Sets the [password](UserRecord::password) of a user that was added.
-    pub fn password(&mut self, name: &str, password: Option<SealedSecret>) -> Result<(), StorageFailure> {
+    pub fn password(
+        &mut self,
+        name: &str,
+        password: Option<SealedSecret>,
+    ) -> Result<(), StorageFailure> {
         self.write(|batch| {
             if let Some(user) = auth::user(batch.view(), name)? {
-                batch.overlay.put(Table::Trust, auth::user_key(name), &UserRecord { password, ..user });
+                batch.overlay.put(
+                    Table::Trust,
+                    auth::user_key(name),
+                    &UserRecord { password, ..user },
+                );
             }
             Ok(())
         })
@@ -114,7 +127,8 @@ impl<S: StateStore> Import<S> {
 
     /// Begins the batch of a change. It removes the key's old value, if that is stored separately.
     fn supersede(&mut self, key: &Bytes, revision: Revision) -> Result<StateBatch, StorageFailure> {
-        if revision == self.options.revision && (self.options.has_reserved_keys || is_user_key(key)) {
+        if revision == self.options.revision && (self.options.has_reserved_keys || is_user_key(key))
+        {
             self.last_changes.push(key.clone());
         }
         let old = self.machine.store.view(|view| load::<VersionRecord>(view, Table::Live, key))?;
@@ -123,7 +137,8 @@ impl<S: StateStore> Import<S> {
         Ok(StateBatch { writes: removal.into_iter().collect() })
     }
 
-    /// Completes and flushes the state, and returns the number of keys. Rejects one that is reserved or too large.
+    /// Completes and flushes the state, and returns the number of keys. Rejects one that is
+    /// reserved or too large.
     pub fn finish(mut self) -> StateResult<u64> {
         split_rejection((|| {
             let ImportOptions { revision, is_restore, has_reserved_keys, now, .. } = self.options;
@@ -152,14 +167,18 @@ impl<S: StateStore> Import<S> {
         let (prepared, result) = self.machine.store.view(|view| {
             let mut batch = self.machine.new_batch(view);
             let result = change(&mut batch)?;
-            Ok::<_, E>((PreparedBatch::of(batch, self.machine.applied().index, self.options.term), result))
+            Ok::<_, E>((
+                PreparedBatch::of(batch, self.machine.applied().index, self.options.term),
+                result,
+            ))
         })?;
         self.machine.write_batch(prepared, &mut ApplyOutput::default())?;
         Ok(result)
     }
 }
 
-/// Checks and counts some keys, and attaches them to their leases. Returns the key to continue with.
+/// Checks and counts some keys, and attaches them to their leases. Returns the key to continue
+/// with.
 fn admit_keys(
     batch: &mut ApplyBatch,
     from: &[u8],
@@ -175,7 +194,11 @@ fn admit_keys(
         batch.state.used.put(&key, None, stored.value_len())?;
         if lease::exists(batch.view(), stored.lease)? {
             lease::hold(&mut batch.overlay, stored.lease, &key, stored.value_len())?;
-            batch.overlay.write(Table::Attached, attached_key(stored.lease, &key), Some(Bytes::new()));
+            batch.overlay.write(
+                Table::Attached,
+                attached_key(stored.lease, &key),
+                Some(Bytes::new()),
+            );
         } else if stored.lease != 0 {
             // etcd also keeps a key whose lease is missing.
             batch.overlay.put(Table::Live, key, &VersionRecord { lease: 0, ..stored });
@@ -199,14 +222,28 @@ fn check_key(key: &[u8], value_bytes: usize, has_reserved_keys: bool) -> Result<
 }
 
 /// Writes the record of the last revision, which has changed these keys.
-fn log_changes(batch: &mut ApplyBatch, revision: Revision, keys: Vec<Bytes>) -> Result<(), StorageFailure> {
+fn log_changes(
+    batch: &mut ApplyBatch,
+    revision: Revision,
+    keys: Vec<Bytes>,
+) -> Result<(), StorageFailure> {
     let mut changes = Vec::new();
     for key in keys {
         let kind = if batch.live(&key)?.is_some() { EventKind::Put } else { EventKind::Delete };
-        changes.push(ChangeRecord { kind, key, superseded: 0, inline: false, ends_revision: false });
+        changes.push(ChangeRecord {
+            kind,
+            key,
+            superseded: 0,
+            inline: false,
+            ends_revision: false,
+        });
     }
     if !changes.is_empty() {
-        batch.overlay.write(Table::Log, log_key(revision, 0), Some(LogRecord::encode(0, &changes, &None)));
+        batch.overlay.write(
+            Table::Log,
+            log_key(revision, 0),
+            Some(LogRecord::encode(0, &changes, &None)),
+        );
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The members of the cluster: their records and runs, the cluster version that their builds support,
-//! and the ways in which a cluster begins: genesis, an import, a restore, and a new epoch.
+//! The members of the cluster: their records and runs, the cluster version that their builds
+//! support, and the ways in which a cluster begins: genesis, an import, a restore, and a new epoch.
 
 pub(crate) mod changes;
 pub mod cluster_version;

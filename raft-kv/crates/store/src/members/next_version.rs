@@ -23,7 +23,10 @@ pub fn mark(batch: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse
 
 /// Executes a command that has no effect in this build.
 pub fn noop(batch: &mut ApplyBatch) -> Result<CommandResponse, ApplyError> {
-    let cluster_version =
-        if crate::mutation!(ApplyUnsupportedVersion) { supported() } else { batch.state.cluster_version };
+    let cluster_version = if crate::mutation!(ApplyUnsupportedVersion) {
+        supported()
+    } else {
+        batch.state.cluster_version
+    };
     if cluster_version > NEWEST { mark(batch, FutureValue(1)) } else { Ok(CommandResponse::Done) }
 }

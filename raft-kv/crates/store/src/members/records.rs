@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ConfChange, ConfState, Member, MemberKind, MemberKinds, MemberRecord, MemberRole, NodeId, witness_in,
+    ConfChange, ConfState, Member, MemberKind, MemberKinds, MemberRecord, MemberRole, NodeId,
+    witness_in,
 };
 
 use super::kinds::kinds;
@@ -21,7 +22,9 @@ pub fn ids(conf: &ConfState) -> BTreeSet<NodeId> {
 pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure> {
     let from = member_key(NodeId(0));
     let to = members_end();
-    view.scan(Table::Members, &from, Some(&to)).map(|pair| decode(Table::Members, pair?.1)).collect()
+    view.scan(Table::Members, &from, Some(&to))
+        .map(|pair| decode(Table::Members, pair?.1))
+        .collect()
 }
 
 /// Returns the members of `conf`, ordered by ID.
@@ -37,7 +40,8 @@ pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, Stora
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
 }
 
-/// The number of voters and read replicas with which a new cluster begins to accept changes; `None` since it does.
+/// The number of voters and read replicas with which a new cluster begins to accept changes; `None`
+/// since it does.
 pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
     load(view, Table::Meta, meta::FORMING)
 }
@@ -55,7 +59,8 @@ pub fn has_joined(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailu
 
 /// Rejects a new read replica, or another new member, if there is no room for it.
 pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection> {
-    let alike = members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();
+    let alike =
+        members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();
     let max = if is_replica { MAX_REPLICAS } else { MAX_MEMBERS };
     if alike < max { Ok(()) } else { Err(Rejection::TooManyMembers { max: max as u64 }) }
 }

@@ -1,10 +1,11 @@
 //! Turns a copy of a state into the initial state of another cluster with one member.
 //!
 //! Keys, leases, users and revoked nodes are kept. Members, rollback points, alarms and the tokens
-//! of members are removed. The revision and the term are raised above everything that the original cluster may
-//! have used. As in [`raise`](crate::history::raise_revision), the history is discarded, so clients that
-//! continue from an older revision are told that it was compacted and start again. The new cluster
-//! must never accept a node that the copy had revoked, nor a member of the original cluster.
+//! of members are removed. The revision and the term are raised above everything that the original
+//! cluster may have used. As in [`raise`](crate::history::raise_revision), the history is
+//! discarded, so clients that continue from an older revision are told that it was compacted and
+//! start again. The new cluster must never accept a node that the copy had revoked, nor a member of
+//! the original cluster.
 
 use std::collections::BTreeSet;
 
@@ -54,19 +55,25 @@ pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Reje
     })
 }
 
-/// Lets a restored cluster accept changes only once it has this many voters and replicas. Nothing else may use the
-/// store. Flushes it.
+/// Lets a restored cluster accept changes only once it has this many voters and replicas. Nothing
+/// else may use the store. Flushes it.
 pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), StorageFailure> {
     let value = (members > 1).then(|| members.to_bytes());
-    store
-        .write(StateBatch { writes: vec![(Table::Meta, bytes::Bytes::from_static(meta::FORMING), value)] })?;
+    store.write(StateBatch {
+        writes: vec![(Table::Meta, bytes::Bytes::from_static(meta::FORMING), value)],
+    })?;
     store.flush()
 }
 
-/// Adds a token to a restored cluster that has no other member yet. Nothing else may use the store. Flushes it.
-pub fn add_token(store: &impl StateStore, (id, token): (String, TokenRecord)) -> Result<(), StorageFailure> {
-    store
-        .write(StateBatch { writes: vec![(Table::Trust, trust::token_key(&id), Some(token.to_bytes()))] })?;
+/// Adds a token to a restored cluster that has no other member yet. Nothing else may use the store.
+/// Flushes it.
+pub fn add_token(
+    store: &impl StateStore,
+    (id, token): (String, TokenRecord),
+) -> Result<(), StorageFailure> {
+    store.write(StateBatch {
+        writes: vec![(Table::Trust, trust::token_key(&id), Some(token.to_bytes()))],
+    })?;
     store.flush()
 }
 
@@ -106,7 +113,11 @@ impl<S: StateStore> StateMachine<S> {
                 let mut batch = machine.new_batch(view);
                 replace_cluster(&mut batch, plan)?;
                 fences::close_all(&mut batch, before + plan.raise)?;
-                raise_revision::raise(&mut batch, before + plan.raise, to_millis(plan.node.issued))?;
+                raise_revision::raise(
+                    &mut batch,
+                    before + plan.raise,
+                    to_millis(plan.node.issued),
+                )?;
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let term = term + plan.raise_term;
                 let restored = RestoreResult {
@@ -138,7 +149,8 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     );
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
     epoch::advance(batch)?;
-    let members: BTreeSet<NodeId> = read::members(batch.view())?.iter().map(|it| it.record.id).collect();
+    let members: BTreeSet<NodeId> =
+        read::members(batch.view())?.iter().map(|it| it.record.id).collect();
     let from = member_key(NodeId(0));
     let to = members_end();
     let keys: Vec<_> = batch

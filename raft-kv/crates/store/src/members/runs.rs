@@ -34,7 +34,11 @@ fn store(batch: &mut ApplyBatch, runs: &BTreeMap<NodeId, MemberRun>) {
 }
 
 /// Records the run of a member, unless the recorded one is the same or newer.
-pub fn record(batch: &mut ApplyBatch, id: NodeId, run: MemberRun) -> Result<CommandResponse, ApplyError> {
+pub fn record(
+    batch: &mut ApplyBatch,
+    id: NodeId,
+    run: MemberRun,
+) -> Result<CommandResponse, ApplyError> {
     if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
         return Err(Rejection::MemberNotFound { id }.into());
     }

@@ -1,4 +1,5 @@
-//! Upgrades of the cluster version: the check of a command against it, and the command that raises it.
+//! Upgrades of the cluster version: the check of a command against it, and the command that raises
+//! it.
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
@@ -20,8 +21,8 @@ pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Resu
         return Ok(());
     }
     let why = format!(
-        "it requires cluster version {needed}, but the cluster has version {cluster_version}; upgrade all members \
-        first (docs/src/operate/members.md, \"Upgrade\")"
+        "it requires cluster version {needed}, but the cluster has version {cluster_version}; \
+         upgrade all members first (docs/src/operate/members.md, \"Upgrade\")"
     );
     Err(Rejection::invalid("command", why))
 }
@@ -39,7 +40,8 @@ pub fn raise(
         return Ok(CommandResponse::Done);
     }
     let seen = runs(batch.view())?;
-    let newest = |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
+    let newest =
+        |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
     let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
     let conf = &batch.state.applied.conf;
     let other = conf.voters.iter().chain(&conf.learners).copied().find(|id| !counts(*id));

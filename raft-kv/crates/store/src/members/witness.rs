@@ -1,8 +1,8 @@
-//! The part of the log and of the state that a witness has: members, certificates and users, but no keys,
-//! leases or history.
+//! The part of the log and of the state that a witness has: members, certificates and users, but no
+//! keys, leases or history.
 //!
-//! The commands that it gets must depend only on the records that it has, and no other command may change
-//! these. It then computes the same records as every other member.
+//! The commands that it gets must depend only on the records that it has, and no other command may
+//! change these. It then computes the same records as every other member.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -39,9 +39,11 @@ pub fn reduce_state(view: &dyn StateView) -> Result<StateBatch, StorageFailure> 
         (meta::USED, LiveUsage::default().to_bytes()),
         (meta::QUOTA, None::<u64>.to_bytes()),
     ];
-    let mut writes = Vec::from(without_keys.map(|(key, value)| (Table::Meta, key.into(), Some(value))));
+    let mut writes =
+        Vec::from(without_keys.map(|(key, value)| (Table::Meta, key.into(), Some(value))));
     let is_copied = |class: StateClass| class.effect(Operation::WitnessSnapshot) == Effect::Copied;
-    for table in Table::ALL.into_iter().filter(|table| class_of_table(*table).is_none_or(is_copied)) {
+    for table in Table::ALL.into_iter().filter(|table| class_of_table(*table).is_none_or(is_copied))
+    {
         for pair in view.scan(table, b"", None) {
             let (key, value) = pair?;
             writes.extend(is_copied(class_of(table, &key)).then_some((table, key, Some(value))));

@@ -44,7 +44,8 @@ impl ActiveAlarms {
     pub fn of(view: &dyn StateView, conf: &ConfState) -> Result<Self, StorageFailure> {
         let alarms = alarms(view)?;
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
-        // A learner's disk does not matter, because nobody waits for learners. The witness stores no keys.
+        // A learner's disk does not matter, because nobody waits for learners. The witness stores
+        // no keys.
         let witness = if any(AlarmKind::DiskLow) { witness_in(&kinds(view)?) } else { None };
         let votes = |id: &NodeId| conf.votes(*id) && Some(*id) != witness;
         Ok(Self {

@@ -9,7 +9,9 @@
 //! can always be deactivated.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AlarmKind, AlarmRequest, KeyFamily, MemberRecord, NodeId, PutRequest, Txn, TxnOp};
+use raft_kv_types::{
+    AlarmKind, AlarmRequest, KeyFamily, MemberRecord, NodeId, PutRequest, Txn, TxnOp,
+};
 
 use super::active_alarms::{ActiveAlarms, KEY, alarms};
 use crate::apply::batch::ApplyBatch;
@@ -28,11 +30,16 @@ fn store(batch: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
 }
 
 /// Activates or deactivates an alarm of a member. Deactivating an inactive alarm is not an error.
-pub fn change(batch: &mut ApplyBatch, request: &AlarmRequest) -> Result<CommandResponse, ApplyError> {
+pub fn change(
+    batch: &mut ApplyBatch,
+    request: &AlarmRequest,
+) -> Result<CommandResponse, ApplyError> {
     let mut alarms = alarms(batch.view())?;
     match *request {
         AlarmRequest::List(_) => {
-            return Err(Rejection::invalid("alarm", "a list request can't be written to the log").into());
+            return Err(
+                Rejection::invalid("alarm", "a list request can't be written to the log").into()
+            );
         }
         AlarmRequest::Activate(id, kind) => {
             if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
@@ -60,7 +67,9 @@ pub fn forget(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> 
 pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
     let raised = match batch.cache.alarms {
         Some(raised) => raised,
-        None => *batch.cache.alarms.insert(ActiveAlarms::of(batch.view(), &batch.state.applied.conf)?),
+        None => {
+            *batch.cache.alarms.insert(ActiveAlarms::of(batch.view(), &batch.state.applied.conf)?)
+        }
     };
     let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)

@@ -33,7 +33,12 @@ impl LiveUsage {
 
     /// Counts a write of `key`. `before` is the size of its previous value, if it existed, and
     /// `after` that of the new one.
-    pub fn put(&mut self, key: &[u8], before: Option<usize>, after: usize) -> Result<(), StorageFailure> {
+    pub fn put(
+        &mut self,
+        key: &[u8],
+        before: Option<usize>,
+        after: usize,
+    ) -> Result<(), StorageFailure> {
         match before {
             Some(before) => self.bytes = less(self.bytes, before)?,
             None => {
@@ -71,7 +76,9 @@ impl LiveUsage {
 
 fn less(from: u64, by: usize) -> Result<u64, StorageFailure> {
     let rest = from.checked_sub(by as u64);
-    rest.ok_or_else(|| damaged(Table::Meta, "the stored size of the live keys is smaller than a single key"))
+    rest.ok_or_else(|| {
+        damaged(Table::Meta, "the stored size of the live keys is smaller than a single key")
+    })
 }
 
 /// Returns the size of the live keys at the current revision, and the quota.

@@ -26,7 +26,9 @@ pub fn set(batch: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
 /// Rejects a command whose changes exceed the quota; the caller reverts them. Leases use no live
 /// bytes, but none is granted while the quota leaves no space for a key.
 pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Some(quota) = batch.state.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else { return Ok(()) };
+    let Some(quota) = batch.state.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else {
+        return Ok(());
+    };
     let before = batch.used_before.bytes;
     let after = batch.state.used.bytes;
     let over = match command {
@@ -42,8 +44,8 @@ pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), Ap
     let PointChange::Rollback { .. } = change else { return Ok(()) };
     let used = batch.state.used;
     let quota = batch.state.quota.unwrap_or(u64::MAX);
-    // Usually the largest state that any point can restore fits beside the keys that stay, so nothing
-    // else must be checked.
+    // Usually the largest state that any point can restore fits beside the keys that stay, so
+    // nothing else must be checked.
     let most = used.peak.saturating_add(used.bytes);
     let disk = alarm::check_growth(batch);
     if most <= quota && disk.is_ok() {

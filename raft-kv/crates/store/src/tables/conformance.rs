@@ -23,7 +23,9 @@ fn write<S: StateStore>(store: &S, writes: &[Write]) {
     let own = |(table, key, value): &Write| {
         (*table, Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice))
     };
-    store.write(StateBatch { writes: writes.iter().map(own).collect() }).expect("a batch is written");
+    store
+        .write(StateBatch { writes: writes.iter().map(own).collect() })
+        .expect("a batch is written");
 }
 
 fn get<S: StateStore>(store: &S, table: Table, key: &[u8]) -> Option<Vec<u8>> {
@@ -32,7 +34,8 @@ fn get<S: StateStore>(store: &S, table: Table, key: &[u8]) -> Option<Vec<u8>> {
 
 fn scan(view: &dyn StateView, table: Table, from: &[u8], to: Option<&[u8]>) -> Vec<Vec<u8>> {
     let pairs = view.scan(table, from, to).map(|pair| pair.expect("a scan works"));
-    let (keys, values): (Vec<_>, Vec<_>) = pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).unzip();
+    let (keys, values): (Vec<_>, Vec<_>) =
+        pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).unzip();
     let mut visited = 0;
     let all = view.visit(table, from, to, &mut |key, value| {
         assert_eq!((key, value), (&keys[visited][..], &values[visited][..]));
@@ -44,8 +47,20 @@ fn scan(view: &dyn StateView, table: Table, from: &[u8], to: Option<&[u8]>) -> V
 }
 
 fn scans_are_ordered_and_bounded<S: StateStore>(store: &S) {
-    let mut keys: Vec<&[u8]> =
-        vec![b"b", b"", b"a", b"\xff\xff", b"a\0", b"\xff", b"ab", b"\0", b"aa", b"a\xff", b"\0\0", b"c"];
+    let mut keys: Vec<&[u8]> = vec![
+        b"b",
+        b"",
+        b"a",
+        b"\xff\xff",
+        b"a\0",
+        b"\xff",
+        b"ab",
+        b"\0",
+        b"aa",
+        b"a\xff",
+        b"\0\0",
+        b"c",
+    ];
     let writes: Vec<Write> = keys.iter().map(|key| (Table::Live, *key, Some(*key))).collect();
     write(store, &writes);
     keys.sort();
@@ -63,7 +78,11 @@ fn scans_are_ordered_and_bounded<S: StateStore>(store: &S) {
         }
     }
     let first = store.view(|view| {
-        let pair = view.scan(Table::Live, b"aa", None).next().expect("there is a pair").expect("it is read");
+        let pair = view
+            .scan(Table::Live, b"aa", None)
+            .next()
+            .expect("there is a pair")
+            .expect("it is read");
         (pair.0.to_vec(), pair.1.to_vec())
     });
     assert_eq!(first, (b"aa".to_vec(), b"aa".to_vec()));
@@ -108,7 +127,11 @@ fn views_are_frozen<S: StateStore>(store: &S) {
         let mut pairs = view.scan(Table::Live, b"", None);
         write(
             store,
-            &[(Table::Live, b"a", Some(b"2")), (Table::Live, b"b", Some(b"2")), (Table::Past, b"p", None)],
+            &[
+                (Table::Live, b"a", Some(b"2")),
+                (Table::Live, b"b", Some(b"2")),
+                (Table::Past, b"p", None),
+            ],
         );
         assert_eq!(view.get(Table::Live, b"a").expect("read").expect("there").as_ref(), b"1");
         assert_eq!(view.get(Table::Live, b"b").expect("read"), None);
@@ -156,7 +179,11 @@ fn unflushed_survives_as_a_prefix<S: StateStore>(store: S, crash: &impl Fn(S) ->
     let store = crash(store);
     let newest = get(&store, Table::Live, b"newest").expect("the flushed part is there")[0];
     assert!((FLUSHED..=WRITTEN).contains(&newest));
-    assert_eq!(get(&store, Table::Meta, b"applied"), Some(vec![newest]), "a batch is whole or absent");
+    assert_eq!(
+        get(&store, Table::Meta, b"applied"),
+        Some(vec![newest]),
+        "a batch is whole or absent"
+    );
     let log = store.view(|view| scan(view, Table::Log, b"", None));
     assert_eq!(log, vec![vec![newest]], "no gap, no half batch");
     // Data that survived a crash also survives the next one.

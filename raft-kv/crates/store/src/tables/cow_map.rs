@@ -1,8 +1,8 @@
 //! An ordered map whose copies are cheap: a copy shares its records with the original until one of
 //! the two changes them. Readers can therefore keep a copy while the original is written.
 //!
-//! It is a B+ tree. A write copies the nodes on its path that are shared. Nodes are removed when they
-//! are empty, and never merged.
+//! It is a B+ tree. A write copies the nodes on its path that are shared. Nodes are removed when
+//! they are empty, and never merged.
 
 use std::sync::Arc;
 
@@ -27,7 +27,8 @@ struct TreeNode<V> {
 enum NodeContent<V> {
     /// The value of each key.
     Leaf(Vec<V>),
-    /// One more child than keys. Key `i` is above all keys in child `i`, and not above any in the next.
+    /// One more child than keys. Key `i` is above all keys in child `i`, and not above any in the
+    /// next.
     Branch(Vec<Arc<TreeNode<V>>>),
 }
 
@@ -74,10 +75,14 @@ impl<V: Clone + Default> CowMap<V> {
     ) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
         // The end is recognized by its address, which is cheaper than comparing keys.
         let end = to.and_then(|to| self.records_from(to.max(from)).next()).map(|(key, _)| key);
-        self.records_from(from).take_while(move |(key, _)| end.is_none_or(|end| !std::ptr::eq(*key, end)))
+        self.records_from(from)
+            .take_while(move |(key, _)| end.is_none_or(|end| !std::ptr::eq(*key, end)))
     }
 
-    fn records_from<'a>(&'a self, from: &[u8]) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
+    fn records_from<'a>(
+        &'a self,
+        from: &[u8],
+    ) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
         let rest_of_leaf = move |from: &[u8]| {
             let (keys, values, next) = self.leaf_of(from);
             let (Ok(at) | Err(at)) = keys.search(from);
@@ -137,8 +142,8 @@ impl<V: Clone> TreeNode<V> {
                 at
             }
         };
-        // Keys that come in ascending order leave fuller nodes behind. If these were completely full,
-        // each key of a descending sequence after them would get a node of its own.
+        // Keys that come in ascending order leave fuller nodes behind. If these were completely
+        // full, each key of a descending sequence after them would get a node of its own.
         let middle = if at == MAX_KEYS - 1 { MAX_KEYS * 3 / 4 } else { MAX_KEYS / 2 };
         (None, (self.keys.all().len() == MAX_KEYS).then(|| self.split(middle)))
     }
@@ -213,7 +218,8 @@ mod tests {
     fn a_map_grows_and_becomes_empty_again() {
         const KEYS: u32 = 5000;
         let order = |step: u32| (0..KEYS).map(move |at| key((at * step % KEYS) as u16));
-        for (written, removed) in [(1, 1), (1, 1237), (KEYS - 1, 1), (1237, KEYS - 1), (1237, 3001)] {
+        for (written, removed) in [(1, 1), (1, 1237), (KEYS - 1, 1), (1237, KEYS - 1), (1237, 3001)]
+        {
             let (mut map, mut model) = (CowMap::default(), Model::new());
             for key in order(written) {
                 assert_eq!(map.insert(key.clone(), key[1]), model.insert(key.clone(), key[1]));
@@ -238,7 +244,10 @@ mod tests {
                 map.insert(key(number), 0);
             }
             let smallest = (1000..1100).map(|number| map.leaf_of(&key(number)).1.len()).min();
-            assert!(smallest >= Some(MAX_KEYS / 4), "{smallest:?} keys in a leaf, after {ascending}");
+            assert!(
+                smallest >= Some(MAX_KEYS / 4),
+                "{smallest:?} keys in a leaf, after {ascending}"
+            );
         }
     }
 

@@ -2,16 +2,16 @@
 //! need them, and values use the format of [`codec`](raft_kv_types::codec).
 //!
 //! The records are stored on disk and are equal on all members, so a change requires a new [cluster
-//! version](crate::members::cluster_version). Stored bytes must never cause a panic; invalid ones are
-//! reported as damaged data.
+//! version](crate::members::cluster_version). Stored bytes must never cause a panic; invalid ones
+//! are reported as damaged data.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, StateClass, wire_enum,
-    wire_struct,
+    Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, StateClass,
+    wire_enum, wire_struct,
 };
 
 use crate::tables::{STORE, StateView, Table};
@@ -47,8 +47,8 @@ meta_keys! {
     REVISION: History = b"revision";
     /// The oldest readable revision, or -1 before the first compaction.
     COMPACTED: History = b"compacted";
-    /// When a restore, a recovery or a raised revision last discarded the whole history, in milliseconds since
-    /// 1970; absent if none did.
+    /// When a restore, a recovery or a raised revision last discarded the whole history, in
+    /// milliseconds since 1970; absent if none did.
     DISCARDED: History = b"discarded";
     /// How far this member has physically removed compacted versions. Differs between members.
     COLLECTED: History = b"collected";
@@ -64,7 +64,8 @@ meta_keys! {
     RETENTION: Settings = b"retention";
     /// The ages of some revisions; absent until a leader first reports the time.
     REVISION_AGES: History = b"ages";
-    /// The epoch of the cluster, which each restore and recovery increases; absent in the first one.
+    /// The epoch of the cluster, which each restore and recovery increases; absent in the first
+    /// one.
     EPOCH: Membership = b"epoch";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.
     FORMING: Membership = b"forming";
@@ -78,8 +79,8 @@ meta_keys! {
 /// The prefix of the schedules in [`Table::Points`].
 pub const SCHEDULES: &[u8] = b"schedule/";
 
-/// The class of all records of a table; `None` if they differ. The tables with the current versions of
-/// keys count as data: [`StateClass::of_key`] tells their keys apart.
+/// The class of all records of a table; `None` if they differ. The tables with the current versions
+/// of keys count as data: [`StateClass::of_key`] tells their keys apart.
 pub fn class_of_table(table: Table) -> Option<StateClass> {
     match table {
         Table::Live | Table::Values => Some(StateClass::UserData),
@@ -204,12 +205,13 @@ pub fn borrow_version<'a>(
             .split_first_chunk()
             .filter(|(len, value)| u32::from_le_bytes(**len) as usize == value.len())
             .map(|(_, value)| BorrowedValue::Inline(value)),
-        [2, rest @ ..] => {
-            <[u8; 8]>::try_from(rest).ok().map(|bytes| BorrowedValue::Separate(u64::from_le_bytes(bytes)))
-        }
+        [2, rest @ ..] => <[u8; 8]>::try_from(rest)
+            .ok()
+            .map(|bytes| BorrowedValue::Separate(u64::from_le_bytes(bytes))),
         _ => None,
     };
-    let (Some([create_revision, mod_revision, version, lease]), Some(value)) = (numbers, value) else {
+    let (Some([create_revision, mod_revision, version, lease]), Some(value)) = (numbers, value)
+    else {
         return Err(damaged(Table::Live, "the record of a version is malformed"));
     };
     Ok((KeyValueRef { key, create_revision, mod_revision, version, value: &[], lease }, value))
@@ -297,8 +299,8 @@ pub struct LeaseRecord {
 }
 wire_struct!(LeaseRecord { ttl, held, node });
 
-/// The authors of the revisions in a record of [`Table::Log`]. Revisions that are replayed from an archive
-/// have none.
+/// The authors of the revisions in a record of [`Table::Log`]. Revisions that are replayed from an
+/// archive have none.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordAuthors {
     /// The time of the entry, in milliseconds since 1970.
@@ -326,8 +328,9 @@ impl LogRecord {
         authors: &Option<RecordAuthors>,
     ) -> Bytes {
         let len = 8 + changes.iter().map(|change| change.key.len() + 14).sum::<usize>();
-        let mut out =
-            BytesMut::with_capacity(len + authors.as_ref().map_or(5, |all| 64 * (all.authors.len() + 1)));
+        let mut out = BytesMut::with_capacity(
+            len + authors.as_ref().map_or(5, |all| 64 * (all.authors.len() + 1)),
+        );
         history_before.encode(&mut out);
         changes.encode(&mut out);
         authors.encode(&mut out);
@@ -343,7 +346,8 @@ impl LogRecord {
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
         let (last, _) = split_log(key)?;
         let (_, (logged, authors)) = decode::<(u64, (Vec<ChangeRecord>, _))>(Table::Log, value)?;
-        let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
+        let mut revision =
+            last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
         let with_revision = |change: ChangeRecord| {
             let at = revision;
             revision += Revision::from(change.ends_revision);
@@ -358,7 +362,8 @@ impl LogRecord {
         &self.changes[start..self.changes.partition_point(|(at, _)| *at <= revision)]
     }
 
-    /// Whether the record has changes of several revisions. Its revisions then have no other records.
+    /// Whether the record has changes of several revisions. Its revisions then have no other
+    /// records.
     pub fn has_several_revisions(&self) -> bool {
         self.changes.first().map(|(at, _)| at) != self.changes.last().map(|(at, _)| at)
     }
@@ -367,12 +372,18 @@ impl LogRecord {
     pub fn attribution(&self, revision: Revision) -> Option<Attribution> {
         let RecordAuthors { time, authors, positions } = self.authors.as_ref()?;
         let position = positions.get(usize::try_from(revision - self.changes.first()?.0).ok()?)?;
-        Some(Attribution { author: authors.get(usize::from(*position))?.clone(), time: from_millis(*time) })
+        Some(Attribution {
+            author: authors.get(usize::from(*position))?.clone(),
+            time: from_millis(*time),
+        })
     }
 }
 
 /// Returns the changes in a record of [`Table::Log`], each with its revision.
-pub fn logged_changes(key: &[u8], value: Bytes) -> Result<Vec<(Revision, ChangeRecord)>, StorageFailure> {
+pub fn logged_changes(
+    key: &[u8],
+    value: Bytes,
+) -> Result<Vec<(Revision, ChangeRecord)>, StorageFailure> {
     Ok(LogRecord::decode(key, value)?.changes)
 }
 
@@ -389,7 +400,8 @@ pub fn split_log(key: &[u8]) -> Result<(Revision, u32), StorageFailure> {
     let part = match part {
         [] => 0,
         part => u32::from_be_bytes(
-            part.try_into().map_err(|_| damaged(Table::Log, "a key is neither 8 nor 12 bytes long"))?,
+            part.try_into()
+                .map_err(|_| damaged(Table::Log, "a key is neither 8 nor 12 bytes long"))?,
         ),
     };
     Ok((from_ordered(Table::Log, first)?, part))
@@ -404,7 +416,8 @@ pub fn ordered(number: i64) -> Bytes {
 /// Decodes a number encoded by [`ordered`].
 pub fn from_ordered(table: Table, key: &[u8]) -> Result<i64, StorageFailure> {
     let raw: [u8; 8] = key.try_into().map_err(|_| damaged(table, "a key is not 8 bytes long"))?;
-    i64::try_from(u64::from_be_bytes(raw)).map_err(|_| damaged(table, "a number in a key is too large"))
+    i64::try_from(u64::from_be_bytes(raw))
+        .map_err(|_| damaged(table, "a number in a key is too large"))
 }
 
 /// Escapes `key` so that no escaped key is a prefix of another one, and keeps the order of keys. A
@@ -421,8 +434,8 @@ pub fn escape(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The key in [`Table::Values`] for the version of `key` created at `revision`. New values come last, so their files need
-/// not be merged with older ones.
+/// The key in [`Table::Values`] for the version of `key` created at `revision`. New values come
+/// last, so their files need not be merged with older ones.
 pub fn value_key(key: &[u8], revision: Revision) -> Bytes {
     [&revision.to_be_bytes(), key].concat().into()
 }
@@ -473,7 +486,8 @@ pub fn lease_key(id: LeaseId) -> Bytes {
 
 /// Decodes an ID encoded by [`lease_key`].
 pub fn from_lease_key(key: &[u8]) -> Result<LeaseId, StorageFailure> {
-    let raw: [u8; 8] = key.try_into().map_err(|_| damaged(Table::Lease, "a key is not 8 bytes long"))?;
+    let raw: [u8; 8] =
+        key.try_into().map_err(|_| damaged(Table::Lease, "a key is not 8 bytes long"))?;
     Ok((u64::from_be_bytes(raw) ^ SIGN) as LeaseId)
 }
 
@@ -512,14 +526,19 @@ pub fn decode<T: Wire>(table: Table, bytes: Bytes) -> Result<T, StorageFailure> 
 }
 
 /// Reads and decodes the value of `key` in `table`, if it exists.
-pub fn load<T: Wire>(view: &dyn StateView, table: Table, key: &[u8]) -> Result<Option<T>, StorageFailure> {
+pub fn load<T: Wire>(
+    view: &dyn StateView,
+    table: Table,
+    key: &[u8],
+) -> Result<Option<T>, StorageFailure> {
     view.get(table, key)?.map(|bytes| decode(table, bytes)).transpose()
 }
 
 /// Reads a record of [`Table::Meta`] that every store has.
 pub fn load_meta<T: Wire>(view: &dyn StateView, key: &[u8]) -> Result<T, StorageFailure> {
-    load(view, Table::Meta, key)?
-        .ok_or_else(|| damaged(Table::Meta, &format!("the record \"{}\" is missing", key.escape_ascii())))
+    load(view, Table::Meta, key)?.ok_or_else(|| {
+        damaged(Table::Meta, &format!("the record \"{}\" is missing", key.escape_ascii()))
+    })
 }
 
 /// Creates an error for damaged data in `table`.

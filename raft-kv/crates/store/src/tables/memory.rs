@@ -143,10 +143,12 @@ mod tests {
     fn a_snapshot_goes_its_own_way() {
         let store = MemoryStore::new();
         let write = |store: &MemoryStore, value: &'static [u8]| {
-            let writes = vec![(Table::Live, Bytes::from_static(b"k"), Some(Bytes::from_static(value)))];
+            let writes =
+                vec![(Table::Live, Bytes::from_static(b"k"), Some(Bytes::from_static(value)))];
             store.write(StateBatch { writes }).unwrap();
         };
-        let read = |store: &MemoryStore| store.view(|view| view.get(Table::Live, b"k").unwrap().unwrap());
+        let read =
+            |store: &MemoryStore| store.view(|view| view.get(Table::Live, b"k").unwrap().unwrap());
         write(&store, b"1");
         let snapshot = store.snapshot();
         write(&store, b"2");

@@ -45,7 +45,8 @@ pub enum Table {
     /// Rollback points and their schedules, each with its own key.
     Points,
     /// (Revision of a rollback point, user key) → nothing. Records which keys changed after the
-    /// point, and the authors that points keep. Local: members differ in how much of it they have removed.
+    /// point, and the authors that points keep. Local: members differ in how much of it they have
+    /// removed.
     Changed,
 }
 
@@ -91,8 +92,8 @@ pub type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageFailu
 /// Is called with the key and the value of each pair, until it breaks.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Merges the pairs of a table with newer changes of it, both in ascending order. A change hides the
-/// pair with the same key. Its value is `None` if the key was removed.
+/// Merges the pairs of a table with newer changes of it, both in ascending order. A change hides
+/// the pair with the same key. Its value is `None` if the key was removed.
 pub fn with_changes<'a>(
     stored: Pairs<'a>,
     changes: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a,
@@ -156,8 +157,9 @@ pub trait StateView {
         Ok(())
     }
 
-    /// The number of removed records that scans on this thread have skipped so far. A store may keep
-    /// them for a while. Members differ in this, so it must not influence how an entry is applied.
+    /// The number of removed records that scans on this thread have skipped so far. A store may
+    /// keep them for a while. Members differ in this, so it must not influence how an entry is
+    /// applied.
     fn skipped(&self) -> u64 {
         0
     }

@@ -1,8 +1,8 @@
 //! The keys of a node of [`CowMap`](crate::CowMap), in ascending order.
 //!
 //! Each key has memory of its own, which is rarely in the processor's cache. So a search compares
-//! *heads* first: the eight bytes of each key that follow the prefix of all keys. These are stored next
-//! to each other. Only keys with an equal head are read.
+//! *heads* first: the eight bytes of each key that follow the prefix of all keys. These are stored
+//! next to each other. Only keys with an equal head are read.
 
 use bytes::Bytes;
 
@@ -32,7 +32,9 @@ impl Default for SortedKeys {
 fn head(rest: &[u8]) -> u64 {
     match rest.first_chunk() {
         Some(first) => u64::from_be_bytes(*first),
-        None => rest.iter().zip((0..8).rev()).map(|(byte, place)| u64::from(*byte) << (8 * place)).sum(),
+        None => {
+            rest.iter().zip((0..8).rev()).map(|(byte, place)| u64::from(*byte) << (8 * place)).sum()
+        }
     }
 }
 
@@ -126,12 +128,15 @@ mod tests {
 
     use super::*;
 
-    /// Keys that differ only in a few bytes, and in zeros at their end, after prefixes around the limits.
+    /// Keys that differ only in a few bytes, and in zeros at their end, after prefixes around the
+    /// limits.
     fn keys() -> impl Strategy<Value = Vec<Bytes>> {
         let rest = prop::collection::vec(prop::sample::select(&[0, 0, 0, 1, 0xff][..]), 0..12);
-        let prefixes = prop::sample::select(&[0, 3, MAX_PREFIX_BYTES - 4, MAX_PREFIX_BYTES + 20][..]);
+        let prefixes =
+            prop::sample::select(&[0, 3, MAX_PREFIX_BYTES - 4, MAX_PREFIX_BYTES + 20][..]);
         (prefixes, prop::collection::vec((0..20, rest), 0..80)).prop_map(|(len, keys)| {
-            let key = |(odd, rest)| [vec![1; if odd == 0 { len / 2 } else { len }], rest].concat().into();
+            let key =
+                |(odd, rest)| [vec![1; if odd == 0 { len / 2 } else { len }], rest].concat().into();
             keys.into_iter().map(key).collect()
         })
     }

@@ -59,8 +59,11 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     let record = member(other, "two");
     config(&mut bench, ConfChange::AddLearner(record), &[VOTER], &[other]);
     let say = |bench: &mut Bench, kind, raised: bool| {
-        let request =
-            if raised { AlarmRequest::Activate(other, kind) } else { AlarmRequest::Deactivate(other, kind) };
+        let request = if raised {
+            AlarmRequest::Activate(other, kind)
+        } else {
+            AlarmRequest::Deactivate(other, kind)
+        };
         bench.ask(Command::Alarm(request)).unwrap();
     };
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
@@ -72,7 +75,10 @@ fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     config(&mut bench, ConfChange::Promote(other), &[VOTER, other], &[]);
     assert_eq!(bench.put("k", ""), rejected);
     assert_eq!(bench.ask(nested_put()), rejected);
-    assert_eq!(bench.view(|view| read::check_space(view, &put("k", "v"))).unwrap(), rejected.map(drop));
+    assert_eq!(
+        bench.view(|view| read::check_space(view, &put("k", "v"))).unwrap(),
+        rejected.map(drop)
+    );
     bench.reopen();
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     assert_eq!(bench.put("k", ""), rejected);

@@ -58,7 +58,10 @@ fn random_command(random: &mut StdRng) -> Command {
         8..11 => Command::LeaseGrant { id: lease, ttl: random.random_range(10..99) },
         11 => Command::LeaseRevoke { id: lease },
         12 => Command::Trust(issue(random.random_range(10..20))),
-        13 => Command::Trust(TrustChange::NodeRemove { id: NodeId(random.random_range(10..20)), now: 10 }),
+        13 => Command::Trust(TrustChange::NodeRemove {
+            id: NodeId(random.random_range(10..20)),
+            now: 10,
+        }),
         14 => Command::Trust(create_token(&name)),
         15 => Command::Auth(user_add(&name)),
         16 => Command::Auth(AuthChange::UserDelete { name }),
@@ -78,7 +81,9 @@ fn by_class(store: &MemoryStore) -> BTreeMap<String, Vec<(Table, Bytes, Bytes)>>
         for table in Table::ALL {
             for (key, value) in view.scan(table, b"", None).map(Result::unwrap) {
                 let class = class_of(table, &key);
-                if class != StateClass::History && (table, &key[..]) != (Table::Meta, format::meta::APPLIED) {
+                if class != StateClass::History
+                    && (table, &key[..]) != (Table::Meta, format::meta::APPLIED)
+                {
                     all.entry(format!("{class:?}")).or_default().push((table, key, value));
                 }
             }
@@ -98,9 +103,13 @@ pub fn replayed(
     let mut replay = Replay::open(store.clone()).unwrap();
     let advance = |replay: &mut Replay<MemoryStore>, revision: Revision| {
         let missing = replay.position().revision + 1..=revision;
-        events.iter().filter(|it| missing.contains(&it.revision)).for_each(|it| replay.revision(it).unwrap());
+        events
+            .iter()
+            .filter(|it| missing.contains(&it.revision))
+            .for_each(|it| replay.revision(it).unwrap());
     };
-    let (early, late): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.position.index <= to.index);
+    let (early, late): (Vec<_>, Vec<_>) =
+        records.iter().partition(|it| it.position.index <= to.index);
     for changes in early {
         advance(&mut replay, changes.position.revision);
         replay.records(changes).unwrap();
@@ -118,14 +127,16 @@ fn a_restored_state_equals_the_original_class_by_class() {
         let (mut bench, journal) = journaled();
         let (mut events, mut states) = (Vec::new(), vec![copy(&bench)]);
         for _ in 0..60 {
-            let entry: Vec<_> =
-                (0..random.random_range(1..4)).map(|_| from_node(VOTER, random_command(random))).collect();
+            let entry: Vec<_> = (0..random.random_range(1..4))
+                .map(|_| from_node(VOTER, random_command(random)))
+                .collect();
             events.extend(bench.entries(&[entry]).changes);
             states.push(copy(&bench));
         }
         let exact = bench.view(|view| read_pages(&journal, view, 1));
         for (at, original) in states.iter().enumerate().skip(1) {
-            let (full, to) = (&states[random.random_range(0..at)], original.view(Position::of).unwrap());
+            let (full, to) =
+                (&states[random.random_range(0..at)], original.view(Position::of).unwrap());
             let restarted = Journal::default();
             restarted.reset(to.index);
             let complete = original.view(|view| read_pages(&restarted, view, 1));
@@ -144,8 +155,9 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut bench, journal) = journaled();
         let mut change = |bench: &mut Bench, commands| {
-            (0..commands)
-                .for_each(|_| drop(bench.entries(&[vec![from_node(VOTER, random_command(random))]])));
+            (0..commands).for_each(|_| {
+                drop(bench.entries(&[vec![from_node(VOTER, random_command(random))]]))
+            });
         };
         let restart = |bench: &Bench| journal.reset(bench.machine.applied().index);
         change(&mut bench, 40);
@@ -153,7 +165,10 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
         let mut reader = PageReader::new(1);
         let changes = loop {
             let page = bench.view(|view| Page::read(&journal, view, &reader.request, 600)).unwrap();
-            assert!(page.changes.iter().all(|part| !part.is_complete || part.writes.len() <= 6), "{page:?}");
+            assert!(
+                page.changes.iter().all(|part| !part.is_complete || part.writes.len() <= 6),
+                "{page:?}"
+            );
             if let Some(changes) = reader.add(page) {
                 break changes;
             }
@@ -165,7 +180,8 @@ fn pages_of_changing_records_add_up_to_the_last_state() {
         // The size of a lease's keys is not archived.
         let comparable = |RecordChanges { position, is_complete, writes, .. }: &RecordChanges| {
             let writes = writes.clone().into_iter();
-            let writes = writes.map(|(place, value)| (value.filter(|_| place.0 != Table::Lease), place));
+            let writes =
+                writes.map(|(place, value)| (value.filter(|_| place.0 != Table::Lease), place));
             (*position, *is_complete, writes.collect::<Vec<_>>())
         };
         let expected = bench.view(RecordChanges::complete).unwrap();
@@ -193,7 +209,10 @@ fn a_key_keeps_a_lease_that_the_archive_does_not_know() {
     let mut restored = Bench::open(replayed(&full, &events, &[later], to));
     assert_eq!(restored.view(read::leases).unwrap(), [(1, MIN_LEASE_TTL), (2, 600)]);
     restored.ask(Command::LeaseRevoke { id: 1 }).unwrap();
-    assert_eq!(["lock1", "lock2"].map(|key| restored.get(key, 0).map(|kv| kv.lease)), [None, Some(2)]);
+    assert_eq!(
+        ["lock1", "lock2"].map(|key| restored.get(key, 0).map(|kv| kv.lease)),
+        [None, Some(2)]
+    );
 }
 
 #[test]
@@ -203,7 +222,10 @@ fn a_revision_cannot_be_repeated_skipped_or_invented() {
     let last = bench.run(put("k", "v")).changes.remove(0);
     replay.revision(&last).unwrap();
     for revision in last.revision..last.revision + 3 {
-        assert!(replay.revision(&RevisionEvents { revision, ..last.clone() }).is_err(), "{revision}");
+        assert!(
+            replay.revision(&RevisionEvents { revision, ..last.clone() }).is_err(),
+            "{revision}"
+        );
     }
 }
 
@@ -215,7 +237,10 @@ fn the_journal_is_bounded_and_ignores_keys() {
     assert_eq!(bench.view(|view| read_pages(&journal, view, 2)), []);
     let writes = [((Table::Trust, bytes("large")), Some(vec![0; MAX_JOURNAL_BYTES].into()))].into();
     let position = bench.view(Position::of).unwrap();
-    journal.extend(vec![RecordChanges { position, writes, ..RecordChanges::default() }], position.index);
+    journal.extend(
+        vec![RecordChanges { position, writes, ..RecordChanges::default() }],
+        position.index,
+    );
     assert_eq!(
         bench.view(|view| read_pages(&journal, view, 2)),
         [bench.view(RecordChanges::complete).unwrap()]
@@ -253,11 +278,15 @@ fn later_revocations_are_named_and_kept() {
         bench.trust(change).unwrap();
     }
     let mut later = then.view(Records::of).unwrap();
-    bench.view(|view| read_pages(&journal, view, 1)).into_iter().for_each(|changes| later.apply(changes));
+    bench
+        .view(|view| read_pages(&journal, view, 1))
+        .into_iter()
+        .for_each(|changes| later.apply(changes));
     let found = || then.view(|view| later_revocations(view, &later, true)).unwrap();
     let mut replay = Replay::open(then.clone()).unwrap();
     let root = format!("root {} was replaced", RootDigest([1; 32]));
-    let kept: Vec<_> = found().iter().map(|it| (it.what.clone(), replay.keep(it).unwrap())).collect();
+    let kept: Vec<_> =
+        found().iter().map(|it| (it.what.clone(), replay.keep(it).unwrap())).collect();
     let expect = [
         (&root[..], false),
         (&format!("client \"n10\" ({}) was removed", NodeId(10)), true),

@@ -6,7 +6,8 @@ use std::sync::{Arc, LazyLock};
 use super::users::{enable, role_add, role_grant, user_add, user_grant};
 use super::*;
 use crate::limits::{
-    MAX_CLIENT_CHANGED_KEYS, MAX_CLIENT_LEASE_BYTES, MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES,
+    MAX_CLIENT_CHANGED_KEYS, MAX_CLIENT_LEASE_BYTES, MAX_TXN_OPS, MAX_TXN_READ_KEYS,
+    VALUE_READ_BYTES,
 };
 use crate::tables::Pairs;
 
@@ -94,9 +95,16 @@ impl Member {
     }
 
     /// The next entries, with one command each.
-    fn entries<const N: usize>(&self, commands: [impl Into<Proposal> + Clone; N]) -> Vec<CommittedEntry> {
+    fn entries<const N: usize>(
+        &self,
+        commands: [impl Into<Proposal> + Clone; N],
+    ) -> Vec<CommittedEntry> {
         let next = self.machine.applied().index + 1;
-        let entry = |(index, command)| CommittedEntry { index, term: 1, payload: payload(&[command], index) };
+        let entry = |(index, command)| CommittedEntry {
+            index,
+            term: 1,
+            payload: payload(&[command], index),
+        };
         (next..).zip(commands).map(entry).collect()
     }
 
@@ -160,14 +168,21 @@ fn all_members_limit_the_conditions_of_a_transaction() {
     let (mut asked, mut other) = (Member::new(true), Member::new(false));
     let command = |compared: u64, counted: u64| {
         let compares = vec![exist(first(compared))];
-        Command::Txn(Txn { compares, success: vec![count(first(counted)), put_a()], failure: vec![] })
+        Command::Txn(Txn {
+            compares,
+            success: vec![count(first(counted)), put_a()],
+            failure: vec![],
+        })
     };
     let before = asked.state().0;
     let costly = command(MAX_TXN_READ_KEYS + 1, 1);
     assert!(is_too_costly(&asked.cost(&costly)));
     for member in [&mut asked, &mut other] {
         let (result, visited) = member.apply(None, costly.clone());
-        assert!(is_too_costly(&result) && visited <= MAX_TXN_READ_KEYS + OVERHEAD, "{result:?} {visited}");
+        assert!(
+            is_too_costly(&result) && visited <= MAX_TXN_READ_KEYS + OVERHEAD,
+            "{result:?} {visited}"
+        );
         assert_eq!(member.state().0, before);
     }
     let largest = command(MAX_TXN_READ_KEYS - 50, 50);
@@ -176,7 +191,10 @@ fn all_members_limit_the_conditions_of_a_transaction() {
         panic!("it is at the limit")
     };
     let counted = RangeResponse { count: 50, ..Default::default() };
-    assert_eq!((response.succeeded, &response.responses[0]), (true, &TxnOpResponse::Range(counted)));
+    assert_eq!(
+        (response.succeeded, &response.responses[0]),
+        (true, &TxnOpResponse::Range(counted))
+    );
     other.apply(None, largest).0.unwrap();
     assert_eq!(asked.state(), other.state());
 }
@@ -201,7 +219,11 @@ fn the_cost_of_a_command_includes_deletes() {
     check(Command::Txn(mixed), true, 123);
     // A range that rejects the transaction is not read.
     let future = RangeRequest::new(KeyRange::all()).at_revision(i64::MAX);
-    check(Command::Txn(Txn { success: vec![TxnOp::Range(future), put_a()], ..Default::default() }), true, 0);
+    check(
+        Command::Txn(Txn { success: vec![TxnOp::Range(future), put_a()], ..Default::default() }),
+        true,
+        0,
+    );
 }
 
 #[test]
@@ -209,7 +231,10 @@ fn the_cost_of_a_delete_includes_values() {
     let mut bench = Bench::new();
     bench.put("k", &"v".repeat(10 * VALUE_READ_BYTES)).unwrap();
     let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
-    assert_eq!(bench.view(|view| read::check_cost(view, &Caller::Internal, &delete)).unwrap(), Ok(Some(11)));
+    assert_eq!(
+        bench.view(|view| read::check_cost(view, &Caller::Internal, &delete)).unwrap(),
+        Ok(Some(11))
+    );
 }
 
 /// Every member stores the response, so all of them read the keys.
@@ -220,8 +245,13 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
     let get = TxnOp::get("a");
     let command = Command::Txn(Txn { success: vec![put_a(), get], ..Default::default() });
     let response = asked.apply(once(1), command.clone()).0;
-    let Ok(CommandResponse::Txn(TxnResponse { responses, .. })) = &response else { panic!("{response:?}") };
-    assert!(matches!(&responses[1], TxnOpResponse::Range(found) if found.count == 1), "{response:?}");
+    let Ok(CommandResponse::Txn(TxnResponse { responses, .. })) = &response else {
+        panic!("{response:?}")
+    };
+    assert!(
+        matches!(&responses[1], TxnOpResponse::Range(found) if found.count == 1),
+        "{response:?}"
+    );
     assert_eq!(other.apply(once(1), command.clone()).0, response);
     assert_eq!(other.apply(once(1), command).0, response, "the stored response");
     let ranges = Txn { success: vec![put_a(), count(first(2))], ..Default::default() };
@@ -250,7 +280,8 @@ fn a_large_delete_is_written_before_the_next_entry() {
     assert_eq!((work.into_output().outcomes.len(), member.machine.applied().index), (2, last));
 }
 
-/// Enables authentication. Returns a user that may read and write all keys, but is not an administrator.
+/// Enables authentication. Returns a user that may read and write all keys, but is not an
+/// administrator.
 fn plain_user(bench: &mut Bench) -> Caller {
     bench.auth_ok([
         user_add("root"),
@@ -270,10 +301,14 @@ fn plain_user(bench: &mut Bench) -> Caller {
 #[track_caller]
 fn assert_too_many<T: std::fmt::Debug>(result: Result<T, Rejection>) {
     let text = result.unwrap_err().to_string();
-    assert!(text.contains("more than 10000 keys") && text.contains("ask an administrator"), "{text}");
+    assert!(
+        text.contains("more than 10000 keys") && text.contains("ask an administrator"),
+        "{text}"
+    );
 }
 
-/// The members reject it too, because a command can be proposed without a check, or after the keys have changed.
+/// The members reject it too, because a command can be proposed without a check, or after the keys
+/// have changed.
 #[test]
 fn one_request_of_a_user_changes_few_keys() {
     let bench = &mut Bench::open(FILLED.snapshot());
@@ -289,7 +324,10 @@ fn one_request_of_a_user_changes_few_keys() {
     };
     assert_rejected(bench, all.clone());
     let halves = [first(6000), KeyRange::span(key(6000), key(KEYS))];
-    assert_rejected(bench, txn(halves.map(|range| TxnOp::Delete(DeleteRequest::new(range))).into()));
+    assert_rejected(
+        bench,
+        txn(halves.map(|range| TxnOp::Delete(DeleteRequest::new(range))).into()),
+    );
     assert!(cost(bench, &user, &delete(first(MAX_CLIENT_CHANGED_KEYS))).is_ok());
 
     bench.ask(all).unwrap();
@@ -307,8 +345,11 @@ fn a_user_attaches_few_keys_to_a_lease() {
     let user = plain_user(bench);
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     let value = Bytes::from(vec![0; MAX_CLIENT_LEASE_BYTES / 8]);
-    let put = |number| Command::Put(PutRequest { lease: 1, ..PutRequest::new(key(number), value.clone()) });
-    let accepted = (0..8).take_while(|number| bench.ask(by_caller(user.clone(), put(*number))).is_ok());
+    let put = |number| {
+        Command::Put(PutRequest { lease: 1, ..PutRequest::new(key(number), value.clone()) })
+    };
+    let accepted =
+        (0..8).take_while(|number| bench.ask(by_caller(user.clone(), put(*number))).is_ok());
     assert_eq!(accepted.count(), 7);
     bench.ask(put(7)).unwrap();
     bench.ask(by_caller(user, put(0))).expect("the lease does not grow");

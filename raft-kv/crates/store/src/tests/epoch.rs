@@ -57,7 +57,8 @@ fn a_new_epoch_has_one_member_and_rejects_all_others() {
     bench.machine.store().crash(0);
     bench.reopen();
     assert_eq!(bench.machine.applied(), boundary);
-    let ids: Vec<_> = bench.view(read::members).unwrap().iter().map(|member| member.record.id).collect();
+    let ids: Vec<_> =
+        bench.view(read::members).unwrap().iter().map(|member| member.record.id).collect();
     assert_eq!(ids, [NEW]);
     let check = |id, expect| {
         assert_eq!(bench.standing(id), expect, "{id}");
@@ -89,12 +90,14 @@ fn a_new_epoch_reuses_no_revision() {
     bench.reopen();
     assert_eq!(bench.machine.revision(), last + MARGIN);
     for revision in [last_committed - 1, last, last + 1, last + MARGIN - 1] {
-        let compacted = |rejected: Option<Rejection>| matches!(rejected, Some(Rejection::Compacted { .. }));
+        let compacted =
+            |rejected: Option<Rejection>| matches!(rejected, Some(Rejection::Compacted { .. }));
         assert!(compacted(bench.history(revision).err()), "{revision}");
         let request = RangeRequest::key("a").at_revision(revision);
         assert!(compacted(bench.range(&request).err()), "{revision}");
     }
-    let points: Vec<_> = bench.view(read::points).unwrap().into_iter().map(|point| point.name).collect();
+    let points: Vec<_> =
+        bench.view(read::points).unwrap().into_iter().map(|point| point.name).collect();
     assert_eq!(points, ["sure"], "another member may have had other data at that revision");
     assert_eq!(bench.get("a", last_committed).unwrap().value, "2");
     assert_eq!(bench.get("b", 0).unwrap().value, "3");

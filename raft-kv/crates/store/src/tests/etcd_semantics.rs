@@ -39,8 +39,14 @@ fn a_compare_of_a_missing_key() {
         answer_txn(bench.ask(Command::Txn(request))).succeeded
     };
     for op in [CompareOp::Equal, CompareOp::NotEqual, CompareOp::Less, CompareOp::Greater] {
-        assert!(!holds(op, CompareTarget::Value(bytes(""))), "a missing key's value never compares: {op:?}");
-        assert!(!holds(op, CompareTarget::Value(bytes("x"))), "a missing key's value never compares: {op:?}");
+        assert!(
+            !holds(op, CompareTarget::Value(bytes(""))),
+            "a missing key's value never compares: {op:?}"
+        );
+        assert!(
+            !holds(op, CompareTarget::Value(bytes("x"))),
+            "a missing key's value never compares: {op:?}"
+        );
     }
     assert!(holds(CompareOp::Equal, CompareTarget::Version(0)));
     assert!(holds(CompareOp::Less, CompareTarget::Mod(5)));
@@ -78,7 +84,10 @@ fn only_changes_create_revisions() {
     }
     let two = txn(vec![], vec![op(put("a", "")), op(put("b", ""))], vec![]);
     let applied = bench.run(Command::Txn(two));
-    assert_eq!((bench.machine.revision(), applied.changes.len(), applied.changes[0].events.len()), (2, 1, 2));
+    assert_eq!(
+        (bench.machine.revision(), applied.changes.len(), applied.changes[0].events.len()),
+        (2, 1, 2)
+    );
     // The first entry of a new leader only changes the applied index.
     let applied = bench.payload(CommittedPayload::Proposals(Bytes::new()));
     assert_eq!((applied.outcomes, applied.changes), (vec![], vec![]));
@@ -115,7 +124,10 @@ fn a_tombstone_at_the_compacted_revision_is_still_watched() {
         let changes = bench.history(3).unwrap();
         assert_eq!(changes.iter().map(|change| change.revision).collect::<Vec<_>>(), [3, 4]);
         assert_eq!(changes[0].events[0].kind, EventKind::Delete);
-        assert_eq!(changes[0].events[0].prev, None, "what was before is compacted; collected: {collected}");
+        assert_eq!(
+            changes[0].events[0].prev, None,
+            "what was before is compacted; collected: {collected}"
+        );
         assert_eq!(bench.get("k", 3), None);
         assert_eq!(bench.history(2), Err(Rejection::Compacted { requested: 2, compacted: 3 }));
         let below = RangeRequest::new(KeyRange::all()).at_revision(2);
@@ -143,7 +155,8 @@ fn a_put_without_a_lease_leaves_the_old_one() {
     let mut bench = Bench::new();
     bench.ask(Command::LeaseGrant { id: 5, ttl: 10 }).unwrap();
     bench.ask(put_leased("k", 5)).unwrap();
-    let keep = PutRequest { key: bytes("k"), ignore_lease: true, value: bytes("v"), ..Default::default() };
+    let keep =
+        PutRequest { key: bytes("k"), ignore_lease: true, value: bytes("v"), ..Default::default() };
     bench.ask(Command::Put(keep)).unwrap();
     assert_eq!(bench.get("k", 0).unwrap().lease, 5, "ignore_lease keeps it");
     bench.put("k", "").unwrap();
@@ -178,13 +191,16 @@ fn a_read_in_a_transaction_sees_what_was_put_before_it() {
     let mut bench = Bench::new();
     bench.put("k", "old").unwrap();
     let at = |revision| TxnOp::Range(RangeRequest::key("k").at_revision(revision));
-    let request = txn(vec![], vec![TxnOp::get("k"), op(put("k", "new")), TxnOp::get("k"), at(2)], vec![]);
+    let request =
+        txn(vec![], vec![TxnOp::get("k"), op(put("k", "new")), TxnOp::get("k"), at(2)], vec![]);
     let response = answer_txn(bench.ask(Command::Txn(request)));
     let values: Vec<(Bytes, Revision)> = response
         .responses
         .iter()
         .filter_map(|response| match response {
-            TxnOpResponse::Range(range) => Some((range.kvs[0].value.clone(), range.kvs[0].mod_revision)),
+            TxnOpResponse::Range(range) => {
+                Some((range.kvs[0].value.clone(), range.kvs[0].mod_revision))
+            }
             _ => None,
         })
         .collect();
@@ -257,7 +273,11 @@ fn one_path_changes_a_key_at_most_once() {
         ("put, delete", vec![p("a"), d("a")], false),
         ("delete, put", vec![d("a"), p("a")], false),
         ("range delete over a put", vec![p("q"), all()], false),
-        ("put just behind a range", vec![op(delete(KeyRange::span(bytes("a"), bytes("b")))), p("b")], true),
+        (
+            "put just behind a range",
+            vec![op(delete(KeyRange::span(bytes("a"), bytes("b")))), p("b")],
+            true,
+        ),
         ("deletes overlap", vec![d("a"), all(), d("a")], true),
         ("an empty range deletes nothing", vec![end_before_key(), p("m")], true),
         ("nested put, outer put", vec![then(vec![p("a")]), p("a")], false),
@@ -267,7 +287,11 @@ fn one_path_changes_a_key_at_most_once() {
         ("nested put, outer delete", vec![then(vec![p("a")]), all()], false),
         ("siblings: put, put", vec![then(vec![p("a")]), then(vec![p("a")])], false),
         ("siblings: delete, put", vec![then(vec![d("a")]), then(vec![p("a")])], false),
-        ("siblings: put, delete (etcd overlooks it)", vec![then(vec![p("a")]), then(vec![d("a")])], false),
+        (
+            "siblings: put, delete (etcd overlooks it)",
+            vec![then(vec![p("a")]), then(vec![d("a")])],
+            false,
+        ),
         ("branches exclude each other", vec![both(vec![p("a")], vec![p("a")])], true),
         ("branches exclude each other: delete", vec![both(vec![d("a")], vec![p("a")])], true),
         ("either branch against its side", vec![both(vec![], vec![p("a")]), p("a")], false),
@@ -295,12 +319,19 @@ fn a_range_whose_end_is_not_after_its_key_is_empty() {
         let range = KeyRange::span(bytes(key), bytes(end));
         let request = RangeRequest::new(range.clone());
         assert_eq!(bench.range(&request), Ok(RangeResponse::default()));
-        assert_eq!(bench.range(&RangeRequest { revision: 1, ..request }), Ok(RangeResponse::default()));
+        assert_eq!(
+            bench.range(&RangeRequest { revision: 1, ..request }),
+            Ok(RangeResponse::default())
+        );
         let none = DeleteResponse { deleted: 0, prevs: vec![] };
         assert_eq!(bench.ask(delete(range)), Ok(CommandResponse::Delete(none)));
     }
     let negative = RangeRequest { range: KeyRange::all(), limit: -1, ..Default::default() };
-    assert_eq!(bench.range(&negative).map(|found| found.kvs.len()), Ok(1), "a negative limit is none");
+    assert_eq!(
+        bench.range(&negative).map(|found| found.kvs.len()),
+        Ok(1),
+        "a negative limit is none"
+    );
 }
 
 #[test]
@@ -315,7 +346,10 @@ fn leases_end_with_their_keys_in_order() {
     assert_eq!(granted.leases, [LeaseChange::Granted { id: 1, ttl: 2, node: None }]);
     bench.run(Command::LeaseGrant { id: 2, ttl: 9 });
     bench.run(Command::LeaseGrant { id: 3, ttl: 9 });
-    assert_eq!(bench.ask(Command::LeaseGrant { id: 3, ttl: 9 }), Err(Rejection::LeaseExists { id: 3 }));
+    assert_eq!(
+        bench.ask(Command::LeaseGrant { id: 3, ttl: 9 }),
+        Err(Rejection::LeaseExists { id: 3 })
+    );
     for (key, lease) in [("c", 1), ("a", 1), ("b", 3)] {
         bench.ask(put_leased(key, lease)).unwrap();
     }
@@ -327,7 +361,9 @@ fn leases_end_with_their_keys_in_order() {
     let made: Vec<(Revision, Vec<Bytes>)> = applied
         .changes
         .iter()
-        .map(|change| (change.revision, change.events.iter().map(|event| event.kv.key.clone()).collect()))
+        .map(|change| {
+            (change.revision, change.events.iter().map(|event| event.kv.key.clone()).collect())
+        })
         .collect();
     let expected = vec![(before + 1, vec![bytes("a"), bytes("c")]), (before + 2, vec![bytes("b")])];
     assert_eq!(made, expected, "a revision for each lease with keys, none for others");
@@ -339,8 +375,12 @@ fn leases_end_with_their_keys_in_order() {
 fn a_retried_request_is_not_executed_again() {
     let mut bench = Bench::new();
     let with_prev = |value: &str| {
-        let request =
-            PutRequest { key: bytes("k"), value: bytes(value), prev_kv: true, ..Default::default() };
+        let request = PutRequest {
+            key: bytes("k"),
+            value: bytes(value),
+            prev_kv: true,
+            ..Default::default()
+        };
         Command::Put(request)
     };
     bench.put("k", "0").unwrap();
@@ -359,7 +399,10 @@ fn a_retried_request_is_not_executed_again() {
         bench.ask_with_key(9, 1, with_prev("1")),
         Err(Rejection::RequestSuperseded { seq: 1, newest: 2 })
     );
-    assert!(bench.ask_with_key(8, 1, with_prev("1")).is_ok(), "another client's numbers are its own");
+    assert!(
+        bench.ask_with_key(8, 1, with_prev("1")).is_ok(),
+        "another client's numbers are its own"
+    );
     // This also applies within one batch.
     let command = with_key(IdempotencyKey { client: 7, seq: 1 }, with_prev("x"));
     let applied = bench.entries(&[vec![command.clone()], vec![command]]);
@@ -396,7 +439,8 @@ fn a_removed_member_id_is_never_reused() {
         learners: learners.iter().copied().map(NodeId).collect(),
     };
     let mut change = |change: ConfChange, after: ConfState| {
-        let applied = bench.payload(CommittedPayload::Config { change, request, after: after.clone() });
+        let applied =
+            bench.payload(CommittedPayload::Config { change, request, after: after.clone() });
         assert!(applied.members_changed);
         assert_eq!(bench.machine.applied().conf, after);
         bench.reopen();
@@ -411,7 +455,10 @@ fn a_removed_member_id_is_never_reused() {
     use MemberRole::{Learner, Voter};
     let added = change(ConfChange::AddLearner(record(8, "two")), conf(&[7], &[8]));
     assert_eq!(added, [(7, Voter), (8, Learner)]);
-    assert_eq!(change(ConfChange::Promote(NodeId(8)), conf(&[7, 8], &[])), [(7, Voter), (8, Voter)]);
+    assert_eq!(
+        change(ConfChange::Promote(NodeId(8)), conf(&[7, 8], &[])),
+        [(7, Voter), (8, Voter)]
+    );
     assert_eq!(change(ConfChange::Remove(VOTER), conf(&[8], &[])), [(8, Voter)]);
     assert!(bench.view(|view| read::removed(view, VOTER)).unwrap());
     let admit = |change: ConfChange| bench.view(|view| read::admit_change(view, &change)).unwrap();
@@ -419,10 +466,16 @@ fn a_removed_member_id_is_never_reused() {
         admit(ConfChange::AddLearner(record(7, "x"))),
         Err(Rejection::InvalidMemberChange { .. })
     ));
-    assert!(matches!(admit(ConfChange::AddLearner(record(9, "two"))), Err(Rejection::MemberConflict { .. })));
+    assert!(matches!(
+        admit(ConfChange::AddLearner(record(9, "two"))),
+        Err(Rejection::MemberConflict { .. })
+    ));
     assert_eq!(admit(ConfChange::AddLearner(record(9, "x"))), Ok(()));
     assert!(matches!(admit(ConfChange::Remove(NodeId(8))), Err(Rejection::MemberRequired { .. })));
-    assert_eq!(admit(ConfChange::Promote(NodeId(5))), Err(Rejection::MemberNotFound { id: NodeId(5) }));
+    assert_eq!(
+        admit(ConfChange::Promote(NodeId(5))),
+        Err(Rejection::MemberNotFound { id: NodeId(5) })
+    );
     let unknown = Command::MemberUpdate(record(7, "x"));
     assert_eq!(bench.ask(unknown), Err(Rejection::MemberNotFound { id: NodeId(7) }));
     assert!(bench.ask(Command::MemberUpdate(record(8, "renamed"))).is_ok());
@@ -515,10 +568,14 @@ fn keys_with_many_versions_are_read_at_each_revision() {
     for revision in 1..=bench.machine.revision() {
         let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
         let found = bench.range(&request).unwrap().kvs;
-        let one_by_one = ["a", "a\0", "b", "c"].into_iter().filter_map(|key| bench.get(key, revision));
+        let one_by_one =
+            ["a", "a\0", "b", "c"].into_iter().filter_map(|key| bench.get(key, revision));
         assert_eq!(found, one_by_one.collect::<Vec<_>>(), "at {revision}");
         let newest = found.iter().map(|kv| kv.mod_revision).max();
-        assert!(newest == Some(revision) || revision == 1 || revision == 122, "at {revision}: {newest:?}");
+        assert!(
+            newest == Some(revision) || revision == 1 || revision == 122,
+            "at {revision}: {newest:?}"
+        );
     }
 }
 
@@ -529,8 +586,9 @@ fn history_comes_in_whole_revisions() {
         let two = vec![op(put("a", &format!("{at}"))), op(put("b", "0123456789"))];
         bench.ask(Command::Txn(txn(vec![], two, vec![]))).unwrap();
     }
-    let page =
-        |from, to, bytes| bench.view(|view| read::history(view, (from, 0), to, bytes)).unwrap().unwrap().0;
+    let page = |from, to, bytes| {
+        bench.view(|view| read::history(view, (from, 0), to, bytes)).unwrap().unwrap().0
+    };
     assert_eq!(page(3, 99, 0).len(), 1, "at least one");
     assert_eq!(page(3, 99, 60).iter().map(|change| change.revision).collect::<Vec<_>>(), [3, 4]);
     assert!(page(0, 99, usize::MAX).iter().all(|change| change.events.len() == 2));
@@ -561,9 +619,14 @@ fn opening_an_invalid_store_fails() {
     let store = bench.machine.store().clone();
     store.crash(0);
     let machine = StateMachine::open(store.clone()).unwrap().expect("creation was flushed");
-    assert_eq!((machine.applied().index, machine.applied().term, machine.cluster()), (1, 1, ClusterId(99)));
+    assert_eq!(
+        (machine.applied().index, machine.applied().term, machine.cluster()),
+        (1, 1, ClusterId(99))
+    );
     let set = |key: &'static [u8], value: Option<Bytes>| {
-        store.write(StateBatch { writes: vec![(Table::Meta, Bytes::from_static(key), value)] }).unwrap();
+        store
+            .write(StateBatch { writes: vec![(Table::Meta, Bytes::from_static(key), value)] })
+            .unwrap();
     };
     set(format::meta::REVISION, None);
     let damaged = StateMachine::open(store.clone()).unwrap_err();

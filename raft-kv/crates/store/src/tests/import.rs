@@ -8,7 +8,14 @@ use super::*;
 const LAST: Revision = 50;
 
 fn version(key: &str, value: &str, mod_revision: Revision, lease: LeaseId) -> KeyValue {
-    KeyValue { key: bytes(key), create_revision: 2, mod_revision, version: 4, value: bytes(value), lease }
+    KeyValue {
+        key: bytes(key),
+        create_revision: 2,
+        mod_revision,
+        version: 4,
+        value: bytes(value),
+        lease,
+    }
 }
 
 fn imported(
@@ -22,7 +29,8 @@ fn imported_with(
     fill: impl FnOnce(&mut Import<MemoryStore>) -> Result<(), StorageFailure>,
 ) -> Result<Bench, Rejection> {
     let store = Bench::new().machine.store().clone();
-    let options = ImportOptions { revision: LAST, term: 1, is_restore: false, has_reserved_keys, now: 0 };
+    let options =
+        ImportOptions { revision: LAST, term: 1, is_restore: false, has_reserved_keys, now: 0 };
     let mut import = Import::open(store.clone(), options).unwrap();
     fill(&mut import).unwrap();
     import.finish().unwrap().map(|_| Bench::open(store))
@@ -49,7 +57,8 @@ fn imported_keys_keep_their_revisions_and_leases() {
 
     bench.collect_all();
     assert!(matches!(bench.history(LAST - 1), Err(Rejection::Compacted { .. })));
-    let kinds: Vec<_> = bench.history(LAST).unwrap()[0].events.iter().map(|event| event.kind).collect();
+    let kinds: Vec<_> =
+        bench.history(LAST).unwrap()[0].events.iter().map(|event| event.kind).collect();
     assert_eq!(kinds, [EventKind::Put, EventKind::Delete]);
 
     bench.run(Command::LeaseRevoke { id: 9 });
@@ -66,7 +75,10 @@ fn import_names_an_invalid_key_unless_it_was_deleted() {
     ] {
         let why = imported(|import| import.put(kv.clone())).err().unwrap().to_string();
         assert!(why.contains(expected), "{why}");
-        assert!(imported(|import| import.put(kv.clone()).and_then(|()| import.delete(kv.key, 6))).is_ok());
+        assert!(
+            imported(|import| import.put(kv.clone()).and_then(|()| import.delete(kv.key, 6)))
+                .is_ok()
+        );
     }
 }
 

@@ -1,5 +1,5 @@
-//! Authors, the history of keys, differences and undo: special cases, and random commands compared with a
-//! model that keeps every state.
+//! Authors, the history of keys, differences and undo: special cases, and random commands compared
+//! with a model that keeps every state.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,10 @@ use super::*;
 use crate::limits::MAX_REASON_BYTES;
 
 /// Applies one entry.
-fn apply(bench: &mut Bench, commands: impl IntoIterator<Item = impl Into<Proposal> + Clone>) -> ApplyOutput {
+fn apply(
+    bench: &mut Bench,
+    commands: impl IntoIterator<Item = impl Into<Proposal> + Clone>,
+) -> ApplyOutput {
     bench.entries(&[Vec::from_iter(commands)])
 }
 
@@ -51,7 +54,10 @@ fn diff(bench: &Bench, mut request: DiffRequest) -> Result<Vec<KeyChange>, Rejec
 }
 
 fn authors(bench: &Bench, range: KeyRange) -> Vec<Author> {
-    changes(bench, HistoryRequest::new(range)).into_iter().map(|change| change.by.unwrap().author).collect()
+    changes(bench, HistoryRequest::new(range))
+        .into_iter()
+        .map(|change| change.by.unwrap().author)
+        .collect()
 }
 
 #[test]
@@ -78,8 +84,10 @@ fn every_kind_of_author_is_recorded() {
     // The name stays after the node is gone.
     let removal = (Table::Trust, crate::trust::node_key(client.id), None);
     bench.machine.store().write(StateBatch { writes: vec![removal] }).unwrap();
-    let found: Vec<_> =
-        authors(&bench, KeyRange::all()).iter().map(|author| format!("{author}|{}", author.reason)).collect();
+    let found: Vec<_> = authors(&bench, KeyRange::all())
+        .iter()
+        .map(|author| format!("{author}|{}", author.reason))
+        .collect();
     let expected = [
         "an expired lease|",
         "user bob on client deploy (0000000000000008)|",
@@ -104,11 +112,14 @@ fn invalid_reasons_are_rejected() {
 #[test]
 fn authors_need_few_bytes_under_load() {
     let mut bench = Bench::new();
-    let puts: Vec<_> = (0..32).map(|key| by(&bench, &format!("user{}", key % 3), put("key", "v"))).collect();
+    let puts: Vec<_> =
+        (0..32).map(|key| by(&bench, &format!("user{}", key % 3), put("key", "v"))).collect();
     apply(&mut bench, puts);
     let size_of_authors = |(key, value): (Bytes, Bytes)| {
-        let changes =
-            format::logged_changes(&key, value.clone()).unwrap().into_iter().map(|(_, change)| change);
+        let changes = format::logged_changes(&key, value.clone())
+            .unwrap()
+            .into_iter()
+            .map(|(_, change)| change);
         value.len() - format::LogRecord::encode(0, &changes.collect(), &None).len()
     };
     let size = bench.view(|view| {
@@ -124,8 +135,9 @@ fn the_history_of_a_key_does_not_read_other_keys() {
         apply(&mut bench, (0..20).map(|key| put(&format!("k{key}"), &round.to_string())));
     }
     let request = HistoryRequest::new(KeyRange::key("k7")).limit(10);
-    let read =
-        |view: &dyn StateView| read::read_limited(view, &mut 100, |view| read::changes(view, &request));
+    let read = |view: &dyn StateView| {
+        read::read_limited(view, &mut 100, |view| read::changes(view, &request))
+    };
     assert_eq!(bench.view(read).unwrap().expect("few records are read").unwrap().changes.len(), 10);
 }
 
@@ -133,8 +145,12 @@ fn the_history_of_a_key_does_not_read_other_keys() {
 fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
     let mut bench = Bench::new();
     let grant = Command::LeaseGrant { id: 1, ttl: 10 };
-    apply(&mut bench, [grant, put_leased("a", 1), put("b", ""), put("_rk/t/1", ""), delete(KeyRange::all())]);
-    let preview = bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
+    apply(
+        &mut bench,
+        [grant, put_leased("a", 1), put("b", ""), put("_rk/t/1", ""), delete(KeyRange::all())],
+    );
+    let preview =
+        bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
     assert_eq!(preview.kept_keys, report!(KeptCounts { leased: 1, observed: 1, control: 0 }));
     let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
     kept.sort();
@@ -174,18 +190,23 @@ fn undo_key(revision: Revision, key: &'static str) -> Command {
     Command::Undo(UndoRequest::new(revision).range(KeyRange::key(key)))
 }
 
-/// Whether an undo is denied for a range that the user may not write, whichever keys the revision changed.
+/// Whether an undo is denied for a range that the user may not write, whichever keys the revision
+/// changed.
 #[test]
 fn an_undo_needs_permission_for_its_range() {
     let mut bench = with_user();
-    let undos =
-        [undo_key(2, "a"), undo_key(3, "b"), undo_key(2, "b"), undo(2)].map(|undo| by(&bench, "u", undo));
-    let outcomes =
-        apply(&mut bench, [put("a", "1"), put("b", "1")].map(Proposal::from).into_iter().chain(undos))
-            .outcomes;
+    let undos = [undo_key(2, "a"), undo_key(3, "b"), undo_key(2, "b"), undo(2)]
+        .map(|undo| by(&bench, "u", undo));
+    let outcomes = apply(
+        &mut bench,
+        [put("a", "1"), put("b", "1")].map(Proposal::from).into_iter().chain(undos),
+    )
+    .outcomes;
     assert_eq!(outcomes[2].result, Ok(CommandResponse::Undone { keys: 1 }));
     assert!(
-        outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
+        outcomes[3..]
+            .iter()
+            .all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
     );
 }
 
@@ -220,7 +241,11 @@ fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
     let grants = [1, 2].map(|id| Command::LeaseGrant { id, ttl: 10 });
     apply(
         &mut bench,
-        grants.into_iter().chain([put_leased("a", 1), put_leased("a", 2), Command::LeaseRevoke { id: 1 }]),
+        grants.into_iter().chain([
+            put_leased("a", 1),
+            put_leased("a", 2),
+            Command::LeaseRevoke { id: 1 },
+        ]),
     );
     assert!(bench.ask(undo(2)).is_err() && bench.get("a", 0).is_some());
     assert_eq!(diff(&bench, DiffRequest::new(Moment::Revision(2), Moment::Now)).unwrap().len(), 1);
@@ -229,7 +254,10 @@ fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
 #[test]
 fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
     let mut bench = Bench::new();
-    apply(&mut bench, (0..160).map(|key| put(&format!("k{key}"), "")).chain([delete(KeyRange::all())]));
+    apply(
+        &mut bench,
+        (0..160).map(|key| put(&format!("k{key}"), "")).chain([delete(KeyRange::all())]),
+    );
     let cost = |range| {
         let undo = Command::Undo(UndoRequest::new(162).range(range));
         bench.view(|view| read::check_cost(view, &Caller::Internal, &undo)).unwrap().unwrap()
@@ -240,7 +268,10 @@ fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
 #[test]
 fn foreign_positions_are_rejected_or_harmless() {
     let mut bench = Bench::new();
-    apply(&mut bench, [put("a", "1"), points::create("p", None, 1), put("b", "2"), delete(KeyRange::all())]);
+    apply(
+        &mut bench,
+        [put("a", "1"), points::create("p", None, 1), put("b", "2"), delete(KeyRange::all())],
+    );
     let number = || prop_oneof![-1i64..6, any::<i64>()];
     proptest!(|(numbers in [number(), number(), number()], part in prop_oneof![0u32..2, Just(u32::MAX)], skip: u32, after: bool)| {
         let position = [&numbers[0].to_bytes()[..], &part.to_bytes(), &(skip % 3).to_bytes()].concat();
@@ -311,8 +342,12 @@ impl Model {
         let keys: Vec<_> = keys.iter().filter(|key| request.range.contains(key)).collect();
         let mut state = self.states.get(&now).filter(|_| !keys.is_empty())?.clone();
         for key in keys {
-            let [before, after, current] = [revision - 1, revision, now].map(|at| self.value(key, at));
-            if current != before && current != after && self.last_change(key, now) > request.overwrite_until {
+            let [before, after, current] =
+                [revision - 1, revision, now].map(|at| self.value(key, at));
+            if current != before
+                && current != after
+                && self.last_change(key, now) > request.overwrite_until
+            {
                 return None;
             }
             match before {
@@ -338,10 +373,16 @@ impl Model {
 
     fn check_history(&self, bench: &Bench, request: HistoryRequest) {
         let mut expected = Vec::new();
-        for (revision, (user, time, keys)) in self.revisions.range(bench.machine.compacted() + 1..).rev() {
-            if (request.by.is_empty() || *user == request.by) && request.since < Some(from_millis(*time)) {
+        for (revision, (user, time, keys)) in
+            self.revisions.range(bench.machine.compacted() + 1..).rev()
+        {
+            if (request.by.is_empty() || *user == request.by)
+                && request.since < Some(from_millis(*time))
+            {
                 expected.extend(
-                    keys.iter().filter(|key| request.range.contains(key)).map(|key| (*revision, key.clone())),
+                    keys.iter()
+                        .filter(|key| request.range.contains(key))
+                        .map(|key| (*revision, key.clone())),
                 );
             }
         }
@@ -367,15 +408,22 @@ impl Model {
         let [start, end] = moments;
         let found = diff(bench, DiffRequest::new(start, end).limit(2)).unwrap();
         let differing = (0..4).map(key).filter(|key| self.value(key, from) != self.value(key, to));
-        assert_eq!(Vec::from_iter(found.iter().map(|it| it.key.clone())), Vec::from_iter(differing));
+        assert_eq!(
+            Vec::from_iter(found.iter().map(|it| it.key.clone())),
+            Vec::from_iter(differing)
+        );
         for change in &found {
             self.check_change(change, from, to);
             if has_authors {
                 let last = self.last_change(&change.key, from.max(to));
-                // A key that returned and was deleted again may have the author of an earlier delete.
+                // A key that returned and was deleted again may have the author of an earlier
+                // delete.
                 let is_deleted = self.value(&change.key, from.max(to)).is_none();
                 let first = if is_deleted { from.min(to) + 1 } else { last };
-                assert!((first..=last).contains(&change.revision) && change.by.is_some(), "{change:?}");
+                assert!(
+                    (first..=last).contains(&change.revision) && change.by.is_some(),
+                    "{change:?}"
+                );
             }
         }
     }
@@ -403,7 +451,12 @@ impl Model {
         let points = bench.view(read::points).unwrap();
         for (one, other) in points.iter().zip(points.iter().cycle().skip(1)) {
             let [start, end] = [one, other].map(|point| Moment::Point(point.name.clone()));
-            self.check_diff(bench, [start.clone(), Moment::Now], (one.revision, current), is_collected);
+            self.check_diff(
+                bench,
+                [start.clone(), Moment::Now],
+                (one.revision, current),
+                is_collected,
+            );
             if one.revision < current {
                 let later = oldest.max(one.revision + 1).midpoint(current);
                 let moments = [start.clone(), Moment::Revision(later)];
@@ -448,8 +501,10 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
     model.states.insert(1, Values::new());
     for (actions, collects) in entries {
         let (mut now, mut compacted) = (bench.machine.revision(), bench.machine.compacted());
-        let mut commands: Vec<_> =
-            actions.iter().map(|(action, user)| (command(action, now), format!("u{user}"))).collect();
+        let mut commands: Vec<_> = actions
+            .iter()
+            .map(|(action, user)| (command(action, now), format!("u{user}")))
+            .collect();
         if let Some(alone) = commands.iter().position(|(command, _)| command.must_apply_alone()) {
             commands = vec![commands.swap_remove(alone)];
         }
@@ -473,7 +528,11 @@ fn run(entries: &[(Vec<(Action, u8)>, bool)]) {
                 }
                 (Command::Undo(request), result) => {
                     let expected = model.undo(request, compacted, now);
-                    assert_eq!(result.is_ok(), expected.is_some(), "{request:?} returned {result:?}");
+                    assert_eq!(
+                        result.is_ok(),
+                        expected.is_some(),
+                        "{request:?} returned {result:?}"
+                    );
                     state = expected.unwrap_or(state);
                 }
                 _ => {}

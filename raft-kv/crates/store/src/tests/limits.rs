@@ -41,7 +41,8 @@ fn keys_values_and_requests() {
     rejected(bench, Command::Put(put_sized(0, 1)), |why| *why == Rejection::EmptyKey);
     let end = KeyRange::span(bytes("a"), vec![b'z'; MAX_KEY_BYTES + 1]);
     rejected(bench, delete(end), |why| matches!(why, Rejection::KeyTooLarge { .. }));
-    let two = vec![TxnOp::Put(put_sized(1, MAX_VALUE_BYTES)), TxnOp::Put(put_sized(2, MAX_VALUE_BYTES))];
+    let two =
+        vec![TxnOp::Put(put_sized(1, MAX_VALUE_BYTES)), TxnOp::Put(put_sized(2, MAX_VALUE_BYTES))];
     rejected(bench, txn(two), |why| matches!(why, Rejection::RequestTooLarge { .. }));
 }
 
@@ -78,7 +79,8 @@ fn ranges_in_a_transaction() {
     let bench = &mut Bench::new();
     let all = RangeRequest::new(KeyRange::all());
     let ranges = vec![TxnOp::Range(all); MAX_TXN_OPS - 4];
-    let inner = |len: usize| TxnOp::Txn(Txn { success: ranges[..len].to_vec(), ..Default::default() });
+    let inner =
+        |len: usize| TxnOp::Txn(Txn { success: ranges[..len].to_vec(), ..Default::default() });
     let mut ops = vec![inner(MAX_TXN_OPS - 4); 3];
     ops.push(inner(12));
     accepted(bench, txn(ops.clone()));
@@ -94,7 +96,8 @@ fn ranges_in_a_transaction() {
 #[test]
 fn replaced_values() {
     let bench = &mut Bench::new();
-    let (keys, value) = (MAX_DELETE_BYTES / 2 / MAX_VALUE_BYTES + 1, Bytes::from(vec![1; MAX_VALUE_BYTES]));
+    let (keys, value) =
+        (MAX_DELETE_BYTES / 2 / MAX_VALUE_BYTES + 1, Bytes::from(vec![1; MAX_VALUE_BYTES]));
     let key = |at: usize| bytes(&format!("{at:04}"));
     for at in 0..keys {
         let put = PutRequest::new(key(at), value.clone());
@@ -156,11 +159,14 @@ fn large_responses_are_rejected() {
     let value = Bytes::from(vec![1; MAX_VALUE_BYTES]);
     for at in 0..keys {
         let key = bytes(&format!("{at:04}"));
-        bench.ask(Command::Put(PutRequest { key, value: value.clone(), ..Default::default() })).unwrap();
+        bench
+            .ask(Command::Put(PutRequest { key, value: value.clone(), ..Default::default() }))
+            .unwrap();
     }
     let all = RangeRequest::new(KeyRange::all());
-    let too_large =
-        |result: Result<RangeResponse, Rejection>| matches!(result, Err(Rejection::ResponseTooLarge { .. }));
+    let too_large = |result: Result<RangeResponse, Rejection>| {
+        matches!(result, Err(Rejection::ResponseTooLarge { .. }))
+    };
     assert!(too_large(bench.range(&all)));
     let backwards = RangeRequest { sort_order: SortOrder::Descend, ..all.clone() };
     assert!(too_large(bench.range(&backwards)));
@@ -169,13 +175,21 @@ fn large_responses_are_rejected() {
     let page = bench.range(&RangeRequest { limit: 2, ..backwards }).unwrap();
     assert_eq!((page.kvs.len(), page.more, page.count), (2, true, keys as i64));
     assert_eq!(page.kvs[0].key, bytes(&format!("{:04}", keys - 1)));
-    assert_eq!(bench.range(&RangeRequest { keys_only: true, ..all.clone() }).unwrap().kvs.len(), keys);
-    assert_eq!(bench.range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count, keys as i64);
+    assert_eq!(
+        bench.range(&RangeRequest { keys_only: true, ..all.clone() }).unwrap().kvs.len(),
+        keys
+    );
+    assert_eq!(
+        bench.range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count,
+        keys as i64
+    );
     // A transaction with such a read is rejected before it is proposed. If the keys were added
     // since then, it is executed, because other members do not read the range.
     let put = TxnOp::put("0000", "");
     let writes = txn(vec![put, TxnOp::Range(all)]);
-    assert!(bench.view(|view| read::check_cost(view, &Caller::Internal, &writes)).unwrap().is_err());
+    assert!(
+        bench.view(|view| read::check_cost(view, &Caller::Internal, &writes)).unwrap().is_err()
+    );
     let before = bench.machine.revision();
     assert_eq!(bench.ask(writes), Ok(CommandResponse::TooLarge));
     assert_eq!(bench.machine.revision(), before + 1);
@@ -211,10 +225,15 @@ fn a_delete_is_limited_in_size() {
     let revision = bench.machine.revision();
     let all = || Command::Delete(DeleteRequest::new(KeyRange::all()));
     let rejected = bench.ask(all()).unwrap_err();
-    assert!(matches!(&rejected, Rejection::Invalid { field, .. } if field == "range"), "{rejected:?}");
+    assert!(
+        matches!(&rejected, Rejection::Invalid { field, .. } if field == "range"),
+        "{rejected:?}"
+    );
     assert_eq!(bench.machine.revision(), revision);
     bench.ask(delete(KeyRange::key(bytes("000000")))).unwrap();
-    let Ok(CommandResponse::Delete(deleted)) = bench.ask(all()) else { panic!("it is at the bound") };
+    let Ok(CommandResponse::Delete(deleted)) = bench.ask(all()) else {
+        panic!("it is at the bound")
+    };
     assert_eq!(deleted.deleted as usize, most);
 }
 
@@ -231,7 +250,12 @@ fn a_lease_tracks_the_size_of_its_keys() {
         bench.ask(Command::LeaseGrant { id, ttl: 9 }).unwrap();
     }
     let on = |key: &str, value: &str, lease| {
-        Command::Put(PutRequest { key: bytes(key), value: bytes(value), lease, ..Default::default() })
+        Command::Put(PutRequest {
+            key: bytes(key),
+            value: bytes(value),
+            lease,
+            ..Default::default()
+        })
     };
     let kept = |key: &str, value: &str| {
         let (key, value) = (bytes(key), bytes(value));
@@ -279,7 +303,10 @@ fn the_keys_of_a_lease_are_limited_in_size() {
     }
     bench.ask(on(3, 0, &Bytes::new())).unwrap();
     let rejected = bench.ask(on(1, most, &value)).unwrap_err();
-    assert!(matches!(&rejected, Rejection::Invalid { field, .. } if field == "lease"), "{rejected:?}");
+    assert!(
+        matches!(&rejected, Rejection::Invalid { field, .. } if field == "lease"),
+        "{rejected:?}"
+    );
     bench.ask(on(1, most - 1, &value)).expect("what is there already may change");
     let expire = |ids: Vec<LeaseId>| Command::LeaseExpire { ids, term: 1 };
     let ended = |applied: ApplyOutput| -> Vec<LeaseId> {

@@ -31,7 +31,9 @@ use proptest::strategy::Strategy;
 use proptest::test_runner::{Config, TestCaseError, TestRng, TestRunner};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::time::{from_seconds, from_seconds_or_max as until, to_seconds, to_seconds_or_max};
+use raft_kv_types::time::{
+    from_seconds, from_seconds_or_max as until, to_seconds, to_seconds_or_max,
+};
 use raft_kv_types::*;
 
 use super::*;
@@ -89,7 +91,8 @@ fn same<T: PartialEq + std::fmt::Debug>(what: &str, machine: T, model: T) -> Ver
     Err(TestCaseError::fail(format!("{what}: the machine has {machine:?}, the model {model:?}")))
 }
 
-/// Runs the same `cases` test cases each time. A failing case is reduced in up to `max_shrink_iters` attempts.
+/// Runs the same `cases` test cases each time. A failing case is reduced in up to
+/// `max_shrink_iters` attempts.
 fn run_cases<S: Strategy>(
     cases: u32,
     max_shrink_iters: u32,

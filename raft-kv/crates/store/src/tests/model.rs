@@ -7,7 +7,9 @@ use bytes::Bytes;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::*;
 
-use crate::limits::{MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MIN_LEASE_TTL};
+use crate::limits::{
+    MAX_KEY_BYTES, MAX_LEASE_TTL, MAX_STORE_TXN_OPS, MAX_TXN_DEPTH, MIN_LEASE_TTL,
+};
 use crate::{Command, CommandResponse};
 
 type State = BTreeMap<Bytes, KeyValue>;
@@ -44,7 +46,11 @@ impl Model {
     }
 
     fn making(&self) -> PendingRevision {
-        PendingRevision { state: self.newest().clone(), events: Vec::new(), next: self.revision() + 1 }
+        PendingRevision {
+            state: self.newest().clone(),
+            events: Vec::new(),
+            next: self.revision() + 1,
+        }
     }
 
     fn made(&mut self, making: PendingRevision) {
@@ -54,7 +60,11 @@ impl Model {
         }
     }
 
-    pub fn apply(&mut self, command: &Command, entry_term: Term) -> Result<CommandResponse, Rejection> {
+    pub fn apply(
+        &mut self,
+        command: &Command,
+        entry_term: Term,
+    ) -> Result<CommandResponse, Rejection> {
         match command {
             Command::Put(request) => {
                 valid_put(request)?;
@@ -83,10 +93,16 @@ impl Model {
             }
             Command::Compact { revision } => {
                 if *revision <= self.compacted {
-                    return Err(Rejection::Compacted { requested: *revision, compacted: self.compacted });
+                    return Err(Rejection::Compacted {
+                        requested: *revision,
+                        compacted: self.compacted,
+                    });
                 }
                 if *revision > self.revision() {
-                    return Err(Rejection::FutureRevision { requested: *revision, current: self.revision() });
+                    return Err(Rejection::FutureRevision {
+                        requested: *revision,
+                        current: self.revision(),
+                    });
                 }
                 self.compacted = *revision;
                 Ok(CommandResponse::Done)
@@ -98,7 +114,12 @@ impl Model {
                     } else {
                         ("ttl", *ttl, MIN_LEASE_TTL, MAX_LEASE_TTL)
                     };
-                    return Err(Rejection::LeaseOutOfBounds { field: field.into(), value, min, max });
+                    return Err(Rejection::LeaseOutOfBounds {
+                        field: field.into(),
+                        value,
+                        min,
+                        max,
+                    });
                 }
                 if self.leases.contains_key(id) {
                     return Err(Rejection::LeaseExists { id: *id });
@@ -132,7 +153,9 @@ impl Model {
             Command::Retention(_) => unreachable!("retention has tests of its own"),
             Command::Noop => Ok(CommandResponse::Done),
             Command::FutureCommand { .. } => unreachable!("only the simulator has another build"),
-            Command::RaiseClusterVersion { .. } => unreachable!("cluster versions have tests of their own"),
+            Command::RaiseClusterVersion { .. } => {
+                unreachable!("cluster versions have tests of their own")
+            }
             Command::RecordRun { .. } => {
                 Err(Rejection::Malformed { what: "the model has no members".into() })
             }
@@ -155,14 +178,20 @@ impl Model {
     }
 
     pub fn lease_keys(&self, id: LeaseId) -> Vec<Bytes> {
-        self.newest().values().filter(|kv| kv.lease == id && id != 0).map(|kv| kv.key.clone()).collect()
+        self.newest()
+            .values()
+            .filter(|kv| kv.lease == id && id != 0)
+            .map(|kv| kv.key.clone())
+            .collect()
     }
 
     fn check_put(&self, request: &PutRequest) -> Result<(), Rejection> {
         if request.lease != 0 && !self.leases.contains_key(&request.lease) {
             return Err(Rejection::LeaseNotFound { id: request.lease });
         }
-        if (request.ignore_value || request.ignore_lease) && !self.newest().contains_key(&request.key) {
+        if (request.ignore_value || request.ignore_lease)
+            && !self.newest().contains_key(&request.key)
+        {
             return Err(Rejection::KeyNotFound);
         }
         Ok(())
@@ -170,7 +199,10 @@ impl Model {
 
     pub fn check_revision(&self, revision: Revision) -> Result<(), Rejection> {
         if revision > self.revision() {
-            return Err(Rejection::FutureRevision { requested: revision, current: self.revision() });
+            return Err(Rejection::FutureRevision {
+                requested: revision,
+                current: self.revision(),
+            });
         }
         if revision > 0 && revision < self.compacted {
             return Err(Rejection::Compacted { requested: revision, compacted: self.compacted });
@@ -268,14 +300,19 @@ impl PendingRevision {
     }
 
     fn delete(&mut self, request: &DeleteRequest) -> DeleteResponse {
-        let keys: Vec<Bytes> = self.state.keys().filter(|key| request.range.contains(key)).cloned().collect();
+        let keys: Vec<Bytes> =
+            self.state.keys().filter(|key| request.range.contains(key)).cloned().collect();
         let prevs: Vec<KeyValue> = keys.iter().map(|key| self.remove(key)).collect();
-        DeleteResponse { deleted: keys.len() as i64, prevs: if request.prev_kv { prevs } else { Vec::new() } }
+        DeleteResponse {
+            deleted: keys.len() as i64,
+            prevs: if request.prev_kv { prevs } else { Vec::new() },
+        }
     }
 }
 
 fn holds(state: &State, compare: &Compare) -> bool {
-    let found: Vec<&KeyValue> = state.values().filter(|kv| compare.range.contains(&kv.key)).collect();
+    let found: Vec<&KeyValue> =
+        state.values().filter(|kv| compare.range.contains(&kv.key)).collect();
     let zero = KeyValue::default();
     if found.is_empty() {
         return !matches!(compare.target, CompareTarget::Value(_)) && one_holds(&zero, compare);
@@ -302,7 +339,8 @@ fn one_holds(kv: &KeyValue, compare: &Compare) -> bool {
 }
 
 fn range(state: &State, request: &RangeRequest) -> RangeResponse {
-    let all: Vec<KeyValue> = state.values().filter(|kv| request.range.contains(&kv.key)).cloned().collect();
+    let all: Vec<KeyValue> =
+        state.values().filter(|kv| request.range.contains(&kv.key)).cloned().collect();
     let count = all.len() as i64;
     if request.count_only {
         return RangeResponse { count, ..Default::default() };
@@ -311,8 +349,12 @@ fn range(state: &State, request: &RangeRequest) -> RangeResponse {
         .into_iter()
         .filter(|kv| request.min_mod_revision == 0 || kv.mod_revision >= request.min_mod_revision)
         .filter(|kv| request.max_mod_revision == 0 || kv.mod_revision <= request.max_mod_revision)
-        .filter(|kv| request.min_create_revision == 0 || kv.create_revision >= request.min_create_revision)
-        .filter(|kv| request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision)
+        .filter(|kv| {
+            request.min_create_revision == 0 || kv.create_revision >= request.min_create_revision
+        })
+        .filter(|kv| {
+            request.max_create_revision == 0 || kv.create_revision <= request.max_create_revision
+        })
         .collect();
     // etcd reads one key more than the limit, unless it must sort or filter.
     let bounds = [request.min_mod_revision, request.max_mod_revision];
@@ -353,7 +395,10 @@ fn valid_range(range: &KeyRange) -> Result<(), Rejection> {
     }
     for key in [&range.key, &range.end] {
         if key.len() > MAX_KEY_BYTES {
-            return Err(Rejection::KeyTooLarge { len: key.len() as u64, max: MAX_KEY_BYTES as u64 });
+            return Err(Rejection::KeyTooLarge {
+                len: key.len() as u64,
+                max: MAX_KEY_BYTES as u64,
+            });
         }
     }
     Ok(())
@@ -381,7 +426,11 @@ fn valid_txn(request: &Txn, budget: usize, depth: usize) -> Result<(), Rejection
     let lens = [request.compares.len(), request.success.len(), request.failure.len()];
     for (list, len) in ["compare", "success", "failure"].into_iter().zip(lens) {
         if len > budget {
-            return Err(Rejection::TooManyOps { list: list.into(), len: len as u64, max: budget as u64 });
+            return Err(Rejection::TooManyOps {
+                list: list.into(),
+                len: len as u64,
+                max: budget as u64,
+            });
         }
     }
     for compare in &request.compares {
@@ -392,7 +441,9 @@ fn valid_txn(request: &Txn, budget: usize, depth: usize) -> Result<(), Rejection
             TxnOp::Range(request) => valid_read(request)?,
             TxnOp::Put(request) => valid_put(request)?,
             TxnOp::Delete(request) => valid_range(&request.range)?,
-            TxnOp::Txn(nested) => valid_txn(nested, budget - lens.into_iter().max().unwrap(), depth + 1)?,
+            TxnOp::Txn(nested) => {
+                valid_txn(nested, budget - lens.into_iter().max().unwrap(), depth + 1)?
+            }
         }
     }
     Ok(())

@@ -73,8 +73,10 @@ fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     bench.ask(issue(3, 10)).unwrap();
     let (by, other) = (|key| from(2, put(key, "v")), |key| from(3, put(key, "v")));
     // All in one entry, so the node is already cached when it is removed.
-    let all = vec![vec![by("a"), other("b"), remove(2, 20).into(), by("c"), other("d")], vec![by("e")]];
-    let results: Vec<_> = bench.entries(&all).outcomes.into_iter().map(|one| one.result.is_ok()).collect();
+    let all =
+        vec![vec![by("a"), other("b"), remove(2, 20).into(), by("c"), other("d")], vec![by("e")]];
+    let results: Vec<_> =
+        bench.entries(&all).outcomes.into_iter().map(|one| one.result.is_ok()).collect();
     assert_eq!(results, [true, true, true, false, true, false]);
     assert_eq!(["a", "c", "e"].map(|key| bench.get(key, 0).is_some()), [true, false, false]);
     // The same applies to a removed member, although it has a record of its own.
@@ -140,7 +142,10 @@ fn a_command_of_a_node_is_checked_like_others() {
     let as_anyone = |command| by_caller(Caller::Anonymous, command);
     bench.ask(from(2, as_anyone(put("k", "v")))).unwrap();
     bench.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::NoSpace))).unwrap();
-    assert_eq!(bench.ask(from(2, put("k", "v"))), Err(Rejection::AlarmActive { kind: AlarmKind::NoSpace }));
+    assert_eq!(
+        bench.ask(from(2, put("k", "v"))),
+        Err(Rejection::AlarmActive { kind: AlarmKind::NoSpace })
+    );
     let plain = Proposal::from(put("k", "v")).to_bytes().len();
     assert_eq!(from(2, put("k", "v")).to_bytes().len(), plain + 8);
 }
@@ -156,7 +161,10 @@ fn an_origin_has_one_encoding() {
     for bits in 0..16 {
         let chosen = fields.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
         let origin = chosen.fold(Command::Noop.into(), |proposal, (_, add)| add(proposal)).origin;
-        assert_eq!((origin.to_bytes()[0], Origin::from_bytes(origin.to_bytes())), (bits, Ok(origin)));
+        assert_eq!(
+            (origin.to_bytes()[0], Origin::from_bytes(origin.to_bytes())),
+            (bits, Ok(origin))
+        );
     }
     for invalid in [&[16][..], &[4, 1]] {
         assert!(Origin::from_bytes(invalid.into()).is_err());
@@ -222,8 +230,8 @@ fn a_clock_that_is_ahead_removes_no_valid_nodes() {
     assert_eq!(bench.standing(2), NodeStanding::Unknown, "its certificate has expired");
 }
 
-/// A member starts with a clock at 1970 and issues a certificate. Expired nodes are removed as before
-/// when the clock is right again.
+/// A member starts with a clock at 1970 and issues a certificate. Expired nodes are removed as
+/// before when the clock is right again.
 #[test]
 fn a_clock_that_is_behind_keeps_no_expired_nodes() {
     const DAY: i64 = 24 * 3600;

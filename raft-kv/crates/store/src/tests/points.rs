@@ -112,7 +112,8 @@ impl PointsModel {
     }
 
     fn pins(&self, key: &[u8]) -> Vec<Revision> {
-        let keeps = |name: &String| self.prefixes.get(name).is_none_or(|prefix| key.starts_with(prefix));
+        let keeps =
+            |name: &String| self.prefixes.get(name).is_none_or(|prefix| key.starts_with(prefix));
         self.points.iter().filter(|(name, _)| keeps(name)).map(|(_, pin)| *pin).collect()
     }
 
@@ -156,8 +157,8 @@ impl PointsModel {
         keys.dedup();
         let (mut wanted, mut kept) = (Vec::new(), KeptCounts::default());
         for key in keys.into_iter().filter(|key| key.starts_with(prefix)) {
-            let [then, now] =
-                [then, self.now()].map(|state| state.get(key).map(|kv| (kv.value.clone(), kv.lease)));
+            let [then, now] = [then, self.now()]
+                .map(|state| state.get(key).map(|kv| (kv.value.clone(), kv.lease)));
             if then != now && then.iter().chain(&now).any(|(_, lease)| *lease != 0) {
                 kept.leased += 1;
             } else if then != now {
@@ -196,7 +197,8 @@ fn in_parts(bench: &Bench, from: Revision) -> Result<Vec<RevisionEvents>, TestCa
     let (mut place, to) = ((from, 0), bench.machine.revision());
     let mut all: Vec<RevisionEvents> = Vec::new();
     while place.0 <= to {
-        let (changes, rest) = bench.view(|view| read::history(view, place, to, 1)).unwrap().unwrap();
+        let (changes, rest) =
+            bench.view(|view| read::history(view, place, to, 1)).unwrap().unwrap();
         same("changes at once", changes.len() <= 1, true)?;
         let Some(change) = changes.into_iter().next() else { break };
         if rest.is_some() || place.1 > 0 {
@@ -245,7 +247,8 @@ impl PointsTest {
     fn put(&mut self, key: usize, value: u8, lease: LeaseId) -> Verdict {
         let value = ["", "1", "2", &long('3')][value as usize].to_owned();
         let (key, value) = (bytes(KEYS[key]), bytes(&value));
-        let request = PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
+        let request =
+            PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
         let (result, _) = self.run(Command::Put(request))?;
         let allowed = lease == 0 || self.naive.leases.contains(&lease);
         same("a put is taken", result.is_ok(), allowed)?;
@@ -283,7 +286,8 @@ impl PointsTest {
         };
         let before = self.naive.revision;
         let then = self.naive.states[&to].clone();
-        let restored = self.naive.prefixes.get(name).or(prefix.as_ref()).cloned().unwrap_or_default();
+        let restored =
+            self.naive.prefixes.get(name).or(prefix.as_ref()).cloned().unwrap_or_default();
         let (wanted, kept) = self.naive.differences(&then, &restored);
         self.check_diff(name, prefix.clone(), &then, &wanted)?;
         let (result, applied) = self.run(rollback(name, prefix, self.count))?;
@@ -323,7 +327,13 @@ impl PointsTest {
     }
 
     /// The preview of a rollback equals its result.
-    fn check_diff(&self, name: &str, prefix: Option<Bytes>, then: &State, wanted: &[Write]) -> Verdict {
+    fn check_diff(
+        &self,
+        name: &str,
+        prefix: Option<Bytes>,
+        then: &State,
+        wanted: &[Write],
+    ) -> Verdict {
         let mut found = Vec::new();
         let mut counts = DiffCounts::default();
         let limit = self.count as u64 % 4;
@@ -333,13 +343,17 @@ impl PointsTest {
             same("a page's limit", limit == 0 || page.changes.len() as u64 <= limit, true)?;
             same("the diff's revision", page.to, self.naive.revision)?;
             counts = counts.plus(page.counts);
-            found.extend(page.changes.into_iter().map(|change| (change.key, change.old, change.new)));
+            found.extend(
+                page.changes.into_iter().map(|change| (change.key, change.old, change.new)),
+            );
             let Some(next) = page.next else { break };
             request.page = Some(next);
         }
         let expected: Vec<_> = wanted
             .iter()
-            .map(|(key, _)| (key.clone(), then.get(key).cloned(), self.naive.now().get(key).cloned()))
+            .map(|(key, _)| {
+                (key.clone(), then.get(key).cloned(), self.naive.now().get(key).cloned())
+            })
             .collect();
         same("counted", counts.differing(), expected.len() as u64)?;
         let created = expected.iter().filter(|(_, old, _)| old.is_none()).count();
@@ -380,8 +394,13 @@ impl PointsTest {
             Action::Point(name, back) => self.point(name, back),
             Action::Unpoint(name) => {
                 let name = format!("p{name}");
-                let (result, _) = self.run(Command::Point(PointChange::Remove { name: name.clone() }))?;
-                same("a point is removed", result.is_ok(), self.naive.points.remove(&name).is_some())
+                let (result, _) =
+                    self.run(Command::Point(PointChange::Remove { name: name.clone() }))?;
+                same(
+                    "a point is removed",
+                    result.is_ok(),
+                    self.naive.points.remove(&name).is_some(),
+                )
             }
             Action::Rollback(name, prefix) => {
                 self.rollback(&format!("p{name}"), prefix.map(|prefix| PREFIXES[prefix]))
@@ -481,11 +500,17 @@ impl PointsTest {
                 let found = bench.range(&request).ok().map(|response| response.kvs);
                 same(&format!("all keys at {revision}"), found, expected.map(Iterator::collect))?;
                 for key in ["a", "b/1"] {
-                    let expected =
-                        naive.readable(revision, key).then(|| naive.states[&revision].get(key.as_bytes()));
+                    let expected = naive
+                        .readable(revision, key)
+                        .then(|| naive.states[&revision].get(key.as_bytes()));
                     let request = RangeRequest { range: KeyRange::key(key), ..request.clone() };
-                    let found = bench.range(&request).ok().map(|response| response.kvs.into_iter().next());
-                    same(&format!("{key} at {revision}"), found, expected.map(Option::<&_>::cloned))?;
+                    let found =
+                        bench.range(&request).ok().map(|response| response.kvs.into_iter().next());
+                    same(
+                        &format!("{key} at {revision}"),
+                        found,
+                        expected.map(Option::<&_>::cloned),
+                    )?;
                 }
             }
             let compacted = naive.compacted.max(1);
@@ -526,15 +551,24 @@ impl PointsTest {
                 let mut values = 0;
                 for pair in view.scan(Table::Past, b"", None) {
                     let (key, past) = pair.unwrap();
-                    let past: format::SupersededVersion = format::decode(Table::Past, past).unwrap();
-                    let pins =
-                        self.naive.pins(&format::unescape(&format::split_past(&key).unwrap().0).unwrap());
-                    let seen = pins.iter().any(|pin| past.stored.mod_revision <= *pin && *pin < past.end);
-                    same(&format!("{past:?} is kept for something"), past.end > compacted || seen, true)?;
-                    values += usize::from(matches!(past.stored.value, format::StoredValue::Separate(_)));
+                    let past: format::SupersededVersion =
+                        format::decode(Table::Past, past).unwrap();
+                    let pins = self
+                        .naive
+                        .pins(&format::unescape(&format::split_past(&key).unwrap().0).unwrap());
+                    let seen =
+                        pins.iter().any(|pin| past.stored.mod_revision <= *pin && *pin < past.end);
+                    same(
+                        &format!("{past:?} is kept for something"),
+                        past.end > compacted || seen,
+                        true,
+                    )?;
+                    values +=
+                        usize::from(matches!(past.stored.value, format::StoredValue::Separate(_)));
                 }
                 for pair in view.scan(Table::Live, b"", None) {
-                    let live: format::VersionRecord = format::decode(Table::Live, pair.unwrap().1).unwrap();
+                    let live: format::VersionRecord =
+                        format::decode(Table::Live, pair.unwrap().1).unwrap();
                     values += usize::from(matches!(live.value, format::StoredValue::Separate(_)));
                 }
                 same("values", view.scan(Table::Values, b"", None).count(), values)?;

@@ -41,13 +41,23 @@ fn check(bench: &mut Bench, asked: PointChange, expect: Result<(), &str>) {
         (Ok(_), Ok(())) => {}
         (Err(rejection), Err(part)) => {
             assert!(rejection.to_string().contains(part), "{rejection}");
-            assert_eq!(bench.view(read::points).unwrap(), before, "what is refused changes nothing");
+            assert_eq!(
+                bench.view(read::points).unwrap(),
+                before,
+                "what is refused changes nothing"
+            );
         }
         (got, expect) => panic!("{got:?}, not {expect:?}"),
     }
 }
 
-fn creation(name: &str, expires: Option<i64>, now: i64, author: &str, comment: &str) -> PointChange {
+fn creation(
+    name: &str,
+    expires: Option<i64>,
+    now: i64,
+    author: &str,
+    comment: &str,
+) -> PointChange {
     let (name, author, comment) = (name.into(), author.into(), comment.into());
     PointChange::Create { name, at: None, expires, author, comment, now }
 }
@@ -102,7 +112,8 @@ fn invalid_points_are_rejected() {
     check(bench, at("none", 0), Err("must be positive"));
     check(bench, at("oldest", 5), Ok(()));
     check(bench, at("newest", 10), Ok(()));
-    let with = |expires, now, author: &str, comment: &str| creation("n", expires, now, author, comment);
+    let with =
+        |expires, now, author: &str, comment: &str| creation("n", expires, now, author, comment);
     check(bench, with(Some(5), 5, "", ""), Err("must be in the future"));
     check(bench, with(None, -1, "", ""), Err("1970"));
     check(bench, with(Some(i64::MAX), 5, "", ""), Err("2500"));
@@ -116,7 +127,9 @@ fn invalid_points_are_rejected() {
     assert!(matches!(&unknown, Rejection::ObjectNotFound { .. }), "{unknown}");
     let prefix = Some(Bytes::from(vec![b'x'; MAX_KEY_BYTES + 1]));
     assert!(matches!(bench.ask(rollback("one", prefix, 1)), Err(Rejection::KeyTooLarge { .. })));
-    for (every, keep) in [(MIN_SCHEDULE_SECONDS - 1, 1), (MAX_SCHEDULE_SECONDS + 1, 1), (60, 0), (60, 257)] {
+    for (every, keep) in
+        [(MIN_SCHEDULE_SECONDS - 1, 1), (MAX_SCHEDULE_SECONDS + 1, 1), (60, 0), (60, 257)]
+    {
         let schedule = PointSchedule { name: "s".into(), every: Duration::from_secs(every), keep };
         check(bench, PointChange::SetSchedule(schedule), Err("not"));
     }
@@ -135,7 +148,9 @@ fn points_are_limited_except_those_of_rollbacks() {
     }
     assert_eq!(names(bench).len(), MAX_POINTS + MAX_UNDO_POINTS);
     // Each rollback created two revisions, starting with revision 1. The newest points are kept.
-    assert!(point(bench, "before-rollback-7").is_none() && point(bench, "before-rollback-9").is_some());
+    assert!(
+        point(bench, "before-rollback-7").is_none() && point(bench, "before-rollback-9").is_some()
+    );
     check(bench, PointChange::Remove { name: "p7".into() }, Ok(()));
     check(bench, named("more"), Ok(()));
 }
@@ -161,10 +176,12 @@ fn a_schedule_waits_for_a_free_point() {
     for number in 0..MAX_POINTS {
         check(bench, named(&format!("p{number}")), Ok(()));
     }
-    let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 1 };
+    let schedule =
+        PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 1 };
     check(bench, PointChange::SetSchedule(schedule), Ok(()));
     let state = |bench: &Bench, now| {
-        let read::PointsDue { needs_tidy, blocked } = bench.view(|view| read::points_due(view, now)).unwrap();
+        let read::PointsDue { needs_tidy, blocked } =
+            bench.view(|view| read::points_due(view, now)).unwrap();
         (needs_tidy, blocked, bench.view(read::schedules).unwrap()[0].last)
     };
     check(bench, PointChange::Tidy { now: 1_000 }, Ok(()));
@@ -216,7 +233,8 @@ fn undo_points_are_limited_for_each_author() {
 #[test]
 fn a_point_expires_and_schedules_make_new_ones() {
     let bench = &mut Bench::new();
-    let due = |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().needs_tidy;
+    let due =
+        |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().needs_tidy;
     let tidy = |bench: &mut Bench, now| change(bench, PointChange::Tidy { now }).unwrap();
     check(bench, creation("short", Some(5_000), 1, "", ""), Ok(()));
     assert!(!due(bench, 4_999) && due(bench, 5_000));
@@ -225,7 +243,8 @@ fn a_point_expires_and_schedules_make_new_ones() {
     tidy(bench, 5_000);
     assert!(names(bench).is_empty() && !due(bench, 9_000));
 
-    let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
+    let schedule =
+        PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
     check(bench, PointChange::SetSchedule(schedule.clone()), Ok(()));
     // The time 2026-11-22T10:00:00Z.
     let start = 1_795_341_600_000;
@@ -304,7 +323,10 @@ fn a_rollback_is_applied_alone_and_once() {
     bench.put("a", "2").unwrap();
     let both = bench.entries(&[vec![rollback("p", None, 1), put("b", "1")]]);
     let rejected = both.outcomes[0].result.clone().unwrap_err().to_string();
-    assert!(rejected.contains("must be the only command") && both.outcomes[1].result.is_ok(), "{rejected}");
+    assert!(
+        rejected.contains("must be the only command") && both.outcomes[1].result.is_ok(),
+        "{rejected}"
+    );
     let older = bench.entries(&[vec![create("q", Some(3), 1), put("b", "2")]]);
     assert!(older.outcomes[0].result.is_err());
     // Entries in the same batch are applied in their order.
@@ -313,7 +335,10 @@ fn a_rollback_is_applied_alone_and_once() {
     let revisions: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.revision).collect();
     assert_eq!((revisions, applied.changes.len()), (vec![6, 7, 8], 3));
     assert_eq!(bench.machine.applied().index, 9);
-    assert_eq!([5, 6, 7, 8].map(|at| bench.get("a", at).unwrap().value), ["2", "3", "1", "4"].map(bytes));
+    assert_eq!(
+        [5, 6, 7, 8].map(|at| bench.get("a", at).unwrap().value),
+        ["2", "3", "1", "4"].map(bytes)
+    );
     // A retry with the same ID is not executed again.
     let first = bench.ask_with_key(1, 1, rollback("p", None, 1));
     bench.put("a", "5").unwrap();
@@ -424,7 +449,11 @@ fn the_point_of_a_rollback_expires() {
     bench.put("k", "v").unwrap();
     back(bench, "p", None);
     for (after, left) in [(4, 2), (5, 1)] {
-        check(bench, PointChange::Tidy { now: UNDO_POINT_LIFETIME.as_millis() as i64 + after }, Ok(()));
+        check(
+            bench,
+            PointChange::Tidy { now: UNDO_POINT_LIFETIME.as_millis() as i64 + after },
+            Ok(()),
+        );
         assert_eq!(names(bench).len(), left);
     }
 }
@@ -441,7 +470,9 @@ fn clients_cannot_roll_back_many_keys() {
     };
     let cost = |bench: &Bench, caller: Caller, prefix: &str| {
         bench
-            .view(|view| read::check_cost(view, &caller, &rollback("early", Some(bytes(prefix)), 1)))
+            .view(|view| {
+                read::check_cost(view, &caller, &rollback("early", Some(bytes(prefix)), 1))
+            })
             .unwrap()
     };
     write(bench, 0..MAX_CLIENT_CHANGED_KEYS);

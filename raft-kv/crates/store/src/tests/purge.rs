@@ -1,5 +1,5 @@
-//! The purge: nothing that a thief had or has added gives access afterwards, and no new secret is sealed with a
-//! key that the thief knows.
+//! The purge: nothing that a thief had or has added gives access afterwards, and no new secret is
+//! sealed with a key that the thief knows.
 
 use raft_kv_types::error::AuthRejection;
 use raft_kv_types::time::from_millis;
@@ -23,7 +23,11 @@ impl Bench {
         10 * (self.machine.applied().index as i64 + 1)
     }
 
-    fn proposed_by(&mut self, member: NodeId, change: TrustChange) -> Result<CommandResponse, Rejection> {
+    fn proposed_by(
+        &mut self,
+        member: NodeId,
+        change: TrustChange,
+    ) -> Result<CommandResponse, Rejection> {
         let request = RequestId { member, ..RequestId::default() };
         let proposals = vec![Proposal { request, ..Command::Trust(change).into() }];
         let data = EntryData { proposals, time: self.next_time() }.to_bytes();
@@ -34,8 +38,11 @@ impl Bench {
         let password = Some(PasswordHash::Sealed(sealed("hash")));
         self.ask(Command::Auth(AuthChange::UserAdd { name: name.into(), password })).unwrap();
         if is_root {
-            self.ask(Command::Auth(AuthChange::UserGrant { name: name.into(), role: "root".into() }))
-                .unwrap();
+            self.ask(Command::Auth(AuthChange::UserGrant {
+                name: name.into(),
+                role: "root".into(),
+            }))
+            .unwrap();
         }
     }
 
@@ -70,12 +77,17 @@ fn after_a_theft() -> (Bench, Purge) {
 #[test]
 fn a_purge_leaves_the_thief_no_credential() {
     let (mut bench, purge) = after_a_theft();
-    let login = Caller::User { name: "app".into(), revision: bench.view(auth::status).unwrap().revision };
+    let login =
+        Caller::User { name: "app".into(), revision: bench.view(auth::status).unwrap().revision };
     let planned = bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap().unwrap();
     let report = bench.purge(&purge).unwrap();
     assert_eq!(report, planned);
     for id in [7, 8, 9, 20, 21, 22, 23, 24, 30] {
-        assert_eq!(bench.standing(id) == NodeStanding::Removed, [9, 20, 23, 30].contains(&id), "node {id}");
+        assert_eq!(
+            bench.standing(id) == NodeStanding::Removed,
+            [9, 20, 23, 30].contains(&id),
+            "node {id}"
+        );
     }
     assert_eq!(bench.view(read::revoked_members).unwrap(), [STOLEN]);
     assert!(!report.tokens.is_empty() && bench.view(read::tokens).unwrap().is_empty());
@@ -83,10 +95,13 @@ fn a_purge_leaves_the_thief_no_credential() {
         (report.deleted_users, report.remaining_passwords),
         (vec!["backdoor".into()], vec!["app".into()])
     );
-    assert!(bench.view(|view| auth::user(view, "root")).unwrap().unwrap().usable_password().is_none());
+    assert!(
+        bench.view(|view| auth::user(view, "root")).unwrap().unwrap().usable_password().is_none()
+    );
     assert!(bench.view(auth::status).unwrap().token_key.0.is_empty());
-    let stream =
-        bench.view(|view| auth::still_authorized(view, &login, &auth::AccessRequest::Named)).unwrap();
+    let stream = bench
+        .view(|view| auth::still_authorized(view, &login, &auth::AccessRequest::Named))
+        .unwrap();
     assert_eq!(stream, Err(Rejection::Auth(AuthRejection::OldRevision)));
 
     // These requests were on their way.
@@ -120,11 +135,14 @@ fn new_secrets_wait_for_a_data_key_that_the_thief_does_not_have() {
     bench.purge(&purge).unwrap();
     assert!(bench.trust(activation(2)).is_err(), "the thief may have fetched it");
     let rotate = |key| {
-        let authority = CertificateAuthority { key: Some(with_key(key, "root key")), ..authority(2) };
+        let authority =
+            CertificateAuthority { key: Some(with_key(key, "root key")), ..authority(2) };
         TrustChange::Rotate { id: 9, authority, deadline: 30, stolen: false, now: 1 }
     };
     assert!(bench.trust(rotate(1)).is_err());
-    let DataKeyAction::Create(id) = bench.view(|view| read::seal_step(view, 1, 1)).unwrap() else { panic!() };
+    let DataKeyAction::Create(id) = bench.view(|view| read::seal_step(view, 1, 1)).unwrap() else {
+        panic!()
+    };
     bench.trust(TrustChange::KeyNext { id, now: 1 }).unwrap();
     store(&mut bench, id);
     bench.trust(activation(id)).unwrap();
@@ -164,12 +182,15 @@ fn a_stolen_member_leaves_no_other_member_or_key_behind() {
 
     bench.ask(Command::MemberUpdate(member(STOLEN, "other"))).unwrap();
     bench.ask(Command::MemberUpdate(member(NodeId(40), "n9"))).unwrap();
-    let renamed = bench.view(|view| read::purge_plan(view, &purge.clone().remove(Vec::new()), VOTER));
+    let renamed =
+        bench.view(|view| read::purge_plan(view, &purge.clone().remove(Vec::new()), VOTER));
     assert!(renamed.unwrap().unwrap().removes(STOLEN));
     bench.ask(Command::MemberUpdate(member(NodeId(40), "without-record"))).unwrap();
     bench.ask(Command::MemberUpdate(member(STOLEN, "n9"))).unwrap();
 
     let node = CertifiedNode { key: KeyDigest([6; 32]), ..bench.node(VOTER.0).unwrap() };
-    bench.proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 }).unwrap();
+    bench
+        .proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 })
+        .unwrap();
     assert!(plan(&bench).unwrap_err().to_string().contains("the thief may have its key"));
 }

@@ -46,7 +46,12 @@ fn put_request() -> impl Strategy<Value = PutRequest> {
     // Some values are large enough to be stored separately.
     let len = prop_oneof![0..12usize, format::MAX_INLINE_BYTES - 4..format::MAX_INLINE_BYTES + 6];
     let value = len.prop_map(|len| Bytes::from(vec![b'v'; len]));
-    (key(), value, prop_oneof![3 => Just(0i64), 1 => Just(1)], prop_oneof![5 => Just(false), 1 => Just(true)])
+    (
+        key(),
+        value,
+        prop_oneof![3 => Just(0i64), 1 => Just(1)],
+        prop_oneof![5 => Just(false), 1 => Just(true)],
+    )
         .prop_map(|(key, value, lease, ignore_value)| PutRequest {
             key: bytes(key),
             value: if ignore_value { Bytes::new() } else { value },
@@ -71,11 +76,8 @@ fn txn_request() -> impl Strategy<Value = Txn> {
         op: CompareOp::Greater,
         target: CompareTarget::Version(0),
     });
-    (prop::collection::vec(compare, 0..2), list(), list()).prop_map(|(compares, success, failure)| Txn {
-        compares,
-        success,
-        failure,
-    })
+    (prop::collection::vec(compare, 0..2), list(), list())
+        .prop_map(|(compares, success, failure)| Txn { compares, success, failure })
 }
 
 fn command() -> impl Strategy<Value = Command> {
@@ -139,7 +141,8 @@ impl QuotaModel {
     }
 
     fn txn(&mut self, before: &Self, request: &Txn) {
-        let holds = request.compares.iter().all(|compare| before.keys.contains_key(&compare.range.key));
+        let holds =
+            request.compares.iter().all(|compare| before.keys.contains_key(&compare.range.key));
         for op in if holds { &request.success } else { &request.failure } {
             match op {
                 TxnOp::Put(request) => self.put(request),
@@ -168,7 +171,8 @@ fn check_entry(
 ) -> Result<CommittedEntry, TestCaseError> {
     let index = bench.machine.applied().index + 1;
     let entry = CommittedEntry { index, term: 1, payload: bench.proposals(commands) };
-    let first = commands.first().map(|first| bench.view(|view| read::check_space(view, first)).unwrap());
+    let first =
+        commands.first().map(|first| bench.view(|view| read::check_space(view, first)).unwrap());
     let applied = bench.machine.apply(vec![entry.clone()]).unwrap();
     let result = applied.outcomes.first().map(|outcome| match &outcome.result {
         Err(rejection @ Rejection::QuotaExceeded { .. }) => Err(rejection.clone()),
@@ -182,7 +186,11 @@ fn check_entry(
             Err(Rejection::QuotaExceeded { live, quota }) => {
                 same(&format!("{command:?} goes over"), naive.refuses(command, &after), true)?;
                 same("what is said", (live, Some(quota)), (naive.bytes(), naive.quota))?;
-                same("no revision is made", revision.is_none_or(|before| before == outcome.revision), true)?;
+                same(
+                    "no revision is made",
+                    revision.is_none_or(|before| before == outcome.revision),
+                    true,
+                )?;
             }
             Err(_) => {}
             Ok(_) => {
@@ -196,12 +204,14 @@ fn check_entry(
 }
 
 fn check_state(bench: &Bench, naive: &QuotaModel) -> Verdict {
-    let usage = report!(Usage { bytes: naive.bytes(), keys: naive.keys.len() as u64, quota: naive.quota });
+    let usage =
+        report!(Usage { bytes: naive.bytes(), keys: naive.keys.len() as u64, quota: naive.quota });
     same("usage", bench.machine.usage(), usage)?;
     same("usage in the store", bench.view(read::usage).unwrap(), usage)?;
     same("a recount", bench.view(read::recount).unwrap(), usage)?;
     let all = RangeRequest::new(KeyRange::all());
-    let found: Vec<_> = bench.range(&all).unwrap().kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
+    let found: Vec<_> =
+        bench.range(&all).unwrap().kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
     let expected = naive.keys.iter().map(|(key, (value, _))| (key.clone(), value.clone()));
     same("keys", found, expected.collect())
 }
@@ -299,7 +309,8 @@ fn the_quota_needs_no_additional_reads() {
     bench.put("k", "v").unwrap();
     bench.view(|view| {
         let looks = ranges::CountingView(view, RefCell::default());
-        let payload = bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
+        let payload =
+            bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
         let (prepared, _) = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(

@@ -26,7 +26,8 @@ pub enum Step {
 }
 
 fn key() -> impl Strategy<Value = Bytes> {
-    prop::sample::select(vec!["a", "a", "ab", "a\0", "b", "b", "c", "\0", "d\u{7f}", "e"]).prop_map(bytes)
+    prop::sample::select(vec!["a", "a", "ab", "a\0", "b", "b", "c", "\0", "d\u{7f}", "e"])
+        .prop_map(bytes)
 }
 
 fn rarely_empty_key() -> impl Strategy<Value = Bytes> {
@@ -64,19 +65,21 @@ pub fn range_request() -> impl Strategy<Value = RangeRequest> {
         (prop::bool::weighted(0.2), prop::bool::weighted(0.1), prop::bool::ANY),
         (bound(), bound(), bound(), bound()),
     )
-        .prop_map(|((range, limit, revision, sort_order, sort_target), flags, bounds)| RangeRequest {
-            range,
-            limit,
-            revision,
-            sort_order,
-            sort_target,
-            keys_only: flags.0,
-            count_only: flags.1,
-            serializable: flags.2,
-            min_mod_revision: bounds.0,
-            max_mod_revision: bounds.1,
-            min_create_revision: bounds.2,
-            max_create_revision: bounds.3,
+        .prop_map(|((range, limit, revision, sort_order, sort_target), flags, bounds)| {
+            RangeRequest {
+                range,
+                limit,
+                revision,
+                sort_order,
+                sort_target,
+                keys_only: flags.0,
+                count_only: flags.1,
+                serializable: flags.2,
+                min_mod_revision: bounds.0,
+                max_mod_revision: bounds.1,
+                min_create_revision: bounds.2,
+                max_create_revision: bounds.3,
+            }
         })
 }
 
@@ -117,7 +120,8 @@ fn compare() -> impl Strategy<Value = Compare> {
         (0..4i64).prop_map(CompareTarget::Version),
         (0..20i64).prop_map(CompareTarget::Create),
         (0..20i64).prop_map(CompareTarget::Mod),
-        prop::sample::select(vec!["", "1", "2"]).prop_map(|value| CompareTarget::Value(bytes(value))),
+        prop::sample::select(vec!["", "1", "2"])
+            .prop_map(|value| CompareTarget::Value(bytes(value))),
         (0..4i64).prop_map(CompareTarget::Lease),
     ];
     (key_range(), op, target).prop_map(|(range, op, target)| Compare { range, op, target })
@@ -125,11 +129,8 @@ fn compare() -> impl Strategy<Value = Compare> {
 
 fn txn_of(op: impl Strategy<Value = TxnOp> + Clone) -> impl Strategy<Value = Txn> {
     let list = || prop::collection::vec(op.clone(), 0..4);
-    (prop::collection::vec(compare(), 0..3), list(), list()).prop_map(|(compares, success, failure)| Txn {
-        compares,
-        success,
-        failure,
-    })
+    (prop::collection::vec(compare(), 0..3), list(), list())
+        .prop_map(|(compares, success, failure)| Txn { compares, success, failure })
 }
 
 fn txn_request() -> impl Strategy<Value = Txn> {
@@ -145,7 +146,8 @@ fn txn_request() -> impl Strategy<Value = Txn> {
         1 => key().prop_map(|key| TxnOp::Delete(DeleteRequest { range: KeyRange::key(key), prev_kv: true })),
         1 => delete_request().prop_map(TxnOp::Delete),
     ];
-    let op = leaf.prop_recursive(3, 12, 3, |inner| txn_of(inner.boxed()).prop_map(TxnOp::Txn).boxed());
+    let op =
+        leaf.prop_recursive(3, 12, 3, |inner| txn_of(inner.boxed()).prop_map(TxnOp::Txn).boxed());
     txn_of(op)
 }
 
@@ -155,7 +157,8 @@ fn look_back() -> impl Strategy<Value = Txn> {
         compare.range = KeyRange::key(put.key.clone());
         read.range = KeyRange::key(put.key.clone());
         (read.revision, read.limit) = (0, read.limit.max(0));
-        let nested = Txn { compares: vec![compare], success: vec![TxnOp::Range(read)], failure: Vec::new() };
+        let nested =
+            Txn { compares: vec![compare], success: vec![TxnOp::Range(read)], failure: Vec::new() };
         let success = vec![TxnOp::Put(put), TxnOp::Txn(nested)];
         Txn { success, ..Default::default() }
     })
@@ -265,7 +268,8 @@ fn apply(
     let mut outcomes = applied.outcomes.into_iter();
     for command in entries.iter().flatten() {
         let expected = model.apply(command, bench.term);
-        let outcome = outcomes.next().ok_or_else(|| TestCaseError::fail("an outcome is missing"))?;
+        let outcome =
+            outcomes.next().ok_or_else(|| TestCaseError::fail("an outcome is missing"))?;
         same(&format!("answer to {command:?}"), unnamed(outcome.result), unnamed(expected))?;
         same(&format!("revision after {command:?}"), outcome.revision, model.revision())?;
     }
@@ -315,7 +319,8 @@ fn garbage_is_gone(bench: &Bench) -> Verdict {
     let compacted = bench.machine.compacted();
     bench.view(|view| {
         for pair in view.scan(Table::Past, b"", None) {
-            let past: format::SupersededVersion = format::decode(Table::Past, pair.unwrap().1).unwrap();
+            let past: format::SupersededVersion =
+                format::decode(Table::Past, pair.unwrap().1).unwrap();
             if past.end <= compacted {
                 return Err(TestCaseError::fail(format!("left behind at {compacted}: {past:?}")));
             }

@@ -109,7 +109,11 @@ fn only_returned_values_are_read() {
         ),
         ("filtered", RangeRequest { min_mod_revision: 200, ..base.clone() }, 2),
         ("all", base.clone(), 100),
-        ("keys_only by value", RangeRequest { keys_only: true, sort_target: SortTarget::Value, ..base }, 100),
+        (
+            "keys_only by value",
+            RangeRequest { keys_only: true, sort_target: SortTarget::Value, ..base },
+            100,
+        ),
     ];
     for (what, request, expect) in cases {
         let (answer, cost) = cost(&bench, |view| read::range(view, &request).unwrap().unwrap());
@@ -119,9 +123,12 @@ fn only_returned_values_are_read() {
         }
     }
     let txn = |target| Txn { compares: vec![compare(target)], ..Default::default() };
-    for (target, expect) in [(CompareTarget::Version(0), 0), (CompareTarget::Value(bytes("a")), 100)] {
+    for (target, expect) in
+        [(CompareTarget::Version(0), 0), (CompareTarget::Value(bytes("a")), 100)]
+    {
         let request = txn(target);
-        let ((_, answer), cost) = cost(&bench, |view| read::txn_read_only(view, &request).unwrap().unwrap());
+        let ((_, answer), cost) =
+            cost(&bench, |view| read::txn_read_only(view, &request).unwrap().unwrap());
         assert!(answer.succeeded);
         assert!(cost.reads_values_of(expect), "{request:?}: {:?}", cost.of(Table::Values));
     }
@@ -137,7 +144,8 @@ fn without_an_order_only_the_first_keys_are_sorted() {
     let check = |request: RangeRequest, expect: &[&str], more: bool| {
         let request = RangeRequest { sort_target: SortTarget::Value, ..request };
         let answer = bench.range(&request).unwrap();
-        let keys: Vec<_> = answer.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).unwrap()).collect();
+        let keys: Vec<_> =
+            answer.kvs.iter().map(|kv| std::str::from_utf8(&kv.key).unwrap()).collect();
         assert_eq!((&keys[..], answer.more, answer.count), (expect, more, 4), "{request:?}");
     };
     let limited = |limit| RangeRequest { limit, ..all() };
@@ -178,10 +186,15 @@ fn a_later_page_reads_only_its_own_keys() {
     let mut left = 100;
     while left > 0 {
         let remembered = counts.lookup(&request.range, request.revision);
-        let ((revision, page), cost) = cost(&bench, |view| counted(view, &request, remembered).unwrap());
+        let ((revision, page), cost) =
+            cost(&bench, |view| counted(view, &request, remembered).unwrap());
         assert_eq!((page.kvs.len(), page.count), (10, left));
         // No count is cached for the first page.
-        assert!(cost.of(Table::Live).1 <= if left == 100 { 101 } else { 11 }, "{:?}", cost.of(Table::Live));
+        assert!(
+            cost.of(Table::Live).1 <= if left == 100 { 101 } else { 11 },
+            "{:?}",
+            cost.of(Table::Live)
+        );
         assert!(cost.reads_values_of(10), "{:?}", cost.of(Table::Values));
         counts.record(&request, revision, &page);
         request.revision = revision;
@@ -375,7 +388,9 @@ fn members_agree(collect: bool) -> bool {
     for number in 0..30 {
         ahead.put(&key_of(number), "more").unwrap();
     }
-    let hash = |bench: &Bench, revision| bench.view(|view| read::hash_kv(view, revision)).unwrap().unwrap();
+    let hash = |bench: &Bench, revision| {
+        bench.view(|view| read::hash_kv(view, revision)).unwrap().unwrap()
+    };
     assert_eq!(hash(&bench, 0), hash(&bench, bench.machine.revision()));
     let mut found = Vec::new();
     for revision in 150..=bench.machine.revision() {
@@ -412,7 +427,8 @@ fn a_changed_value_changes_the_checksum() {
     let hash = || bench.view(|view| read::hash_kv(view, 0)).unwrap().unwrap().hash;
     let before = hash();
     let key = format::value_key(b"k050", 152);
-    let write = |value: &str| StateBatch { writes: vec![(Table::Values, key.clone(), Some(bytes(value)))] };
+    let write =
+        |value: &str| StateBatch { writes: vec![(Table::Values, key.clone(), Some(bytes(value)))] };
     bench.machine.store().write(write(&long("q"))).unwrap();
     assert_ne!(hash(), before);
     // A value whose length differs from its record is reported as damaged.
@@ -426,7 +442,11 @@ struct DamagedView<'a>(&'a dyn StateView, Table, Bytes);
 impl DamagedView<'_> {
     fn checked<T>(&self, table: Table, key: &[u8], found: T) -> Result<T, StorageFailure> {
         let damaged = table == self.1 && key == self.2;
-        if damaged { Err(StorageFailure::damaged("state", "a block's checksum")) } else { Ok(found) }
+        if damaged {
+            Err(StorageFailure::damaged("state", "a block's checksum"))
+        } else {
+            Ok(found)
+        }
     }
 }
 
@@ -455,7 +475,9 @@ fn a_damaged_record_never_causes_a_wrong_response() {
     bench.ask(delete(KeyRange::key("k2"))).unwrap();
     let requests: Vec<RangeRequest> = (0..=8)
         .flat_map(|revision| (0..4).map(move |limit| RangeRequest { revision, limit, ..all() }))
-        .flat_map(|request| [false, true].map(|count_only| RangeRequest { count_only, ..request.clone() }))
+        .flat_map(|request| {
+            [false, true].map(|count_only| RangeRequest { count_only, ..request.clone() })
+        })
         .collect();
     let mut failures = 0;
     bench.view(|sound| {
@@ -464,7 +486,9 @@ fn a_damaged_record_never_causes_a_wrong_response() {
                 let damaged = DamagedView(sound, table, pair.unwrap().0);
                 for request in &requests {
                     match read::range(&damaged, request) {
-                        Ok(answer) => assert_eq!(Ok(answer), read::range(sound, request), "{request:?}"),
+                        Ok(answer) => {
+                            assert_eq!(Ok(answer), read::range(sound, request), "{request:?}")
+                        }
                         Err(_) => failures += 1,
                     }
                 }
@@ -479,7 +503,8 @@ fn parts_of_a_range_are_bounded_by_keys_and_bytes() {
     let bench = hundred();
     let page = |revision, keys, most| {
         let request = RangeRequest { revision, ..all() };
-        let (_, kvs, more) = bench.view(|view| read::page(view, &request, keys, most)).unwrap().unwrap();
+        let (_, kvs, more) =
+            bench.view(|view| read::page(view, &request, keys, most)).unwrap().unwrap();
         (kvs.len(), more)
     };
     assert_eq!(page(0, 10, usize::MAX), (10, true));

@@ -70,19 +70,29 @@ fn revoked_nodes_stay_revoked() {
         assert_eq!(bench.standing(id.0), expect, "{id}");
     }
     let (predecessors, members, tokens) = bench.view(|view| {
-        (read::predecessors(view).unwrap(), read::members(view).unwrap(), read::tokens(view).unwrap())
+        (
+            read::predecessors(view).unwrap(),
+            read::members(view).unwrap(),
+            read::tokens(view).unwrap(),
+        )
     });
     assert_eq!(predecessors, [ClusterId(99)]);
     assert!(bench.view(read::had_other_members).unwrap());
     assert_eq!(members.iter().map(|it| it.record.id).collect::<Vec<_>>(), [NEW]);
-    assert_eq!(tokens, [("new".to_owned(), token(Role::Manager))], "the original cluster has another one");
+    assert_eq!(
+        tokens,
+        [("new".to_owned(), token(Role::Manager))],
+        "the original cluster has another one"
+    );
 }
 
-/// Gives client 2 the certificate with this number, which is both its key and the start of its validity.
+/// Gives client 2 the certificate with this number, which is both its key and the start of its
+/// validity.
 fn renew(bench: &mut Bench, number: u8) {
     let (old, key) = (bench.node(2).unwrap(), KeyDigest([number; 32]));
     let (previous_key, valid_from) = (Some(old.key), from_seconds(number.into()));
-    let node = CertifiedNode { key, previous_key, valid_from, replaced: None, is_restored: false, ..old };
+    let node =
+        CertifiedNode { key, previous_key, valid_from, replaced: None, is_restored: false, ..old };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 20 }).unwrap();
     bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(2), key)], now: 20 }).unwrap();
 }
@@ -107,14 +117,22 @@ fn replaced_certificates_stay_rejected() {
 
     let (mut from_backup, _) = restored(Bench::open(backup), &plan(false));
     assert_eq!(accepted(&from_backup), [3, 4, 5, 6]);
-    assert!(!from_backup.node(2).unwrap().uses_key(&KeyDigest([4; 32])), "it gets nothing that lasts longer");
+    assert!(
+        !from_backup.node(2).unwrap().uses_key(&KeyDigest([4; 32])),
+        "it gets nothing that lasts longer"
+    );
     renew(&mut from_backup, 4);
     assert_eq!(accepted(&from_backup), [4]);
 
-    let later = archive.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
+    let later = archive
+        .view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
     let [renewals] = &later.unwrap()[..] else { panic!("only one node has changed") };
     assert!(crate::archive::Replay::open(archive.clone()).unwrap().keep(renewals).unwrap());
-    assert!(renewals.when_kept().starts_with("client \"n2\" (0000000000000002) replaced its certificate"));
+    assert!(
+        renewals
+            .when_kept()
+            .starts_with("client \"n2\" (0000000000000002) replaced its certificate")
+    );
     assert_eq!(accepted(&restored(Bench::open(archive), &plan(false)).0), [5, 6]);
 }
 
@@ -160,7 +178,11 @@ fn without_the_data_keys_the_old_trust_state_is_replaced() {
     assert_eq!([2, 6].map(|id| bench.standing(id)), [NodeStanding::Unknown, NodeStanding::Unknown]);
     assert_eq!([3, 4].map(|id| bench.standing(id)), [NodeStanding::Removed, NodeStanding::Removed]);
     let (trusted, sealing, predecessors) = bench.view(|view| {
-        (read::trusted(view).unwrap(), read::sealing(view).unwrap(), read::predecessors(view).unwrap())
+        (
+            read::trusted(view).unwrap(),
+            read::sealing(view).unwrap(),
+            read::predecessors(view).unwrap(),
+        )
     });
     assert_eq!((trusted.roots, sealing.active, sealing.unlock), (vec![authority(9)], 5, None));
     assert_eq!(predecessors, []);
@@ -183,7 +205,9 @@ fn a_password_that_was_not_restored_can_be_set_again() {
     let mut bench = Bench::new();
     bench.auth_ok([AuthChange::UserAdd { name: "u".into(), password }]);
     let (mut bench, _) = restored(bench, &plan(true));
-    let usable = |bench: &Bench| bench.view(|view| auth::user(view, "u")).unwrap().unwrap().usable_password();
+    let usable = |bench: &Bench| {
+        bench.view(|view| auth::user(view, "u")).unwrap().unwrap().usable_password()
+    };
     assert_eq!(usable(&bench), None);
     let new = SealedSecret([&SealedSecret::head(5)[..], b"new"].concat().into());
     let password = Some(PasswordHash::Sealed(new.clone()));
@@ -215,7 +239,10 @@ fn the_number_of_former_clusters_is_limited() {
         bench = restored(bench, &next).0;
     }
     let known = bench.view(|view| read::predecessors(view)).unwrap();
-    assert_eq!((known.len(), known.last()), (crate::limits::MAX_PREDECESSORS, Some(&ClusterId(218))));
+    assert_eq!(
+        (known.len(), known.last()),
+        (crate::limits::MAX_PREDECESSORS, Some(&ClusterId(218)))
+    );
 }
 
 #[test]

@@ -50,7 +50,11 @@ fn one_key_under_a_small_quota_has_a_small_history() {
         let (stored, counted) = (stored_value_bytes(&mut bench), usage(&bench).bytes);
         assert!(stored <= 8 * MIB + MIB / 2, "{stored} bytes in round {round}");
         assert!(round < 32 || stored >= 7 * MIB, "{stored} bytes in round {round}");
-        assert_eq!(counted as usize / (MIB / 4), stored / (MIB / 4) - 1, "all but the live value count");
+        assert_eq!(
+            counted as usize / (MIB / 4),
+            stored / (MIB / 4) - 1,
+            "all but the live value count"
+        );
     }
     assert_eq!(usage(&bench).max_bytes, Some(MIN_HISTORY_BYTES));
 }
@@ -58,7 +62,9 @@ fn one_key_under_a_small_quota_has_a_small_history() {
 #[test]
 fn members_compact_alike_however_they_group_entries() {
     let entries: Vec<Vec<Command>> = (0..30)
-        .map(|round| vec![put_bytes("k", MIB / 2), put_bytes("rejected", MIB), put_bytes("small", round)])
+        .map(|round| {
+            vec![put_bytes("k", MIB / 2), put_bytes("rejected", MIB), put_bytes("small", round)]
+        })
         .collect();
     let (mut at_once, mut one_by_one) = (with_small_quota(), with_small_quota());
     at_once.entries(&entries);
@@ -178,8 +184,10 @@ fn options_of_members_count_only_when_they_change() {
         assert_eq!(usage(&bench).retention.revisions, Some(expect));
     };
     let keep = |count: u64| Retention::UNLIMITED.revisions(count);
-    let start =
-        |member: &str, count| RetentionChange::Options { member: member.into(), retention: keep(count) };
+    let start = |member: &str, count| RetentionChange::Options {
+        member: member.into(),
+        retention: keep(count),
+    };
     check(start("one", 1), 1);
     check(start("new", 2), 1);
     check(RetentionChange::Set(keep(3)), 3);
@@ -192,7 +200,8 @@ fn the_first_options_do_not_replace_the_limits_of_an_administrator() {
     for chosen in [Retention::default(), Retention::UNLIMITED.revisions(3)] {
         let mut bench = Bench::new();
         bench.ask(set(chosen)).unwrap();
-        let start = RetentionChange::Options { member: "one".into(), retention: Retention::UNLIMITED };
+        let start =
+            RetentionChange::Options { member: "one".into(), retention: Retention::UNLIMITED };
         bench.ask(Command::Retention(start)).unwrap();
         assert_eq!(usage(&bench).retention, chosen);
     }

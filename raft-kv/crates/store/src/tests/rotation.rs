@@ -58,7 +58,9 @@ impl RotationTest {
         for number in 0..random.random_range(2..5) {
             let id = NodeId(20 + number);
             let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
-            bench.trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 }).unwrap();
+            bench
+                .trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 })
+                .unwrap();
             let record = member(id, &format!("m{number}"));
             let after = ConfState { voters: ids.clone(), learners: vec![id] };
             bench.configure(ConfChange::AddLearner(record), after);
@@ -67,8 +69,10 @@ impl RotationTest {
             bench.configure(ConfChange::Promote(id), after);
         }
         // A client that never returns.
-        let node =
-            CertifiedNode { expires: until(5000), ..certified(NodeId(90), Role::Client, "gone", digest(1)) };
+        let node = CertifiedNode {
+            expires: until(5000),
+            ..certified(NodeId(90), Role::Client, "gone", digest(1))
+        };
         bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 }).unwrap();
         let view = bench.view(read::trusted).unwrap();
         let leaf = Leaf { root: digest(1), crossed_by: None };
@@ -110,23 +114,30 @@ impl RotationTest {
         self.roots += 1;
         let trusted = self.trusted();
         let (now, stolen) = (self.now, self.random.random_range(0..4) == 0);
-        let id =
-            trusted.rotation.as_ref().map_or(trusted.trust_revision, |it| it.id).max(trusted.trust_revision)
-                + 1;
+        let id = trusted
+            .rotation
+            .as_ref()
+            .map_or(trusted.trust_revision, |it| it.id)
+            .max(trusted.trust_revision)
+            + 1;
         let deadline = now + self.random.random_range(5..200);
         let authority = authority(self.roots);
         // If the change is rejected, the new root is discarded.
         if self.propose(TrustChange::Rotate { id, authority, deadline, stolen, now }) {
-            self.crossed
-                .push(Leaf { root: digest(self.roots), crossed_by: Some(trusted.active_root().digest) });
+            self.crossed.push(Leaf {
+                root: digest(self.roots),
+                crossed_by: Some(trusted.active_root().digest),
+            });
         }
     }
 
     /// A member renews its certificate according to the state that it has applied.
     fn renew(&mut self, at: usize) {
         let member = &self.members[at];
-        let (wanted, view, back) = (member.view.issuing_root().digest, &member.view, member.excluded);
-        let introducing = view.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let (wanted, view, back) =
+            (member.view.issuing_root().digest, &member.view, member.excluded);
+        let introducing =
+            view.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
         let id = member.id;
         // The member may never have received its last certificate.
         let record = self.bench.view(|view| read::node(view, id)).unwrap();
@@ -135,7 +146,8 @@ impl RotationTest {
             return;
         }
         let record = certified(id, Role::Manager, "m", wanted);
-        let issued = self.propose(TrustChange::Issue { node: record.into(), renewal: true, now: self.now });
+        let issued =
+            self.propose(TrustChange::Issue { node: record.into(), renewal: true, now: self.now });
         // The response may be lost, and the member asks again.
         if issued && self.chance(85) {
             let crossed_by = self.cross_of(wanted);
@@ -178,14 +190,19 @@ impl RotationTest {
 
     fn settle(&mut self, id: u64) {
         let (before, now) = (self.trusted(), self.now);
-        let tokens = vec![("t1".to_owned(), SealedSecret(Bytes::from(vec![self.roots, self.settled as u8])))];
+        let tokens = vec![(
+            "t1".to_owned(),
+            SealedSecret(Bytes::from(vec![self.roots, self.settled as u8])),
+        )];
         let quorum = |target| {
             let moved = self.members.iter().filter(|member| member.leaf.root == target).count();
             moved > self.members.len() / 2
         };
         let target = before.rotation.as_ref().map(|it| it.target);
         let moved = target.is_some_and(quorum);
-        let secret = |world: &Self| world.bench.view(|view| read::token(view, "t1")).unwrap().unwrap().secret;
+        let secret = |world: &Self| {
+            world.bench.view(|view| read::token(view, "t1")).unwrap().unwrap().secret
+        };
         let old = secret(self);
         if !self.propose(TrustChange::Settle { id, tokens, now }) {
             return;
@@ -254,12 +271,17 @@ impl RotationTest {
     fn check(&self) {
         let now = self.trusted();
         assert!(!now.roots.is_empty(), "there is always a trusted root");
-        let alive: Vec<_> = self.members.iter().filter(|member| member.up && !member.excluded).collect();
+        let alive: Vec<_> =
+            self.members.iter().filter(|member| member.up && !member.excluded).collect();
         for one in &alive {
             for other in &alive {
                 let root = other.leaf.root;
                 let taken = self.trusts(&one.view, root) || one.view.accepts(root);
-                assert!(taken, "{} refuses {}: {:?} by {:?}", one.id, other.id, other.leaf, one.view);
+                assert!(
+                    taken,
+                    "{} refuses {}: {:?} by {:?}",
+                    one.id, other.id, other.leaf, one.view
+                );
             }
         }
         if now.rotation.is_none() {
@@ -292,7 +314,8 @@ pub fn run(seed: u64) {
         }
         world.drive();
         world.check();
-        if world.trusted().rotation.is_none() && world.members.iter().all(|member| !member.excluded) {
+        if world.trusted().rotation.is_none() && world.members.iter().all(|member| !member.excluded)
+        {
             return;
         }
     }
@@ -302,7 +325,8 @@ pub fn run(seed: u64) {
 #[test]
 fn rotations_keep_their_guarantees() {
     // To run more seeds: ROTATION_SEEDS=20000 cargo test -p raft-kv-store --lib rotations_keep
-    let seeds = std::env::var("ROTATION_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(SEEDS);
+    let seeds =
+        std::env::var("ROTATION_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(SEEDS);
     for seed in 0..seeds {
         let run = std::panic::catch_unwind(|| run(seed));
         assert!(run.is_ok(), "seed {seed}");

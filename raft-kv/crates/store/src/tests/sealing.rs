@@ -52,8 +52,9 @@ impl Bench {
                 DataKeyAction::Reseal(secrets) => {
                     let active = self.sealing().active;
                     let sealed_again = |(place, old): (SecretLocation, SealedSecret)| {
-                        let new =
-                            SealedSecret([&SealedSecret::head(active)[..], &old.0[12..]].concat().into());
+                        let new = SealedSecret(
+                            [&SealedSecret::head(active)[..], &old.0[12..]].concat().into(),
+                        );
                         ResealedSecret { place, old, new }
                     };
                     TrustChange::Reseal { items: secrets.into_iter().map(sealed_again).collect() }
@@ -67,12 +68,16 @@ impl Bench {
 #[test]
 fn a_data_key_rotation_seals_every_secret_again() {
     let mut bench = Bench::new();
-    let user = AuthChange::UserAdd { name: "u".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
+    let user =
+        AuthChange::UserAdd { name: "u".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
     bench.ask(Command::Auth(user)).unwrap();
     let secret = TokenRecord { secret: sealed("t"), ..token(Role::Worker) };
     bench.trust(TrustChange::TokenCreate { id: "t2".into(), token: secret, now: 1 }).unwrap();
     bench.trust(TrustChange::Unlock { key: Some(sealed("unlock")), version: 0 }).unwrap();
-    assert!(bench.trust(TrustChange::Unlock { key: None, version: 0 }).is_err(), "of another version");
+    assert!(
+        bench.trust(TrustChange::Unlock { key: None, version: 0 }).is_err(),
+        "of another version"
+    );
     assert_eq!(bench.step(0), DataKeyAction::Create(2), "another lock, another data key");
 
     bench.next_key().unwrap();
@@ -83,22 +88,31 @@ fn a_data_key_rotation_seals_every_secret_again() {
     bench.trust(TrustChange::KeyStored { id: 2, node: VOTER }).unwrap();
     assert_eq!(bench.step(10), DataKeyAction::Activate(2));
     bench.trust(activation(2)).unwrap();
-    assert!(bench.trust(TrustChange::KeySettle { id: 2 }).is_err(), "something is sealed with the old one");
+    assert!(
+        bench.trust(TrustChange::KeySettle { id: 2 }).is_err(),
+        "something is sealed with the old one"
+    );
     // A rotation that is requested in the meantime starts afterwards.
     assert!(bench.next_key().is_err());
     bench.trust(TrustChange::Unlock { key: Some(with_key(2, "unlock")), version: 1 }).unwrap();
     // A secret that changes while it is being sealed again keeps its new value.
     let DataKeyAction::Reseal(secrets) = bench.step(10) else { panic!("{:?}", bench.step(10)) };
     assert_eq!(secrets.len(), 2);
-    bench.trust(TrustChange::TokenRotate { id: "t2".into(), secret: with_key(2, "new"), now: 1 }).unwrap();
-    let items =
-        secrets.into_iter().map(|(place, old)| ResealedSecret { place, old, new: with_key(2, "new") });
+    bench
+        .trust(TrustChange::TokenRotate { id: "t2".into(), secret: with_key(2, "new"), now: 1 })
+        .unwrap();
+    let items = secrets.into_iter().map(|(place, old)| ResealedSecret {
+        place,
+        old,
+        new: with_key(2, "new"),
+    });
     bench.trust(TrustChange::Reseal { items: items.collect() }).unwrap();
     let kept = bench.view(|view| read::token(view, "t2")).unwrap().unwrap();
     assert_eq!(kept.secret, with_key(2, "new"));
     let applied = bench.run(Command::Trust(TrustChange::KeySettle { id: 2 }));
     assert!(applied.outcomes[0].result.is_ok() && applied.forget_log);
-    let pending = AuthChange::UserAdd { name: "v".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
+    let pending =
+        AuthChange::UserAdd { name: "v".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
     assert!(bench.ask(Command::Auth(pending)).is_err(), "sealed with a key that was given up");
     assert_eq!(bench.step(10), DataKeyAction::Create(3));
 }
@@ -124,7 +138,8 @@ fn unsealed_or_too_many_secrets_are_rejected() {
     for id in [1, u64::MAX] {
         assert!(bench.trust(TrustChange::KeyNext { id, now: 1 }).is_err());
     }
-    let item = ResealedSecret { place: SecretLocation::UnlockKey, old: sealed("a"), new: sealed("b") };
+    let item =
+        ResealedSecret { place: SecretLocation::UnlockKey, old: sealed("a"), new: sealed("b") };
     let items = vec![item; crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 1];
     assert!(bench.trust(TrustChange::Reseal { items }).is_err());
     assert!(bench.trust(activation(1)).is_err());
@@ -137,7 +152,8 @@ pub fn run(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut bench = Bench::new();
     // The keys on each voter's disk. There is only one voter here.
-    let mut disks: BTreeMap<NodeId, BTreeSet<DataKeyId>> = BTreeMap::from([(VOTER, BTreeSet::from([1]))]);
+    let mut disks: BTreeMap<NodeId, BTreeSet<DataKeyId>> =
+        BTreeMap::from([(VOTER, BTreeSet::from([1]))]);
     for step in 0..60 {
         let sealing = bench.sealing();
         let key = (1..=sealing.newest + 1).choose(&mut random).unwrap();
@@ -147,9 +163,11 @@ pub fn run(seed: u64) {
                 let password = Some(PasswordHash::Sealed(with_key(key, "h")));
                 bench.ask(Command::Auth(AuthChange::UserAdd { name: format!("u{step}"), password }))
             }
-            2 => {
-                bench.trust(TrustChange::TokenRotate { id: "t1".into(), secret: with_key(key, "s"), now: 1 })
-            }
+            2 => bench.trust(TrustChange::TokenRotate {
+                id: "t1".into(),
+                secret: with_key(key, "s"),
+                now: 1,
+            }),
             3 => bench.trust(activation(sealing.newest)),
             4 => bench.trust(TrustChange::KeySettle { id: sealing.active }),
             5 => {

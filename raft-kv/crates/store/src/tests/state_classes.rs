@@ -1,5 +1,6 @@
-//! Walks the table of [`StateClass::effect`]: each operation is done on a state that has a piece of every
-//! class, and what happened to each piece is compared with its cell. Also the rules of fences.
+//! Walks the table of [`StateClass::effect`]: each operation is done on a state that has a piece of
+//! every class, and what happened to each piece is compared with its cell. Also the rules of
+//! fences.
 
 use super::archive::replayed;
 use super::points::{create, rollback};
@@ -18,7 +19,10 @@ fn key_of(class: StateClass) -> Option<&'static str> {
         StateClass::Observed => Some("_rk/s/task"),
         StateClass::Leased => Some("lock"),
         StateClass::Control => Some(FENCE),
-        StateClass::Security | StateClass::Membership | StateClass::Settings | StateClass::History => None,
+        StateClass::Security
+        | StateClass::Membership
+        | StateClass::Settings
+        | StateClass::History => None,
     }
 }
 
@@ -33,11 +37,16 @@ fn change(bench: &mut Bench, class: StateClass, round: u8) {
             vec![put(key_of(class).unwrap(), &round.to_string())]
         }
         StateClass::Leased => {
-            vec![Command::LeaseGrant { id: round.into(), ttl: 60 }, put_leased("lock", round.into())]
+            vec![
+                Command::LeaseGrant { id: round.into(), ttl: 60 },
+                put_leased("lock", round.into()),
+            ]
         }
         StateClass::Control => vec![fence(FENCE, round.into())],
         StateClass::Security => vec![Command::Auth(user_add(&format!("user{round}")))],
-        StateClass::Membership => vec![Command::MemberUpdate(member(VOTER, &format!("member{round}")))],
+        StateClass::Membership => {
+            vec![Command::MemberUpdate(member(VOTER, &format!("member{round}")))]
+        }
         StateClass::Settings => vec![Command::Quota { bytes: Some(1_000_000 + u64::from(round)) }],
         StateClass::History => vec![put("old", "1"), put("old", "2")],
     };
@@ -56,14 +65,16 @@ fn piece(bench: &Bench, class: StateClass) -> Option<String> {
         StateClass::History => {
             bench.range(&RangeRequest::key("old").at_revision(7)).ok().map(|_| String::new())
         }
-        StateClass::Leased => bench.get("lock", 0).map(|kv| format!("{} {:?}", kv.lease, read::leases(view))),
+        StateClass::Leased => {
+            bench.get("lock", 0).map(|kv| format!("{} {:?}", kv.lease, read::leases(view)))
+        }
         _ => bench.get(key_of(class).unwrap(), 0).map(|kv| format!("{:?}", kv.value)),
     };
     bench.view(read)
 }
 
-/// A state in which every class was changed, the point `p` was created, and `class` was changed again.
-/// Also returns its piece at the point.
+/// A state in which every class was changed, the point `p` was created, and `class` was changed
+/// again. Also returns its piece at the point.
 fn changed_twice(class: StateClass) -> (Bench, Option<String>) {
     let mut bench = Bench::new();
     StateClass::ALL.iter().for_each(|class| change(&mut bench, *class, 1));
@@ -74,7 +85,10 @@ fn changed_twice(class: StateClass) -> (Bench, Option<String>) {
 }
 
 /// Does an operation that changes the state, and returns what happened to the piece of `class`.
-fn effect_of(class: StateClass, operation: impl FnOnce(&mut Bench) -> Result<(), Rejection>) -> Effect {
+fn effect_of(
+    class: StateClass,
+    operation: impl FnOnce(&mut Bench) -> Result<(), Rejection>,
+) -> Effect {
     let (mut bench, at_point) = changed_twice(class);
     let before = piece(&bench, class);
     let result = operation(&mut bench);
@@ -84,7 +98,9 @@ fn effect_of(class: StateClass, operation: impl FnOnce(&mut Bench) -> Result<(),
         after if after == before => Effect::Kept,
         None => Effect::Deleted,
         after if after == at_point => Effect::Reverted,
-        _ if class == StateClass::Control && is_closed(bench.get(FENCE, 0).unwrap()) => Effect::Closed,
+        _ if class == StateClass::Control && is_closed(bench.get(FENCE, 0).unwrap()) => {
+            Effect::Closed
+        }
         _ => Effect::Replaced,
     }
 }
@@ -105,19 +121,24 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
             bench.ask(undo).map(drop).or_else(|why| if is_kept(&why) { Ok(()) } else { Err(why) })
         }),
         Operation::DeleteRange => effect_of(class, ask(delete(KeyRange::all()))),
-        Operation::Compaction => {
-            effect_of(class, |bench| ask(Command::Compact { revision: bench.machine.revision() })(bench))
-        }
+        Operation::Compaction => effect_of(class, |bench| {
+            ask(Command::Compact { revision: bench.machine.revision() })(bench)
+        }),
         Operation::Quota => {
             let mut bench = Bench::new();
             change(&mut bench, class, 1);
             bench.ask(delete(KeyRange::key("old"))).unwrap();
-            if bench.view(read::usage).unwrap().bytes > 0 { Effect::Counted } else { Effect::Omitted }
+            if bench.view(read::usage).unwrap().bytes > 0 {
+                Effect::Counted
+            } else {
+                Effect::Omitted
+            }
         }
         Operation::History => {
             let mut bench = Bench::new();
             change(&mut bench, class, 1);
-            let page = bench.view(|view| read::changes(view, &HistoryRequest::new(KeyRange::all())));
+            let page =
+                bench.view(|view| read::changes(view, &HistoryRequest::new(KeyRange::all())));
             shown(!page.unwrap().unwrap().changes.is_empty())
         }
         Operation::Watch => {
@@ -145,14 +166,21 @@ fn observed_effect(operation: Operation, class: StateClass) -> Effect {
         Operation::Backup => {
             let (bench, _) = changed_twice(class);
             let copy = piece(&Bench::open(bench.machine.store().snapshot()), class);
-            if copy.is_some() && copy == piece(&bench, class) { Effect::Copied } else { Effect::Omitted }
+            if copy.is_some() && copy == piece(&bench, class) {
+                Effect::Copied
+            } else {
+                Effect::Omitted
+            }
         }
         Operation::Archive => {
-            let (full, (bench, _)) = (Bench::new().machine.store().snapshot(), changed_twice(class));
-            let (events, records) = (bench.history(1).unwrap(), bench.view(RecordChanges::complete).unwrap());
+            let (full, (bench, _)) =
+                (Bench::new().machine.store().snapshot(), changed_twice(class));
+            let (events, records) =
+                (bench.history(1).unwrap(), bench.view(RecordChanges::complete).unwrap());
             let to = records.position;
             let is_rebuilt = |records: &[RecordChanges]| {
-                piece(&Bench::open(replayed(&full, &events, records, to)), class) == piece(&bench, class)
+                piece(&Bench::open(replayed(&full, &events, records, to)), class)
+                    == piece(&bench, class)
             };
             match (is_rebuilt(&[]), is_rebuilt(&[records])) {
                 (true, true) => Effect::Replayed,
@@ -168,7 +196,11 @@ fn every_operation_does_what_the_table_says() {
     for (&operation, &class) in
         Operation::ALL.iter().flat_map(|one| StateClass::ALL.iter().map(move |it| (one, it)))
     {
-        assert_eq!(observed_effect(operation, class), class.effect(operation), "{operation:?} of {class:?}");
+        assert_eq!(
+            observed_effect(operation, class),
+            class.effect(operation),
+            "{operation:?} of {class:?}"
+        );
     }
 }
 
@@ -179,16 +211,23 @@ fn a_rollback_and_its_preview_name_what_they_keep() {
     for class in [StateClass::Observed, StateClass::Control] {
         change(&mut bench, class, 2);
     }
-    let holder =
-        [Command::LeaseRevoke { id: 1 }, Command::LeaseGrant { id: 2, ttl: 60 }, put_leased("lock2", 2)];
+    let holder = [
+        Command::LeaseRevoke { id: 1 },
+        Command::LeaseGrant { id: 2, ttl: 60 },
+        put_leased("lock2", 2),
+    ];
     bench.entries(&[holder.to_vec()]);
-    let page = bench.view(|view| read::diff(view, &DiffRequest::since_point("p", None))).unwrap().unwrap();
-    let kept: Vec<_> = page.kept.iter().map(|kept| (readable(&kept.key), kept.class.name())).collect();
-    let expected = [(FENCE, "control"), ("_rk/s/task", "observed"), ("lock", "leased"), ("lock2", "leased")];
+    let page =
+        bench.view(|view| read::diff(view, &DiffRequest::since_point("p", None))).unwrap().unwrap();
+    let kept: Vec<_> =
+        page.kept.iter().map(|kept| (readable(&kept.key), kept.class.name())).collect();
+    let expected =
+        [(FENCE, "control"), ("_rk/s/task", "observed"), ("lock", "leased"), ("lock2", "leased")];
     assert_eq!(kept, expected.map(|(key, class)| (key.to_owned(), class)));
     let counts = report!(KeptCounts { leased: 2, observed: 1, control: 1 });
     assert_eq!((page.changes.len(), page.counts.differing(), page.counts.kept), (1, 1, counts));
-    let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) = bench.ask(rollback("p", None, 2))
+    let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) =
+        bench.ask(rollback("p", None, 2))
     else {
         panic!("the rollback has failed");
     };
@@ -231,7 +270,10 @@ fn no_writer_lowers_or_deletes_a_fence() {
     ] {
         assert!(bench.ask(command.clone()).is_err(), "{command:?}");
     }
-    assert_eq!((before.kvs.len(), bench.range(&RangeRequest::prefix("_rk/f")).unwrap()), (2, before.clone()));
+    assert_eq!(
+        (before.kvs.len(), bench.range(&RangeRequest::prefix("_rk/f")).unwrap()),
+        (2, before.clone())
+    );
     assert!(bench.ask(Command::Put(higher)).is_ok() && bench.ask(fence("_rk/f", 3)).is_ok());
 }
 
@@ -258,26 +300,38 @@ fn the_number_of_fences_is_limited() {
 #[test]
 fn a_closed_fence_has_a_revision_that_no_leader_knows() {
     let (mut bench, _) = changed_twice(StateClass::Control);
-    let restored = StateMachine::restore(bench.machine.store(), &restore::plan(false)).unwrap().unwrap();
+    let restored =
+        StateMachine::restore(bench.machine.store(), &restore::plan(false)).unwrap().unwrap();
     bench.reopen();
     bench.term = restored.applied.term;
     assert_eq!(bench.get(FENCE, 0).unwrap().mod_revision, restored.revision);
     assert_eq!(bench.view(read::epoch).unwrap(), 2);
     bench.ask(fence("_rk/f", 1)).unwrap();
-    assert_eq!(bench.view(read::fence_count).unwrap(), 1, "the store acquires its own fence by itself");
+    assert_eq!(
+        bench.view(read::fence_count).unwrap(),
+        1,
+        "the store acquires its own fence by itself"
+    );
     assert!(bench.ask(fence(FENCE, 2)).is_err() && bench.ask(fence(FENCE, 3)).is_ok());
 }
 
 #[test]
 fn a_full_cluster_still_records_fences_workers_and_alerts() {
-    for full in
-        [Command::Quota { bytes: Some(1) }, Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::DiskLow))]
-    {
+    for full in [
+        Command::Quota { bytes: Some(1) },
+        Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::DiskLow)),
+    ] {
         let mut bench = Bench::new();
         bench.ask(full).unwrap();
         bench.ask(fence(FENCE, 1)).unwrap();
-        bench.ask(txn(vec![TxnOp::put("_rk/w/7", "down"), TxnOp::put("_rk/e/node-down/7", "")])).unwrap();
-        assert!(bench.ask(txn(vec![TxnOp::put("_rk/w/7", "ready"), TxnOp::put("_rk/ts/1", "")])).is_err());
+        bench
+            .ask(txn(vec![TxnOp::put("_rk/w/7", "down"), TxnOp::put("_rk/e/node-down/7", "")]))
+            .unwrap();
+        assert!(
+            bench
+                .ask(txn(vec![TxnOp::put("_rk/w/7", "ready"), TxnOp::put("_rk/ts/1", "")]))
+                .is_err()
+        );
         bench.ask(Command::SessionLeaseGrant { id: 1, ttl: 60 }).unwrap();
         bench.ask(put_leased("_rk/a/7", 1)).unwrap();
     }

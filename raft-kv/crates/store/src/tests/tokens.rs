@@ -7,7 +7,8 @@ use super::*;
 const LIFE: i64 = 1000;
 
 fn create(id: &str, role: Role, expires: i64, uses: Option<u64>, now: i64) -> Command {
-    let token = TokenRecord { expires: until(expires), uses, created: from_seconds(now), ..token(role) };
+    let token =
+        TokenRecord { expires: until(expires), uses, created: from_seconds(now), ..token(role) };
     Command::Trust(TrustChange::TokenCreate { id: id.into(), token, now })
 }
 
@@ -66,7 +67,8 @@ fn a_restore_treats_a_token_that_was_used_up_as_revoked() {
         check(bench, create("t", Role::Worker, 100, Some(1), 1), Ok(()));
     }
     check(&mut later, enroll(2, Role::Worker, "t", 2), Ok(()));
-    let found = then.view(|then| later.view(|later| crate::archive::later_revocations(then, later, true)));
+    let found =
+        then.view(|then| later.view(|later| crate::archive::later_revocations(then, later, true)));
     assert_eq!(
         Vec::from_iter(found.unwrap().into_iter().map(|it| it.what)),
         ["join token \"t\" was used up"]
@@ -80,8 +82,9 @@ fn a_rotated_token_has_another_secret() {
     check(&mut bench, create("t", Role::Worker, 100, Some(2), 1), Ok(()));
     let before = stored(&bench, "t").unwrap();
     let secret = SealedSecret(bytes("another"));
-    let rotate =
-        |id: &str| Command::Trust(TrustChange::TokenRotate { id: id.into(), secret: secret.clone(), now: 9 });
+    let rotate = |id: &str| {
+        Command::Trust(TrustChange::TokenRotate { id: id.into(), secret: secret.clone(), now: 9 })
+    };
     check(&mut bench, rotate("t"), Ok(()));
     let expect = TokenRecord { secret: secret.clone(), created: from_seconds(9), ..before };
     assert_eq!(stored(&bench, "t"), Some(expect));
@@ -132,7 +135,8 @@ fn a_restore_does_not_keep_a_later_readmission() {
     let (issuer, key) = (RootDigest([2; 32]), KeyDigest([5; 32]));
     let node = CertifiedNode { issuer, key, ..bench.node(2).unwrap() };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 49 }).unwrap();
-    let found = then.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
+    let found =
+        then.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
     assert!(found.unwrap().is_empty());
 }
 
@@ -153,10 +157,13 @@ fn a_renewal_gives_no_other_rights() {
     let mut bench = Bench::new();
     let issue = |id: u64, issued_for: IssuedFor, renewal: bool| {
         let record = certified(NodeId(id), Role::Client, "c", RootDigest([1; 32]));
-        let node = CertifiedNode { expires: until(LIFE), issued: from_seconds(1), issued_for, ..record };
+        let node =
+            CertifiedNode { expires: until(LIFE), issued: from_seconds(1), issued_for, ..record };
         Command::Trust(TrustChange::Issue { node: node.into(), renewal, now: 1 })
     };
-    for (id, first) in [(2, IssuedFor::Anyone), (3, IssuedFor::Administrator), (4, IssuedFor::user("u"))] {
+    for (id, first) in
+        [(2, IssuedFor::Anyone), (3, IssuedFor::Administrator), (4, IssuedFor::user("u"))]
+    {
         check(&mut bench, issue(id, first.clone(), false), Ok(()));
         for other in [IssuedFor::Administrator, IssuedFor::Anyone] {
             check(&mut bench, issue(id, other, true), Ok(()));
@@ -194,7 +201,8 @@ fn unusable_tokens_are_removed() {
 
 #[test]
 fn a_label_must_be_printable() {
-    for (label, good) in [("build farm \u{e4}", true), ("two\nlines", false), ("\u{1b}[31m", false)] {
+    for (label, good) in [("build farm \u{e4}", true), ("two\nlines", false), ("\u{1b}[31m", false)]
+    {
         let token = TokenRecord { label: label.into(), ..token(Role::Client) };
         let change = TrustChange::TokenCreate { id: "t".into(), token, now: 1 };
         assert_eq!(validate(&Command::Trust(change)).is_ok(), good, "{label:?}");

@@ -28,8 +28,10 @@ fn root(number: u8) -> RootDigest {
 pub fn three_voters() -> Bench {
     let mut bench = Bench::new();
     for id in [8, 9] {
-        let node =
-            CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(1)) };
+        let node = CertifiedNode {
+            expires: until(1000),
+            ..certified(NodeId(id), Role::Manager, "", root(1))
+        };
         bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 0 }).unwrap();
         let record = member(NodeId(id), &format!("n{id}"));
         let voters = (7..=id).map(NodeId).collect();
@@ -120,7 +122,8 @@ impl Model {
     /// The nodes that have not been verified with a certificate of the target root.
     fn pending(&self, moving: &ModelRotation, now: i64) -> Vec<u64> {
         let moved = |node: &Node| {
-            let seen = node.verified == Some(moving.target) || moving.aborting && node.verified.is_none();
+            let seen =
+                node.verified == Some(moving.target) || moving.aborting && node.verified.is_none();
             node.issuer == moving.target && seen
         };
         let counts = |id: &u64, node: &Node| node.ends > now || VOTERS.contains(id);
@@ -129,9 +132,12 @@ impl Model {
     }
 
     fn may_settle(&self, now: i64) -> bool {
-        let Some(moving) = self.moving.as_ref().filter(|moving| moving.reissuing) else { return false };
+        let Some(moving) = self.moving.as_ref().filter(|moving| moving.reissuing) else {
+            return false;
+        };
         let pending = self.pending(moving, now);
-        let moved = VOTERS.iter().filter(|id| !pending.contains(id) && self.nodes.contains_key(id)).count();
+        let moved =
+            VOTERS.iter().filter(|id| !pending.contains(id) && self.nodes.contains_key(id)).count();
         moved >= 2 && (pending.is_empty() || moving.stolen || now >= moving.deadline)
     }
 
@@ -174,8 +180,14 @@ impl Model {
                 self.trust_revision += 1;
                 self.roots.push(number);
                 let (id, target) = (*id, number);
-                self.moving =
-                    Some(ModelRotation { id, reissuing: false, target, deadline, stolen, aborting: false });
+                self.moving = Some(ModelRotation {
+                    id,
+                    reissuing: false,
+                    target,
+                    deadline,
+                    stolen,
+                    aborting: false,
+                });
                 true
             }
             TrustChange::Reissue { id } => {
@@ -193,15 +205,23 @@ impl Model {
                 };
                 let id = moving.id + 1;
                 self.trust_revision += 1;
-                *moving =
-                    ModelRotation { id, reissuing: true, target, deadline, stolen: false, aborting: true };
+                *moving = ModelRotation {
+                    id,
+                    reissuing: true,
+                    target,
+                    deadline,
+                    stolen: false,
+                    aborting: true,
+                };
                 true
             }
             TrustChange::Settle { id, tokens, now } => self.settle(*id, tokens, *now),
             TrustChange::Issue { node, renewal, now } => self.issue(node, *renewal, *now),
             TrustChange::VerifiedCertificates { nodes } => {
                 for (id, serial) in nodes {
-                    if let Some(node) = self.nodes.get_mut(&id.0).filter(|node| node.serial == serial[..]) {
+                    if let Some(node) =
+                        self.nodes.get_mut(&id.0).filter(|node| node.serial == serial[..])
+                    {
                         node.verified = Some(node.issuer);
                     }
                 }
@@ -211,15 +231,22 @@ impl Model {
                 if self.tokens.contains_key(id) {
                     return false;
                 }
-                self.tokens
-                    .retain(|_, token| to_seconds_or_max(token.expires) > *now && token.uses != Some(0));
+                self.tokens.retain(|_, token| {
+                    to_seconds_or_max(token.expires) > *now && token.uses != Some(0)
+                });
                 self.tokens.insert(id.clone(), token.clone());
                 true
             }
-            TrustChange::TokenRotate { id, secret, now } => self.tokens.get_mut(id).is_some_and(|token| {
-                *token = TokenRecord { secret: secret.clone(), created: from_seconds(*now), ..token.clone() };
-                true
-            }),
+            TrustChange::TokenRotate { id, secret, now } => {
+                self.tokens.get_mut(id).is_some_and(|token| {
+                    *token = TokenRecord {
+                        secret: secret.clone(),
+                        created: from_seconds(*now),
+                        ..token.clone()
+                    };
+                    true
+                })
+            }
             TrustChange::TokenRevoke { id } => self.tokens.remove(id).is_some(),
             TrustChange::NodeRemove { id, now } => {
                 self.tidy(*now);
@@ -244,7 +271,9 @@ impl Model {
     }
 
     fn settle(&mut self, id: u64, new: &[(String, SealedSecret)], now: i64) -> bool {
-        let Some(moving) = self.moving.clone().filter(|moving| moving.id == id) else { return false };
+        let Some(moving) = self.moving.clone().filter(|moving| moving.id == id) else {
+            return false;
+        };
         if !self.may_settle(now) {
             return false;
         }
@@ -287,11 +316,12 @@ impl Model {
         let pays = !node.token.is_empty();
         let accepted = |root: &u8| self.roots.contains(root) || self.replaced.contains(root);
         let excluded = |known: &Node| {
-            let uses_lost_root = known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
+            let uses_lost_root =
+                known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
             (!accepted(&known.issuer) || uses_lost_root) && known.readmit <= now
         };
-        let returns =
-            pays || known.as_ref().is_some_and(|it| it.role == Role::Worker && !accepted(&it.issuer));
+        let returns = pays
+            || known.as_ref().is_some_and(|it| it.role == Role::Worker && !accepted(&it.issuer));
         if !fits || returns && known.as_ref().is_some_and(excluded) {
             return false;
         }
@@ -303,10 +333,11 @@ impl Model {
             true => known.verified,
             false => Some(known.issuer),
         });
-        let verified =
-            verified.filter(|root| !returns || self.roots.contains(root) || self.replaced.contains(root));
+        let verified = verified
+            .filter(|root| !returns || self.roots.contains(root) || self.replaced.contains(root));
         let token = came_with.unwrap_or(node.token.clone());
-        let (role, serial, ends) = (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
+        let (role, serial, ends) =
+            (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
         let unconfirmed = node.previous_key.is_some();
         let node = Node { role, issuer, serial, verified, unconfirmed, ends, token, readmit: 0 };
         self.nodes.insert(id, node);
@@ -335,7 +366,16 @@ impl Model {
             let (ends, readmit) = (to_seconds_or_max(expires), readmit.map_or(0, to_seconds));
             (
                 it.id.0,
-                Node { role, issuer, serial: serial.to_vec(), verified, unconfirmed, ends, token, readmit },
+                Node {
+                    role,
+                    issuer,
+                    serial: serial.to_vec(),
+                    verified,
+                    unconfirmed,
+                    ends,
+                    token,
+                    readmit,
+                },
             )
         });
         prop_assert_eq!(nodes.collect::<BTreeMap<_, _>>(), self.nodes.clone());
@@ -359,8 +399,11 @@ impl Model {
 fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
     let pick = |of: u8, from: usize| usize::from(of) % from;
     let id = NodeId(NODES[pick(a, NODES.len())]);
-    let role =
-        if VOTERS.contains(&id.0) { Role::Manager } else { [Role::Client, Role::Worker][pick(b / 8, 8) / 7] };
+    let role = if VOTERS.contains(&id.0) {
+        Role::Manager
+    } else {
+        [Role::Client, Role::Worker][pick(b / 8, 8) / 7]
+    };
     let token = TOKENS[pick(b, TOKENS.len())].to_owned();
     let meant = model.moving.as_ref().map_or(1, |moving| moving.id);
     let meant = if c % 8 == 0 { meant + 1 } else { meant };
@@ -390,13 +433,16 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
             let serial = Bytes::from(vec![b / 64]);
             let previous_key = (renewal && b % 2 == 1).then_some(KeyDigest([1; 32]));
             TrustChange::Issue {
-                node: CertifiedNode { token, expires: until(ends), serial, previous_key, ..record }.into(),
+                node: CertifiedNode { token, expires: until(ends), serial, previous_key, ..record }
+                    .into(),
                 renewal,
                 now,
             }
         }
         18..=24 => {
-            let seen = |id: &u64| model.nodes.get(id).map(|node| (NodeId(*id), node.serial.clone().into()));
+            let seen = |id: &u64| {
+                model.nodes.get(id).map(|node| (NodeId(*id), node.serial.clone().into()))
+            };
             let mut nodes: Vec<(NodeId, Bytes)> = NODES.iter().filter_map(seen).collect();
             nodes.retain(|(id, _)| c % 4 == 0 || id.0 % 3 == u64::from(a % 3));
             nodes.push((id, vec![b / 64].into()));
@@ -452,7 +498,8 @@ proptest! {
 
 fn begin(bench: &mut Bench, number: u8, stolen: bool, deadline: i64) {
     let id = u64::from(number);
-    let rotate = TrustChange::Rotate { id, authority: authority(number), deadline, stolen, now: 10 };
+    let rotate =
+        TrustChange::Rotate { id, authority: authority(number), deadline, stolen, now: 10 };
     bench.trust(rotate).unwrap();
     let RotationAction::Reissue { id: next, pending } = bench.rotation_action(10) else {
         panic!("it has begun")
@@ -463,8 +510,10 @@ fn begin(bench: &mut Bench, number: u8, stolen: bool, deadline: i64) {
 }
 
 fn renew(bench: &mut Bench, id: u64, number: u8) {
-    let node =
-        CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(number)) };
+    let node = CertifiedNode {
+        expires: until(1000),
+        ..certified(NodeId(id), Role::Manager, "", root(number))
+    };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
 }
 
@@ -485,7 +534,8 @@ fn a_verification_before_an_aborted_rotation_does_not_count() {
         let record = certified(NodeId(8), Role::Manager, "", root(number));
         CertifiedNode { expires: until(1000), serial: bytes(serial), ..record }
     };
-    let issue = |node: CertifiedNode| TrustChange::Issue { node: node.into(), renewal: true, now: 11 };
+    let issue =
+        |node: CertifiedNode| TrustChange::Issue { node: node.into(), renewal: true, now: 11 };
     bench.trust(issue(node("first", 1))).unwrap();
     let pending = TrustChange::verified(&[node("first", 1)]);
     begin(&mut bench, 2, false, 50);
@@ -523,7 +573,10 @@ fn a_witness_does_not_count_after_a_theft() {
     let mut bench = three_voters();
     let mut conf = bench.machine.applied().conf;
     let [first, missing, witness] = conf.voters[..] else { panic!("{conf:?}") };
-    bench.configure(ConfChange::AddAs(member(witness, "witness"), MemberKind::Witness), conf.clone());
+    bench.configure(
+        ConfChange::AddAs(member(witness, "witness"), MemberKind::Witness),
+        conf.clone(),
+    );
     begin(&mut bench, 2, true, 20);
     for id in [first.0, witness.0] {
         renew(&mut bench, id, 2);
@@ -609,7 +662,8 @@ fn a_rotation_on_top_keeps_the_theft() {
     let mut bench = three_voters();
     begin(&mut bench, 2, true, 50);
     let id = bench.trusted().trust_revision + 1;
-    let rotate = TrustChange::Rotate { id, authority: authority(3), deadline: 50, stolen: false, now: 11 };
+    let rotate =
+        TrustChange::Rotate { id, authority: authority(3), deadline: 50, stolen: false, now: 11 };
     bench.trust(rotate).unwrap();
     assert!(bench.trusted().rotation.unwrap().stolen);
 }
@@ -620,8 +674,13 @@ fn a_replaced_root_is_kept_while_a_node_has_its_certificate() {
     let rotations = [(2, &[7, 8][..], &[1][..]), (3, &[7, 8], &[2, 1]), (4, &[7, 8, 9], &[3])];
     for (number, moved, expect) in rotations {
         let id = bench.trusted().trust_revision + 1;
-        let change =
-            TrustChange::Rotate { id, authority: authority(number), deadline: 50, stolen: false, now: 10 };
+        let change = TrustChange::Rotate {
+            id,
+            authority: authority(number),
+            deadline: 50,
+            stolen: false,
+            now: 10,
+        };
         bench.trust(change).unwrap();
         bench.trust(TrustChange::Reissue { id }).unwrap();
         for member in moved {
@@ -629,7 +688,8 @@ fn a_replaced_root_is_kept_while_a_node_has_its_certificate() {
             shown(&mut bench, *member, number);
         }
         bench.trust(TrustChange::Settle { id, tokens: Vec::new(), now: 50 }).unwrap();
-        let replaced: Vec<u8> = bench.trusted().replaced.iter().map(|root| root.digest.0[0]).collect();
+        let replaced: Vec<u8> =
+            bench.trusted().replaced.iter().map(|root| root.digest.0[0]).collect();
         assert_eq!(replaced, expect, "after rotation {number}");
     }
 }
@@ -647,7 +707,10 @@ fn pending_nodes_are_reported() {
     renew(&mut bench, 8, 2);
     shown(&mut bench, 8, 2);
     waits_for(&bench, 49, &[9], false);
-    assert_eq!(bench.rotation_action(50), RotationAction::Settle { id: 2, pending: vec![NodeId(9)] });
+    assert_eq!(
+        bench.rotation_action(50),
+        RotationAction::Settle { id: 2, pending: vec![NodeId(9)] }
+    );
 }
 
 /// After an aborted rotation, a node that had migrated counts only once it was verified with its
@@ -676,8 +739,13 @@ fn an_outdated_rotation_is_rejected() {
     [7, 8, 9].iter().for_each(|id| renew(&mut bench, *id, 2));
     [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 2));
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 20 }).unwrap();
-    let rotate =
-        |id| TrustChange::Rotate { id, authority: authority(3), deadline: 90, stolen: false, now: 20 };
+    let rotate = |id| TrustChange::Rotate {
+        id,
+        authority: authority(3),
+        deadline: 90,
+        stolen: false,
+        now: 20,
+    };
     bench.trust(rotate(stale)).expect_err("it was made for the root before");
     let current = bench.trusted().trust_revision + 1;
     bench.trust(rotate(current)).unwrap();
@@ -690,7 +758,10 @@ fn a_node_that_never_switched_needs_no_verification() {
     bench.trust(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
     assert_eq!(bench.rotation_action(20), RotationAction::Settle { id: 3, pending: Vec::new() });
     bench.trust(TrustChange::Settle { id: 3, tokens: Vec::new(), now: 20 }).unwrap();
-    assert!(bench.view(|view| read::token(view, "t1")).unwrap().is_some(), "an abort leaves tokens alone");
+    assert!(
+        bench.view(|view| read::token(view, "t1")).unwrap().is_some(),
+        "an abort leaves tokens alone"
+    );
     assert_eq!(bench.trusted().revoked_keys, [(KeyDigest([2; 32]), 20 + REVOCATION)]);
 }
 
@@ -705,9 +776,13 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
         let now = 10 + round as i64;
         let node = |at: u64| {
             let id = NodeId(100 + round * EACH + at);
-            CertifiedNode { expires: until(now + LIFE), ..certified(id, Role::Client, "c", root(1)) }
+            CertifiedNode {
+                expires: until(now + LIFE),
+                ..certified(id, Role::Client, "c", root(1))
+            }
         };
-        let join = |at| Command::Trust(TrustChange::Issue { node: node(at).into(), renewal: false, now });
+        let join =
+            |at| Command::Trust(TrustChange::Issue { node: node(at).into(), renewal: false, now });
         let leave = |at| Command::Trust(TrustChange::NodeRemove { id: node(at).id, now });
         // A few nodes are never removed.
         let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).collect();
@@ -718,7 +793,11 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
     // Each removed node leaves at most a record or a revocation, and an entry in the expiry index,
     // until its certificate would have expired.
     let bound = before + 1 + 2 * (LIFE as usize + 2) * EACH as usize;
-    assert!(most <= bound, "{most} records at most, of {} joins; {bound} are explained", ROUNDS * EACH);
+    assert!(
+        most <= bound,
+        "{most} records at most, of {} joins; {bound} are explained",
+        ROUNDS * EACH
+    );
     for step in 0..=(bound / 64) as i64 {
         bench.trust(TrustChange::Tidy { now: 5000 + step }).unwrap();
     }

@@ -74,7 +74,12 @@ impl Bench {
     /// Enables authentication. `user` has a role with these permissions.
     fn with_permissions(permissions: &[(PermissionKind, KeyRange)]) -> Self {
         let mut bench = Self::new();
-        bench.auth_ok([user_add("root"), user_grant("root", "root"), user_add("user"), role_add("r")]);
+        bench.auth_ok([
+            user_add("root"),
+            user_grant("root", "root"),
+            user_add("user"),
+            role_add("r"),
+        ]);
         bench.auth_ok([user_grant("user", "r")]);
         for (kind, range) in permissions {
             bench.auth_ok([role_grant("r", *kind, range.clone())]);
@@ -129,9 +134,15 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     check(b.auth(UserPassword { name: "x".into(), password: None }), AuthRejection::UserNotFound);
     check(b.auth(RoleDelete { role: "x".into() }), AuthRejection::RoleNotFound);
     check(b.auth(role_grant("x", PermissionKind::Read, key("k"))), AuthRejection::RoleNotFound);
-    check(b.auth(RoleRevoke { role: role(), range: key("k") }), AuthRejection::PermissionNotGranted);
+    check(
+        b.auth(RoleRevoke { role: role(), range: key("k") }),
+        AuthRejection::PermissionNotGranted,
+    );
     for nothing in [span("b", "a"), span("a", "a"), span("", "b"), key("")] {
-        check(b.auth(role_grant("r", PermissionKind::Read, nothing)), AuthRejection::InvalidAuthManagement);
+        check(
+            b.auth(role_grant("r", PermissionKind::Read, nothing)),
+            AuthRejection::InvalidAuthManagement,
+        );
     }
     b.auth_ok([
         role_grant("r", PermissionKind::Read, span("b", "c")),
@@ -153,18 +164,28 @@ fn a_change_of_users_and_roles_follows_etcds_rules() {
     check(b.auth(UserRevoke { name: root(), role: root() }), AuthRejection::InvalidAuthManagement);
     check(b.auth(RoleDelete { role: root() }), AuthRejection::InvalidAuthManagement);
     let ask = |b: &Bench, query: AuthQuery| b.view(|view| auth::query(view, &query)).unwrap();
-    let names =
-        |names: &[&str]| Ok(AuthQueryResponse::Names(names.iter().map(ToString::to_string).collect()));
+    let names = |names: &[&str]| {
+        Ok(AuthQueryResponse::Names(names.iter().map(ToString::to_string).collect()))
+    };
     assert_eq!(ask(b, AuthQuery::Users), names(&["a", "root", "z"]));
     assert_eq!(ask(b, AuthQuery::Roles), names(&["r"]));
     assert_eq!(ask(b, AuthQuery::User("a".into())), names(&["r"]));
     b.auth_ok([RoleDelete { role: role() }]);
     assert_eq!(ask(b, AuthQuery::User("a".into())), names(&[]), "a role goes from its users too");
-    assert_eq!(ask(b, AuthQuery::Role("r".into())), Err(Rejection::Auth(AuthRejection::RoleNotFound)));
-    assert_eq!(ask(b, AuthQuery::User("x".into())), Err(Rejection::Auth(AuthRejection::UserNotFound)));
+    assert_eq!(
+        ask(b, AuthQuery::Role("r".into())),
+        Err(Rejection::Auth(AuthRejection::RoleNotFound))
+    );
+    assert_eq!(
+        ask(b, AuthQuery::User("x".into())),
+        Err(Rejection::Auth(AuthRejection::UserNotFound))
+    );
     b.auth_ok([Disable, Disable, UserDelete { name: root() }]);
     let revision = b.revision_of_auth();
-    assert_eq!(ask(b, AuthQuery::Status), Ok(AuthQueryResponse::Status { enabled: false, revision }));
+    assert_eq!(
+        ask(b, AuthQuery::Status),
+        Ok(AuthQueryResponse::Status { enabled: false, revision })
+    );
     b.reopen();
     assert_eq!(ask(b, AuthQuery::Users), names(&["a", "z"]));
 }
@@ -286,7 +307,10 @@ fn clients_cannot_remove_tasks_and_state() {
     assert!(bench.ask(by(Caller::Administrator, &delete(KeyRange::all()))).is_ok());
     // Without tasks and state, clients can delete everything, but not restore old tasks and state.
     bench.put("k", "v").unwrap();
-    check(bench.ask(by(Caller::Anonymous, &points::rollback("with", None, 3))), AuthRejection::ReservedKeys);
+    check(
+        bench.ask(by(Caller::Anonymous, &points::rollback("with", None, 3))),
+        AuthRejection::ReservedKeys,
+    );
     for command in [delete(KeyRange::all()), points::rollback("before", None, 3)] {
         let done = bench.ask(by(Caller::Anonymous, &command));
         assert!(done.is_ok(), "{command:?}: {done:?}");
@@ -301,11 +325,15 @@ fn clients_cannot_remove_tasks_and_state() {
 #[test]
 fn a_certificate_acts_only_as_its_own_user() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
-    let issue =
-        |bench: &Bench, name: &str| bench.view(|view| auth::issued_for(view, IssuedFor::user(name))).unwrap();
+    let issue = |bench: &Bench, name: &str| {
+        bench.view(|view| auth::issued_for(view, IssuedFor::user(name))).unwrap()
+    };
     assert!(matches!(issue(&bench, "nobody"), Err(Rejection::ObjectNotFound { .. })));
-    let Ok(IssuedFor::User { name, created }) = issue(&bench, "user") else { panic!("the user exists") };
-    let caller = |bench: &Bench| bench.view(|view| auth::certificate_user(view, &name, created)).unwrap();
+    let Ok(IssuedFor::User { name, created }) = issue(&bench, "user") else {
+        panic!("the user exists")
+    };
+    let caller =
+        |bench: &Bench| bench.view(|view| auth::certificate_user(view, &name, created)).unwrap();
     let before = bench.user("user");
     assert_eq!(caller(&bench), before);
     bench.auth_ok([AuthChange::UserPassword { name: name.clone(), password: None }]);
@@ -316,7 +344,8 @@ fn a_certificate_acts_only_as_its_own_user() {
     assert_eq!(caller(&bench), Caller::Anonymous);
     // The same applies to a caller that was authenticated before.
     let range = key("k");
-    let watch = bench.view(|view| still_authorized(view, &before, &AccessRequest::Watch(&range))).unwrap();
+    let watch =
+        bench.view(|view| still_authorized(view, &before, &AccessRequest::Watch(&range))).unwrap();
     assert_eq!(watch, Err(Rejection::Auth(AuthRejection::OldRevision)));
 }
 
@@ -324,7 +353,8 @@ fn a_certificate_acts_only_as_its_own_user() {
 #[test]
 fn a_certificate_of_the_client_ca_never_administers() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
-    let caller = |bench: &Bench, name: &str| bench.view(|view| auth::named_user(view, name)).unwrap();
+    let caller =
+        |bench: &Bench, name: &str| bench.view(|view| auth::named_user(view, name)).unwrap();
     assert_eq!(caller(&bench, "user"), bench.user("user"));
     assert_eq!(caller(&bench, "nobody"), bench.user("nobody"));
     check(bench.ask_as("nobody", put("k", "v")), AuthRejection::Denied);
@@ -340,8 +370,14 @@ fn the_rights_of_etcd_end_when_authentication_is_enabled() {
     let mut bench = Bench::with_permissions(&[]);
     let administer = |bench: &mut Bench| {
         let callers = [Caller::EtcdClient, Caller::Anonymous];
-        let entry = callers.map(|caller| by_caller(caller, Command::Quota { bytes: None })).to_vec();
-        bench.entries(&[entry]).outcomes.iter().map(|outcome| outcome.result.is_ok()).collect::<Vec<_>>()
+        let entry =
+            callers.map(|caller| by_caller(caller, Command::Quota { bytes: None })).to_vec();
+        bench
+            .entries(&[entry])
+            .outcomes
+            .iter()
+            .map(|outcome| outcome.result.is_ok())
+            .collect::<Vec<_>>()
     };
     assert_eq!(administer(&mut bench), [false, false]);
     bench.auth_ok([AuthChange::Disable]);
@@ -355,15 +391,20 @@ fn a_command_checked_against_older_users_and_roles_is_rejected() {
     let by_old = |command| by_caller(old.clone(), command);
     let revoke = Command::Auth(AuthChange::RoleRevoke { role: "r".into(), range: key("k") });
     // All in one batch, so the cached permissions must be cleared in the middle of it.
-    let applied = bench.entries(&[vec![by_old(put("k", "1")), revoke.into()], vec![by_old(put("k", "2"))]]);
-    let results: Vec<_> = applied.outcomes.into_iter().map(|outcome| outcome.result.err()).collect();
+    let applied =
+        bench.entries(&[vec![by_old(put("k", "1")), revoke.into()], vec![by_old(put("k", "2"))]]);
+    let results: Vec<_> =
+        applied.outcomes.into_iter().map(|outcome| outcome.result.err()).collect();
     assert_eq!(results, [None, None, Some(Rejection::Auth(AuthRejection::OldRevision))]);
     assert_eq!(applied.auth_changed, Some(bench.revision_of_auth()));
     assert_eq!(bench.get("k", 0).unwrap().value, "1");
     check(bench.ask_as("user", put("k", "3")), AuthRejection::Denied);
     let range = key("k");
     let watch = |bench: &Bench| {
-        bench.view(|view| still_authorized(view, &old, &AccessRequest::Watch(&range))).unwrap().is_ok()
+        bench
+            .view(|view| still_authorized(view, &old, &AccessRequest::Watch(&range)))
+            .unwrap()
+            .is_ok()
     };
     assert!(!watch(&bench));
     bench.auth_ok([role_grant("r", PermissionKind::Read, key("k"))]);
@@ -434,7 +475,8 @@ fn a_transaction_checks_the_keys_of_a_lease_once() {
 #[test]
 fn a_rollback_requires_read_and_write_permission() {
     let read_write = (PermissionKind::ReadWrite, KeyRange::prefix("mine/"));
-    let mut bench = Bench::with_permissions(&[read_write, (PermissionKind::Read, KeyRange::prefix("ours/"))]);
+    let mut bench =
+        Bench::with_permissions(&[read_write, (PermissionKind::Read, KeyRange::prefix("ours/"))]);
     bench.put("mine/k", "1").unwrap();
     bench.ask(points::create("p", None, 1)).unwrap();
     bench.put("mine/k", "2").unwrap();
@@ -471,8 +513,11 @@ fn cve_2026_33343_nested_transactions_are_checked() {
         check(bench.ask_as("user", txn(vec![inner(op.clone())])), AuthRejection::Denied);
         check(bench.ask_as("user", txn(vec![inner(inner(op))])), AuthRejection::Denied);
     }
-    let compare =
-        Compare { range: key("secret"), op: CompareOp::Equal, target: CompareTarget::Value(bytes("s")) };
+    let compare = Compare {
+        range: key("secret"),
+        op: CompareOp::Equal,
+        target: CompareTarget::Value(bytes("s")),
+    };
     let nested = Txn { compares: vec![compare], ..Txn::default() };
     check(bench.ask_as("user", txn(vec![TxnOp::Txn(nested)])), AuthRejection::Denied);
     assert!(bench.ask_as("user", txn(vec![inner(TxnOp::Put(write("mine")))])).is_ok());
@@ -499,15 +544,19 @@ fn cve_2026_44283_prev_kv_and_leases_in_a_transaction_are_checked() {
     check(bench.ask_as("user", txn(vec![TxnOp::Delete(delete(true))])), AuthRejection::Denied);
     assert!(bench.ask_as("user", txn(vec![TxnOp::Put(put(|request| request.lease = 2))])).is_ok());
     check(bench.ask_as("user", Command::LeaseRevoke { id: 1 }), AuthRejection::Denied);
-    assert_eq!(bench.may("user", &AccessRequest::LeaseKeys(2)), Err(Rejection::Auth(AuthRejection::Denied)));
+    assert_eq!(
+        bench.may("user", &AccessRequest::LeaseKeys(2)),
+        Err(Rejection::Auth(AuthRejection::Denied))
+    );
     assert!(bench.ask_as("user", Command::LeaseRevoke { id: 2 }).is_ok());
 }
 
 #[test]
 fn cve_2026_33413_maintenance_and_leases_need_a_user() {
     let bench = Bench::with_permissions(&[]);
-    let anonymous =
-        |asked: &AccessRequest| bench.view(|view| authorize(view, &Caller::Anonymous, asked)).unwrap();
+    let anonymous = |asked: &AccessRequest| {
+        bench.view(|view| authorize(view, &Caller::Anonymous, asked)).unwrap()
+    };
     let range = KeyRange::all();
     for asked in [
         AccessRequest::Named,
@@ -531,13 +580,18 @@ fn cve_2026_33413_maintenance_and_leases_need_a_user() {
         AccessRequest::Role("root"),
         AccessRequest::Range(&range),
     ] {
-        assert_eq!(bench.may("user", &asked), Err(Rejection::Auth(AuthRejection::Denied)), "{asked:?}");
+        assert_eq!(
+            bench.may("user", &asked),
+            Err(Rejection::Auth(AuthRejection::Denied)),
+            "{asked:?}"
+        );
     }
 }
 
 #[test]
 fn cve_2026_33413_leases_are_protected_by_their_keys() {
-    let permissions = [(PermissionKind::Write, span("a", "c")), (PermissionKind::Read, span("b", "e"))];
+    let permissions =
+        [(PermissionKind::Write, span("a", "c")), (PermissionKind::Read, span("b", "e"))];
     let mut bench = Bench::with_permissions(&permissions);
     // For each lease with its keys: whether the user may renew it, list its keys, and then still
     // list all leases.
@@ -552,8 +606,13 @@ fn cve_2026_33413_leases_are_protected_by_their_keys() {
         for key in keys {
             bench.ask(put_leased(key, id)).unwrap();
         }
-        let requests = [AccessRequest::LeaseRenewal(id), AccessRequest::LeaseKeys(id), AccessRequest::Leases];
-        assert_eq!(requests.each_ref().map(|asked| bench.may("user", asked).is_ok()), expect, "{keys:?}");
+        let requests =
+            [AccessRequest::LeaseRenewal(id), AccessRequest::LeaseKeys(id), AccessRequest::Leases];
+        assert_eq!(
+            requests.each_ref().map(|asked| bench.may("user", asked).is_ok()),
+            expect,
+            "{keys:?}"
+        );
         assert!(requests.iter().all(|asked| bench.may("root", asked).is_ok()));
     }
 }
@@ -563,7 +622,9 @@ fn ghsa_xg4h_a_watch_of_one_key_stays_one_key() {
     let bench = Bench::with_permissions(&[(PermissionKind::Read, key("k"))]);
     let may = |range: &KeyRange| bench.may("user", &AccessRequest::Watch(range)).is_ok();
     assert!(may(&key("k")));
-    for more in [span("k", "\0"), span("k", "l"), span("k", "k\0\0"), KeyRange::prefix("k"), key("ka")] {
+    for more in
+        [span("k", "\0"), span("k", "l"), span("k", "k\0\0"), KeyRange::prefix("k"), key("ka")]
+    {
         assert!(!may(&more), "{more:?}");
     }
 }
@@ -622,7 +683,10 @@ impl RequestGenerator {
         loop {
             let range = self.range();
             if range.is_single() || range.end.as_ref() == b"\0" || range.key < range.end {
-                return Permission { kind: [Read, Write, ReadWrite][self.random.random_range(0..3)], range };
+                return Permission {
+                    kind: [Read, Write, ReadWrite][self.random.random_range(0..3)],
+                    range,
+                };
             }
         }
     }
@@ -649,7 +713,11 @@ impl RequestGenerator {
                 2 => TxnOp::Delete(self.delete()),
                 _ => TxnOp::Txn(self.txn(depth - 1)),
             };
-            let ops = if self.random.random_bool(0.5) { &mut request.success } else { &mut request.failure };
+            let ops = if self.random.random_bool(0.5) {
+                &mut request.success
+            } else {
+                &mut request.failure
+            };
             ops.push(op);
         }
         request
@@ -731,20 +799,25 @@ impl AccessedKeys<'_> {
 /// reads or writes is allowed.
 pub fn run(seed: u64) {
     let universe = universe(3);
-    let mut draw = RequestGenerator { random: StdRng::seed_from_u64(seed), texts: self::universe(2) };
-    let permissions: Vec<_> = (0..draw.random.random_range(0..6)).map(|_| draw.permission()).collect();
+    let mut draw =
+        RequestGenerator { random: StdRng::seed_from_u64(seed), texts: self::universe(2) };
+    let permissions: Vec<_> =
+        (0..draw.random.random_range(0..6)).map(|_| draw.permission()).collect();
     let mut bench = Bench::with_permissions(&[]);
     bench.auth_ok([role_add("s"), user_grant("user", "s")]);
     for permission in &permissions {
         let role = if draw.random.random_bool(0.5) { "r" } else { "s" };
-        bench.auth_ok([AuthChange::RoleGrant { role: role.into(), permission: permission.clone() }]);
+        bench
+            .auth_ok([AuthChange::RoleGrant { role: role.into(), permission: permission.clone() }]);
     }
     // As in roles, the same range again replaces the kind of permission.
     let held: Vec<Permission> = ["r", "s"]
         .into_iter()
-        .flat_map(|role| match bench.view(|view| auth::query(view, &AuthQuery::Role(role.into()))) {
-            Ok(Ok(AuthQueryResponse::Permissions(held))) => held,
-            other => panic!("{other:?}"),
+        .flat_map(|role| {
+            match bench.view(|view| auth::query(view, &AuthQuery::Role(role.into()))) {
+                Ok(Ok(AuthQueryResponse::Permissions(held))) => held,
+                other => panic!("{other:?}"),
+            }
         })
         .collect();
     let allowed = |writes: bool, key: &String| {

@@ -13,7 +13,8 @@ use crate::command::CommandResponse;
 pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
     for secret in sealing::secrets_of(change) {
         match change {
-            // It reveals nothing new, and a rotation of data keys must end before the next one begins.
+            // It reveals nothing new, and a rotation of data keys must end before the next one
+            // begins.
             TrustChange::Reseal { .. } => sealing::check_key_in_use(batch, secret)?,
             _ => check_key(batch, secret)?,
         }
@@ -25,8 +26,8 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
             | TrustChange::NodeRole { role: Role::Manager, .. }
     );
     if gives_access && trusted(batch.view())?.trusts_stolen_root() {
-        let why = "no node or token is added while a stolen root is being replaced; wait for that with `raft-kv ca \
-                   status --watch`, and try again";
+        let why = "no node or token is added while a stolen root is being replaced; wait for that \
+                   with `raft-kv ca status --watch`, and try again";
         return Err(Rejection::invalid("request", why).into());
     }
     batch.cache.node_checks.clear();
@@ -90,10 +91,14 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
             Err(Rejection::invalid("error", "it is too long"))
         }
         TrustChange::TokenCreate { id, token, .. } => tokens::validate(id, token),
-        TrustChange::TokenRotate { secret, .. } if secret.0.len() > crate::limits::MAX_SECRET_BYTES => {
+        TrustChange::TokenRotate { secret, .. }
+            if secret.0.len() > crate::limits::MAX_SECRET_BYTES =>
+        {
             Err(Rejection::invalid("token secret", "it is too long"))
         }
-        TrustChange::KeyActivate { token_key, .. } if token_key.0.len() > crate::limits::MAX_SECRET_BYTES => {
+        TrustChange::KeyActivate { token_key, .. }
+            if token_key.0.len() > crate::limits::MAX_SECRET_BYTES =>
+        {
             Err(Rejection::invalid("token key", "it is too long"))
         }
         TrustChange::Reseal { .. } | TrustChange::ObjectKey { .. } | TrustChange::Unlock { .. } => {

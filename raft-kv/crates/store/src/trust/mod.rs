@@ -2,8 +2,8 @@
 //! revoked nodes, and join tokens. Each has its own key, so no record grows with the number of
 //! others.
 //!
-//! This module neither verifies certificates nor decrypts secrets; the crate `raft-kv-net` does. Each
-//! change is a log entry that is checked again when it is applied, so a replaced leader cannot
+//! This module neither verifies certificates nor decrypts secrets; the crate `raft-kv-net` does.
+//! Each change is a log entry that is checked again when it is applied, so a replaced leader cannot
 //! change anything.
 
 mod change;
@@ -18,13 +18,14 @@ mod tokens;
 pub use change::{change, validate};
 pub use nodes::{EXPIRY_TIME, check_node, standing};
 pub(crate) use nodes::{
-    admit, admit_proposer, count_as_new, revoke_member, revoke_remaining_managers, store_epoch_member,
+    admit, admit_proposer, count_as_new, revoke_member, revoke_remaining_managers,
+    store_epoch_member,
 };
 pub(crate) use purge::purge;
 pub use purge::{purge_plan, revoked_members};
 pub use records::{
-    ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens, trusted,
-    trusted_key,
+    ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens,
+    trusted, trusted_key,
 };
 pub use restore::predecessors;
 pub(crate) use restore::{keep_renewal, restore};

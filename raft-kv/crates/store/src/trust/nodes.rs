@@ -28,7 +28,8 @@ const COUNT: &[u8] = b"nodes";
 pub const EXPIRY_TIME: &[u8] = b"expiry time";
 
 fn not_found(id: NodeId) -> ApplyError {
-    Rejection::ObjectNotFound { what: format!("node {id}; `raft-kv node ls` lists all nodes") }.into()
+    Rejection::ObjectNotFound { what: format!("node {id}; `raft-kv node ls` lists all nodes") }
+        .into()
 }
 
 pub(super) fn validate(node: &CertifiedNode) -> Result<(), Rejection> {
@@ -53,7 +54,9 @@ fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
 
 pub(super) fn put(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
     match node(batch.view(), record.id)? {
-        Some(old) => batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id)),
+        Some(old) => {
+            batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id))
+        }
         None => {
             let count = count(batch.view())? + 1;
             batch.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
@@ -94,11 +97,14 @@ pub(super) fn issue(
     let known = node(batch.view(), new.id)?.filter(|_| !is_announced);
     match &known {
         Some(known) if !renewal || known.role != new.role => {
-            let why = "another node has this ID, or the role of the node has changed; try again".into();
+            let why =
+                "another node has this ID, or the role of the node has changed; try again".into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
         None if renewal && !crate::members::has_joined(batch.view(), new.id)? => {
-            let why = "the cluster does not know this node; let it join again with `raft-kv enroll`".into();
+            let why =
+                "the cluster does not know this node; let it join again with `raft-kv enroll`"
+                    .into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
         None if count(batch.view())? >= MAX_NODES => {
@@ -110,7 +116,8 @@ pub(super) fn issue(
         }
         _ => {}
     }
-    // A known node uses a join token because its certificate is no longer trusted. A worker needs none for that.
+    // A known node uses a join token because its certificate is no longer trusted. A worker needs
+    // none for that.
     let returning = known.as_ref().filter(|known| {
         !new.token.is_empty() || (known.role == Role::Worker && !trusted.accepts(known.issuer))
     });
@@ -153,7 +160,8 @@ fn with_renewal(
     let this = (batch.command.proposer != known.id).then_some((batch.command.proposer, time));
     let mut last = BTreeMap::new();
     for (member, at) in known.renewed_by.iter().copied().chain(this) {
-        let member = if crate::members::is_member(batch.view(), member)? { member } else { NodeId(0) };
+        let member =
+            if crate::members::is_member(batch.view(), member)? { member } else { NodeId(0) };
         last.entry(member).and_modify(|last: &mut i64| *last = at.max(*last)).or_insert(at);
     }
     Ok(last.into_iter().collect())
@@ -164,7 +172,11 @@ fn with_renewal(
 /// If certificates of the node's root are still accepted, its own one has merely expired, and a
 /// join token is sufficient. Otherwise the key of that root was stolen. A thief who controls the
 /// machine may also know a current join token. So an operator must explicitly readmit the node.
-fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> Result<(), ApplyError> {
+fn check_readmission(
+    view: &dyn StateView,
+    known: &CertifiedNode,
+    now: i64,
+) -> Result<(), ApplyError> {
     let trusted = trusted(view)?;
     if known.has_accepted_root(|root| trusted.accepts(root))
         || known.readmit.is_some_and(|until| to_seconds(until) > now)
@@ -172,7 +184,8 @@ fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> R
         return Ok(());
     }
     let why = format!(
-        "the root was replaced without this node; run `raft-kv node readmit {}` on a member, then try again",
+        "the root was replaced without this node; run `raft-kv node readmit {}` on a member, then \
+         try again",
         known.id
     );
     Err(Rejection::CertificateRejected { why }.into())
@@ -187,8 +200,9 @@ pub(super) fn verified_certificates(
     seen: &[(NodeId, Bytes)],
 ) -> Result<(), ApplyError> {
     for (id, serial) in seen {
-        let news =
-            |record: &CertifiedNode| record.serial == *serial && record.verified != Some(record.issuer);
+        let news = |record: &CertifiedNode| {
+            record.serial == *serial && record.verified != Some(record.issuer)
+        };
         if let Some(record) = node(batch.view(), *id)?.filter(news) {
             put(batch, &CertifiedNode { verified: Some(record.issuer), ..record })?;
         }
@@ -251,8 +265,11 @@ pub(super) fn remove(batch: &mut ApplyBatch, id: NodeId, now: i64) -> Result<(),
 pub(super) fn revoke(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
     forget(batch, record)?;
     batch.revoked = true;
-    let revoked =
-        Revocation { until: to_seconds_or_max(record.expires), role: record.role, name: record.name.clone() };
+    let revoked = Revocation {
+        until: to_seconds_or_max(record.expires),
+        role: record.role,
+        name: record.name.clone(),
+    };
     batch.overlay.put(Table::Trust, revoked_key(record.id), &revoked);
     batch.overlay.put(Table::Trust, ends_key(revoked.until, record.id), &());
     Ok(())
@@ -294,8 +311,8 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
 }
 
 /// Checks that a node may send commands: it must be known, and certificates of its root must still
-/// be accepted. The newest certificate counts even if it was never seen: the node may be using it just now,
-/// and the handshake rejects an older one of a stolen root.
+/// be accepted. The newest certificate counts even if it was never seen: the node may be using it
+/// just now, and the handshake rejects an older one of a stolen root.
 pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
     let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() }.into());
     match node(view, id)? {
@@ -305,12 +322,18 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
             false => bad("the root of this node's certificate was replaced; renew the certificate"),
         },
         None if standing(view, id)? == NodeStanding::Known(Role::Manager) => Ok(()),
-        None => bad("this node was removed from the cluster, or never joined it; let it join again"),
+        None => {
+            bad("this node was removed from the cluster, or never joined it; let it join again")
+        }
     }
 }
 
 /// Revokes the certificate of a member that was removed from the cluster.
-pub(crate) fn revoke_member(batch: &mut ApplyBatch, id: NodeId, name: &str) -> Result<(), StorageFailure> {
+pub(crate) fn revoke_member(
+    batch: &mut ApplyBatch,
+    id: NodeId,
+    name: &str,
+) -> Result<(), StorageFailure> {
     batch.output.trust_changed = true;
     match node(batch.view(), id)? {
         Some(record) if name.is_empty() => revoke(batch, &record),
@@ -348,17 +371,20 @@ pub(crate) fn store_epoch_member(
 pub(super) fn set_role(batch: &mut ApplyBatch, id: NodeId, role: Role) -> Result<(), ApplyError> {
     let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
     if crate::members::is_member(batch.view(), id)? {
-        let why = "is a member, which always has the role manager; remove it from the cluster first";
+        let why =
+            "is a member, which always has the role manager; remove it from the cluster first";
         return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
     }
     put(batch, &CertifiedNode { role, ..record })?;
     Ok(count_as_new(batch, id)?)
 }
 
-/// Lets a node count as one that has joined now, because an operator would not recognize it any more.
+/// Lets a node count as one that has joined now, because an operator would not recognize it any
+/// more.
 pub(crate) fn count_as_new(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
     let enrolled = from_millis(batch.entry.authors.time().unwrap_or_default());
-    node(batch.view(), id)?.map_or(Ok(()), |record| put(batch, &CertifiedNode { enrolled, ..record }))
+    node(batch.view(), id)?
+        .map_or(Ok(()), |record| put(batch, &CertifiedNode { enrolled, ..record }))
 }
 
 pub(super) fn readmit(batch: &mut ApplyBatch, id: NodeId, until: i64) -> Result<(), ApplyError> {
@@ -390,7 +416,8 @@ pub(super) fn remove_expired(batch: &mut ApplyBatch, now: i64) -> Result<(), App
             batch.overlay.remove(Table::Trust, key);
             continue;
         }
-        if let Some(record) = node(batch.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
+        if let Some(record) =
+            node(batch.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
         {
             forget(batch, &record)?;
         }

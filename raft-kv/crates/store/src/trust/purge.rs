@@ -1,11 +1,12 @@
 //! The purge: one entry after which no credential of a thief is valid.
 //!
-//! It revokes nodes, deletes all tokens, ends all logins, and marks the data keys as stolen. From then on, those
-//! keys seal nothing new. The leader does the rest: it removes the revoked members from the configuration,
-//! replaces the data key, and only then the root. So no new secret reaches a node that the purge has removed.
+//! It revokes nodes, deletes all tokens, ends all logins, and marks the data keys as stolen. From
+//! then on, those keys seal nothing new. The leader does the rest: it removes the revoked members
+//! from the configuration, replaces the data key, and only then the root. So no new secret reaches
+//! a node that the purge has removed.
 //!
-//! Whatever the thief has added is newer than the theft, so no record needs to name its creator. The times
-//! are those of the log entries, which only the leader sets.
+//! Whatever the thief has added is newer than the theft, so no record needs to name its creator.
+//! The times are those of the log entries, which only the leader sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -13,10 +14,13 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable, report,
+    CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable,
+    report,
 };
 
-use super::records::{node, nodes, put_trusted, revocation, revocations, token_key, tokens, trusted};
+use super::records::{
+    node, nodes, put_trusted, revocation, revocations, token_key, tokens, trusted,
+};
 use super::{nodes as certified, sealing};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
@@ -31,8 +35,10 @@ const MAX_LISTED: u64 = 10_000;
 
 pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
     let mut names = purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users);
-    if names.clone().count() > MAX_PURGE_NAMES || names.any(|name| name.len() > MAX_AUTH_NAME_BYTES) {
-        let why = format!("give at most {MAX_PURGE_NAMES}, each of at most {MAX_AUTH_NAME_BYTES} bytes");
+    if names.clone().count() > MAX_PURGE_NAMES || names.any(|name| name.len() > MAX_AUTH_NAME_BYTES)
+    {
+        let why =
+            format!("give at most {MAX_PURGE_NAMES}, each of at most {MAX_AUTH_NAME_BYTES} bytes");
         return Err(Rejection::invalid("names", why));
     }
     Ok(())
@@ -65,12 +71,15 @@ pub(crate) fn purge(
     }
     let revoked = revoked_members(batch.view())?;
     if !batch.state.applied.conf.is_quorum(|id| !revoked.contains(&id)) {
-        let why =
-            "the voters that stay are no majority; run `raft-kv recover --stolen` on one that you trust";
+        let why = "the voters that stay are no majority; run `raft-kv recover --stolen` on one \
+                   that you trust";
         return Err(Rejection::invalid("members to remove", why).into());
     }
-    // The thief may have allowed a node to return, and can make a certificate that looks like a later one.
-    for record in nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored) {
+    // The thief may have allowed a node to return, and can make a certificate that looks like a
+    // later one.
+    for record in
+        nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored)
+    {
         certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
     }
     for id in &report.tokens {
@@ -78,7 +87,11 @@ pub(crate) fn purge(
     }
     auth::purge(batch, &report)?;
     // A recovery has no log entry, but has just issued a certificate.
-    let now = batch.entry.authors.time().or(node(batch.view(), sender)?.map(|node| to_millis(node.issued)));
+    let now = batch
+        .entry
+        .authors
+        .time()
+        .or(node(batch.view(), sender)?.map(|node| to_millis(node.issued)));
     sealing::mark_stolen(batch, now)?;
     let mut trusted = trusted(batch.view())?;
     trusted.rotation_requested = true;
@@ -107,7 +120,8 @@ fn plan(
         (report.fences, _) = written_since(view, KeyFamily::Fence, since)?;
     }
     let mut all = nodes(view)?;
-    let names: BTreeMap<_, _> = members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
+    let names: BTreeMap<_, _> =
+        members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
     for node in &mut all {
         if let Some(name) = names.get(&node.id) {
             node.name.clone_from(name);
@@ -119,13 +133,19 @@ fn plan(
     // Nothing says which key such a member has, or since when it is there.
     for (id, name) in &names {
         if node(view, *id)?.is_none() && revocation(view, *id)?.is_none() {
-            report.removed.push(ReportedNode::new(*id, name, Role::Manager, "has no recorded certificate"));
+            report.removed.push(ReportedNode::new(
+                *id,
+                name,
+                Role::Manager,
+                "has no recorded certificate",
+            ));
         }
     }
     for node in &all {
         let reported = |reason: &str| ReportedNode::new(node.id, &node.name, node.role, reason);
         // The time of a certificate has whole seconds.
-        let is_renewed = purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
+        let is_renewed =
+            purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
         let orchestrates = node.issued_for == IssuedFor::Orchestrator;
         if orchestrates && !suspects.removed.contains_key(&node.id) {
             report.orchestrators.push(node.name.clone());
@@ -143,7 +163,9 @@ fn plan(
             None if auth::administers(view, &node.issued_for)? => {
                 report.kept.push(reported("its user is kept"))
             }
-            None if is_renewed => report.kept.push(reported("renewed its certificate since the theft")),
+            None if is_renewed => {
+                report.kept.push(reported("renewed its certificate since the theft"))
+            }
             None if orchestrates => report.kept.push(reported("orchestrator")),
             None => report.other_nodes += 1,
         }
@@ -151,8 +173,8 @@ fn plan(
     Ok(report)
 }
 
-/// The first names of the keys that may have been written since a time, and the number of all. The times within their
-/// values could be forged.
+/// The first names of the keys that may have been written since a time, and the number of all. The
+/// times within their values could be forged.
 fn written_since(
     view: &dyn StateView,
     family: KeyFamily,
@@ -173,7 +195,11 @@ fn written_since(
     Ok((names, count))
 }
 
-fn plan_users(view: &dyn StateView, purge: &Purge, report: &mut PurgeReport) -> Result<(), ApplyError> {
+fn plan_users(
+    view: &dyn StateView,
+    purge: &Purge,
+    report: &mut PurgeReport,
+) -> Result<(), ApplyError> {
     let is_recent = |at| is_since(purge, at);
     for name in &purge.keep_users {
         if auth::user(view, name)?.is_none() {
@@ -228,10 +254,12 @@ impl<'a> Suspects<'a> {
         for given in &purge.keep {
             let id = select(given, all)?.ok_or_else(|| not_found(given))?;
             // The thief may have replaced the node by one with the same name.
-            let is_new = node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
+            let is_new =
+                node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
             if is_new && *given != id.to_string() {
-                let why =
-                    format!("{given:?} has joined since the theft; if you are sure of it, give its ID {id}");
+                let why = format!(
+                    "{given:?} has joined since the theft; if you are sure of it, give its ID {id}"
+                );
                 return Err(Rejection::invalid("node to keep", why).into());
             }
             trusted.insert(id);
@@ -242,14 +270,16 @@ impl<'a> Suspects<'a> {
             match select(given, all)? {
                 Some(id) if trusted.contains(&id) => {
                     let why = format!(
-                        "{given:?} is to be kept, or its certificate is used for this command; run it on another \
-                         member. If there is none, only `raft-kv recover --stolen` is safe"
+                        "{given:?} is to be kept, or its certificate is used for this command; run \
+                         it on another member. If there is none, only `raft-kv recover --stolen` \
+                         is safe"
                     );
                     return Err(Rejection::invalid("node to remove", why).into());
                 }
                 Some(id) => drop(removed.insert(id, "named")),
                 // An earlier run has removed it.
-                None if !NodeId::select(given, &revoked, |(id, it)| (*id, &it.name)).is_empty() => {}
+                None if !NodeId::select(given, &revoked, |(id, it)| (*id, &it.name)).is_empty() => {
+                }
                 None => return Err(not_found(given)),
             }
         }
@@ -261,7 +291,8 @@ impl<'a> Suspects<'a> {
         let mut has_new_member = true;
         while std::mem::take(&mut has_new_member) {
             for node in all {
-                let is_decided = self.trusted.contains(&node.id) || self.removed.contains_key(&node.id);
+                let is_decided =
+                    self.trusted.contains(&node.id) || self.removed.contains_key(&node.id);
                 if !is_decided && let Some(reason) = self.suspicion(node)? {
                     self.removed.insert(node.id, reason);
                     has_new_member |= node.role.is_member();
@@ -274,11 +305,13 @@ impl<'a> Suspects<'a> {
     /// Rejects a purge that would keep a member or an administrator whose key may be the thief's.
     fn check_trusted(&self, all: &[CertifiedNode]) -> Result<(), ApplyError> {
         for node in all.iter().filter(|node| self.trusted.contains(&node.id)) {
-            let administers = node.role == Role::Manager || auth::administers(self.view, &node.issued_for)?;
+            let administers =
+                node.role == Role::Manager || auth::administers(self.view, &node.issued_for)?;
             if administers && self.is_certified_by_suspect(node)? {
                 let why = format!(
-                    "{:?} got a certificate from a removed member since the theft, so the thief may have its key; do \
-                     not keep it, and run the command on another member, or run `raft-kv recover --stolen`",
+                    "{:?} got a certificate from a removed member since the theft, so the thief \
+                     may have its key; do not keep it, and run the command on another member, or \
+                     run `raft-kv recover --stolen`",
                     node.name
                 );
                 return Err(Rejection::invalid("node to keep", why).into());
@@ -328,13 +361,16 @@ fn select(given: &str, all: &[CertifiedNode]) -> Result<Option<NodeId>, Rejectio
         [] => Ok(None),
         [node] => Ok(Some(node.id)),
         several => {
-            let ids: Vec<String> = several.iter().take(10).map(|node| node.id.to_string()).collect();
-            let why = format!("{given:?} matches several nodes; give one of the IDs {}", ids.join(", "));
+            let ids: Vec<String> =
+                several.iter().take(10).map(|node| node.id.to_string()).collect();
+            let why =
+                format!("{given:?} matches several nodes; give one of the IDs {}", ids.join(", "));
             Err(Rejection::invalid("node", why))
         }
     }
 }
 
 fn not_found(given: &str) -> ApplyError {
-    Rejection::ObjectNotFound { what: format!("node {given:?}; `raft-kv node ls` lists all nodes") }.into()
+    Rejection::ObjectNotFound { what: format!("node {given:?}; `raft-kv node ls` lists all nodes") }
+        .into()
 }

@@ -92,7 +92,9 @@ pub fn revocation(view: &dyn StateView, id: NodeId) -> Result<Option<Revocation>
 }
 
 /// Returns all revocations, ordered by ID.
-pub(super) fn revocations(view: &dyn StateView) -> Result<Vec<(NodeId, Revocation)>, StorageFailure> {
+pub(super) fn revocations(
+    view: &dyn StateView,
+) -> Result<Vec<(NodeId, Revocation)>, StorageFailure> {
     view.scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED)))
         .map(|pair| {
             let (key, value) = pair?;
@@ -104,8 +106,8 @@ pub(super) fn revocations(view: &dyn StateView) -> Result<Vec<(NodeId, Revocatio
         .collect()
 }
 
-/// Whether the cluster had other members, whose certificates may still be valid: they were removed, or it
-/// is a new epoch, or a restored copy.
+/// Whether the cluster had other members, whose certificates may still be valid: they were removed,
+/// or it is a new epoch, or a restored copy.
 pub fn had_other_members(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(revocations(view)?.iter().any(|(_, revoked)| revoked.role.is_member()))
 }

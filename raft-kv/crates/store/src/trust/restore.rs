@@ -1,8 +1,8 @@
 //! The trust state of a cluster that is restored from a copy.
 //!
-//! Revoked nodes stay revoked, members of the original cluster are revoked, and so are the tokens with
-//! which they could return. If the root is kept, clients and workers keep their join tokens and their
-//! certificates. These name the original cluster, which is therefore remembered for them.
+//! Revoked nodes stay revoked, members of the original cluster are revoked, and so are the tokens
+//! with which they could return. If the root is kept, clients and workers keep their join tokens
+//! and their certificates. These name the original cluster, which is therefore remembered for them.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,13 @@ pub fn restore(
             let replaced = Vec::new();
             put_trusted(
                 batch,
-                TrustState { roots, rotation: None, rotation_requested: false, replaced, ..trust_state },
+                TrustState {
+                    roots,
+                    rotation: None,
+                    rotation_requested: false,
+                    replaced,
+                    ..trust_state
+                },
             );
         }
         None => {
@@ -75,16 +81,27 @@ pub fn restore(
     )
 }
 
-/// Records the newest certificate of a node from a later state, so that those before it are rejected. The
-/// rights of the node stay as they are.
+/// Records the newest certificate of a node from a later state, so that those before it are
+/// rejected. The rights of the node stay as they are.
 pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(), StorageFailure> {
     let Some(old) = node(batch.view(), later.id)? else { return Ok(()) };
     let CertifiedNode { key, previous_key, replaced, serial, issued, valid_from, expires, .. } =
         later.clone();
-    // A rotation may have begun later. The chains of its certificates also lead to the earlier root.
-    let issuer = if trusted(batch.view())?.accepts(later.issuer) { later.issuer } else { old.issuer };
-    let new =
-        CertifiedNode { issuer, key, previous_key, replaced, serial, issued, valid_from, expires, ..old };
+    // A rotation may have begun later. The chains of its certificates also lead to the earlier
+    // root.
+    let issuer =
+        if trusted(batch.view())?.accepts(later.issuer) { later.issuer } else { old.issuer };
+    let new = CertifiedNode {
+        issuer,
+        key,
+        previous_key,
+        replaced,
+        serial,
+        issued,
+        valid_from,
+        expires,
+        ..old
+    };
     nodes::put(batch, &new)
 }
 

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, to_seconds};
 use raft_kv_types::{
-    CLUSTER_TOKEN_ID, CaRotation, CertificateAuthority, ConfState, NodeId, RootDigest, RotationPhase,
-    SealedSecret, SnapshotMeta, TokenRecord, TrustState, witness_in,
+    CLUSTER_TOKEN_ID, CaRotation, CertificateAuthority, ConfState, NodeId, RootDigest,
+    RotationPhase, SealedSecret, SnapshotMeta, TokenRecord, TrustState, witness_in,
 };
 
 use super::nodes;
@@ -22,7 +22,8 @@ use super::records::{node, put_trusted, token_key, tokens, trusted};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::limits::{
-    MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS, MAX_TRUSTED_ROOTS,
+    MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS,
+    MAX_TRUSTED_ROOTS,
 };
 use crate::members::kinds::kinds;
 use crate::tables::format::{load_meta, meta};
@@ -68,9 +69,9 @@ impl RotationAction {
     pub fn into_pending(self) -> Vec<NodeId> {
         match self {
             Self::Stable => Vec::new(),
-            Self::Reissue { pending, .. } | Self::Wait { pending, .. } | Self::Settle { pending, .. } => {
-                pending
-            }
+            Self::Reissue { pending, .. }
+            | Self::Wait { pending, .. }
+            | Self::Settle { pending, .. } => pending,
         }
     }
 }
@@ -80,10 +81,15 @@ fn reject(why: impl Into<String>) -> ApplyError {
 }
 
 pub(super) fn validate(authority: &CertificateAuthority) -> Result<(), Rejection> {
-    let mut certificates = authority.via.iter().chain([&authority.root]).chain(authority.cross.as_ref());
-    if authority.via.len() > MAX_INTERMEDIATES || certificates.any(|cert| cert.len() > MAX_CERTIFICATE_BYTES)
+    let mut certificates =
+        authority.via.iter().chain([&authority.root]).chain(authority.cross.as_ref());
+    if authority.via.len() > MAX_INTERMEDIATES
+        || certificates.any(|cert| cert.len() > MAX_CERTIFICATE_BYTES)
     {
-        return Err(Rejection::invalid("root", "it has too many certificates, or they are too large"));
+        return Err(Rejection::invalid(
+            "root",
+            "it has too many certificates, or they are too large",
+        ));
     }
     Ok(())
 }
@@ -97,7 +103,11 @@ pub(super) fn rotate(
     now: i64,
 ) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
-    if trusted.roots.iter().any(|root| root.digest == authority.digest || root.signer == authority.signer) {
+    if trusted
+        .roots
+        .iter()
+        .any(|root| root.digest == authority.digest || root.signer == authority.signer)
+    {
         return Err(reject(
             "this root or its key is already trusted; use another one, or abort the rotation",
         ));
@@ -108,26 +118,33 @@ pub(super) fn rotate(
     }
     // A thief must not prevent the rotation after a purge by using up the limits.
     let is_after_purge = std::mem::take(&mut trusted.rotation_requested);
-    let is_full = trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS;
+    let is_full =
+        trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS;
     if is_full && !(is_after_purge && trusted.roots.len() < 2 * MAX_TRUSTED_ROOTS) {
-        return Err(reject("too many rotations are in progress; wait until one settles, or abort it"));
+        return Err(reject(
+            "too many rotations are in progress; wait until one settles, or abort it",
+        ));
     }
     // The number is derived from the trust revision that the leader read. If the trust state has
     // changed since, the new root may be cross-signed by a root that is no longer active. Nodes
     // that trust only the active root would then reject its certificates.
     let overtaken = id <= trusted.trust_revision;
     if overtaken || authority.cross.is_none() {
-        return Err(reject("another rotation was started in the meantime; check its status and try again"));
+        return Err(reject(
+            "another rotation was started in the meantime; check its status and try again",
+        ));
     }
     trusted.roots.push(authority.clone());
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
-    let stolen =
-        stolen || is_after_purge || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
+    let stolen = stolen
+        || is_after_purge
+        || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
     let phase = RotationPhase::Introduce;
     let target = authority.digest;
     let started = from_seconds(now);
     let deadline = from_seconds(deadline);
-    trusted.rotation = Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });
+    trusted.rotation =
+        Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });
     put_trusted(batch, trusted);
     Ok(())
 }
@@ -138,7 +155,11 @@ fn rotation_in_progress(trusted: &mut TrustState) -> Result<&mut CaRotation, App
 
 fn rotation_with_id(trusted: &mut TrustState, id: u64) -> Result<&mut CaRotation, ApplyError> {
     let rotation = rotation_in_progress(trusted)?;
-    if rotation.id == id { Ok(rotation) } else { Err(reject("another rotation was started in the meantime")) }
+    if rotation.id == id {
+        Ok(rotation)
+    } else {
+        Err(reject("another rotation was started in the meantime"))
+    }
 }
 
 pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
@@ -164,7 +185,8 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     let phase = RotationPhase::Reissue;
     let started = from_seconds(now);
     let deadline = from_seconds(deadline);
-    *rotation = CaRotation { id, phase, target: back, started, deadline, stolen: false, aborting: true };
+    *rotation =
+        CaRotation { id, phase, target: back, started, deadline, stolen: false, aborting: true };
     put_trusted(batch, trusted);
     Ok(())
 }
@@ -191,13 +213,17 @@ pub(super) fn settle(
     trusted.revoked_keys.retain(|(_, until)| *until > now);
     // An introduced root is cross-signed by the root that remains. Its key must not lead to that
     // root any more.
-    let crossed =
-        replaced.iter().filter(|_| aborting).map(|root| (root.signer, now + MAX_REMAINING_VALIDITY));
+    let crossed = replaced
+        .iter()
+        .filter(|_| aborting)
+        .map(|root| (root.signer, now + MAX_REMAINING_VALIDITY));
     trusted.revoked_keys.extend(crossed);
     if stolen {
         // Nothing that the stolen key has signed may lead to a trusted root or admit a node.
         trusted.replaced.clear();
-        trusted.stolen_cross.splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
+        trusted
+            .stolen_cross
+            .splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
         trusted.stolen_cross.truncate(MAX_MISSED_THEFTS);
     } else {
         keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
@@ -209,14 +235,15 @@ pub(super) fn settle(
     }
     // The old join tokens pin a root that is no longer trusted.
     for (token, record) in tokens(batch.view())? {
-        // A cluster token pins no root, and the members' machines have copies of it. But the thief of a
-        // root's key has probably found it in the same place.
+        // A cluster token pins no root, and the members' machines have copies of it. But the thief
+        // of a root's key has probably found it in the same place.
         if token == CLUSTER_TOKEN_ID && !stolen {
             continue;
         }
         match new.iter().find(|(id, _)| *id == token) {
             Some((_, secret)) => {
-                let record = TokenRecord { secret: secret.clone(), created: from_seconds(now), ..record };
+                let record =
+                    TokenRecord { secret: secret.clone(), created: from_seconds(now), ..record };
                 batch.overlay.put(Table::Trust, token_key(&token), &record);
             }
             None => batch.overlay.remove(Table::Trust, token_key(&token)),
@@ -233,11 +260,14 @@ fn keep_replaced_roots(
     replaced: Vec<CertificateAuthority>,
 ) -> Result<(), StorageFailure> {
     // A node may not have received its newest certificate. It then uses the one verified before.
-    let used: BTreeSet<RootDigest> =
-        nodes(view)?.into_iter().flat_map(|node| [node.issuer, node.verified.unwrap_or_default()]).collect();
+    let used: BTreeSet<RootDigest> = nodes(view)?
+        .into_iter()
+        .flat_map(|node| [node.issuer, node.verified.unwrap_or_default()])
+        .collect();
     let mut known: BTreeSet<RootDigest> = trusted.roots.iter().map(|root| root.digest).collect();
-    let earlier =
-        std::mem::take(&mut trusted.replaced).into_iter().filter(|root| used.contains(&root.digest));
+    let earlier = std::mem::take(&mut trusted.replaced)
+        .into_iter()
+        .filter(|root| used.contains(&root.digest));
     let all = replaced.into_iter().rev().chain(earlier).filter(|root| known.insert(root.digest));
     let public = |CertificateAuthority { digest, signer, root, .. }| CertificateAuthority {
         digest,
@@ -268,11 +298,12 @@ fn next_action(
     }
 
     let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
-    // The witness votes only for a log as new as its own, which may be that of an excluded member alone. So the
-    // members that remain must be able to elect a leader without it.
+    // The witness votes only for a log as new as its own, which may be that of an excluded member
+    // alone. So the members that remain must be able to elect a leader without it.
     let witness = witness_in(&kinds(view)?).filter(|_| rotation.stolen);
-    let keeps_newest_log = conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
-        || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
+    let keeps_newest_log =
+        conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
+            || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
     let quorum = conf.is_quorum(is_ready) && keeps_newest_log;
     let due = now >= to_seconds(rotation.deadline);
     if quorum && (pending.is_empty() || rotation.stolen || due) {

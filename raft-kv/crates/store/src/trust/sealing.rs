@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
-    SnapshotMeta, TrustChange, witness_in,
+    ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState,
+    SecretLocation, SnapshotMeta, TrustChange, witness_in,
 };
 
 use super::records::{token, token_key, tokens, trusted, trusted_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::limits::{
-    DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES,
+    DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE,
+    MAX_SEALED_BYTES,
 };
 use crate::members::kinds::kinds;
 use crate::tables::format::{load, load_meta, meta};
@@ -46,7 +47,8 @@ pub enum DataKeyAction {
     Reseal(Vec<(SecretLocation, SealedSecret)>),
     /// Give up the previous key, which is no longer needed.
     Settle(DataKeyId),
-    /// Create a key with this number or a higher one. A rotation was requested, or the next key is lost.
+    /// Create a key with this number or a higher one. A rotation was requested, or the next key is
+    /// lost.
     Create(DataKeyId),
 }
 
@@ -63,7 +65,8 @@ fn reject(why: &str) -> ApplyError {
     Rejection::invalid("data key", why).into()
 }
 
-/// Rejects a new secret that is sealed with a key which is no longer in use, or which a thief may know.
+/// Rejects a new secret that is sealed with a key which is no longer in use, or which a thief may
+/// know.
 pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
     let stolen = sealing(batch.view())?.stolen;
     if secret.key().is_some_and(|key| key <= stolen) {
@@ -94,7 +97,10 @@ pub(super) fn mark_stolen(batch: &mut ApplyBatch, now: Option<i64>) -> Result<()
 }
 
 /// Rejects a secret that is sealed with a key which is no longer in use.
-pub(super) fn check_key_in_use(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
+pub(super) fn check_key_in_use(
+    batch: &ApplyBatch,
+    secret: &SealedSecret,
+) -> Result<(), ApplyError> {
     match secret.key() {
         Some(key) if !sealing(batch.view())?.takes(key) => {
             Err(reject("it was rotated in the meantime; try again"))
@@ -103,7 +109,8 @@ pub(super) fn check_key_in_use(batch: &ApplyBatch, secret: &SealedSecret) -> Res
     }
 }
 
-/// Returns the secrets that a change adds to the state, as far as a key that is in use must seal them.
+/// Returns the secrets that a change adds to the state, as far as a key that is in use must seal
+/// them.
 pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
     match change {
         TrustChange::Rotate { authority, .. } => authority.key.iter().collect(),
@@ -140,7 +147,8 @@ pub(super) fn validate(change: &TrustChange) -> Result<(), Rejection> {
     {
         return Err(Rejection::invalid("secrets", "there are too many for one change"));
     }
-    let unfit = |secret: &&SealedSecret| secret.key().is_none() || secret.0.len() > MAX_SEALED_BYTES;
+    let unfit =
+        |secret: &&SealedSecret| secret.key().is_none() || secret.0.len() > MAX_SEALED_BYTES;
     match secrets_of(change).iter().find(|secret| unfit(secret)) {
         Some(_) => Err(Rejection::invalid("secret", "it is not sealed, or it is too long")),
         None => Ok(()),
@@ -162,7 +170,11 @@ pub(super) fn next(batch: &mut ApplyBatch, id: DataKeyId, now: i64) -> Result<()
     Ok(())
 }
 
-pub(super) fn stored(batch: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Result<(), ApplyError> {
+pub(super) fn stored(
+    batch: &mut ApplyBatch,
+    id: DataKeyId,
+    node: NodeId,
+) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
     if !members::is_member(batch.view(), node)? {
         return Ok(());
@@ -210,7 +222,8 @@ fn is_safely_stored(
 ) -> Result<bool, StorageFailure> {
     let witness = witness_in(&kinds(view)?);
     let has_it = |id| key.stored.contains(&id);
-    Ok(conf.is_quorum(has_it) || conf.voters.iter().copied().all(|id| has_it(id) || Some(id) == witness))
+    Ok(conf.is_quorum(has_it)
+        || conf.voters.iter().copied().all(|id| has_it(id) || Some(id) == witness))
 }
 
 pub(super) fn add_object_key(
@@ -228,7 +241,9 @@ pub(super) fn add_object_key(
 }
 
 /// Returns the secrets that a new data key seals again, and where they are stored.
-pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
+pub fn secrets(
+    view: &dyn StateView,
+) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
     let mut all = Vec::new();
     for root in trusted(view)?.roots {
         all.extend(root.key.map(|key| (SecretLocation::Authority(root.digest), key)));
@@ -324,7 +339,9 @@ pub(super) fn unlock(
 ) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
     if sealing.version != version {
-        return Err(Rejection::invalid("unlock key", "it was changed in the meantime; try again").into());
+        return Err(
+            Rejection::invalid("unlock key", "it was changed in the meantime; try again").into()
+        );
     }
     sealing.version += 1;
     sealing.unlock.clone_from(key);
@@ -345,7 +362,10 @@ pub(super) fn restore(
 ) -> Result<(), StorageFailure> {
     let mut sealing = sealing(batch.view())?;
     // Those that are lost keep their numbers. The next secret gets a new key.
-    let count = object_keys.keys().map(|number| number + 1).fold(sealing.object_keys.len() as u64, u64::max);
+    let count = object_keys
+        .keys()
+        .map(|number| number + 1)
+        .fold(sealing.object_keys.len() as u64, u64::max);
     sealing.object_keys =
         (0..count).map(|number| object_keys.get(&number).cloned().unwrap_or_default()).collect();
     sealing.retired_object_keys = count;
@@ -372,12 +392,19 @@ pub(super) fn restore(
 
 /// Returns the next step of a data key rotation. After a timeout, members that are not needed for a
 /// quorum are no longer waited for. They later request the key from other members.
-pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyAction, StorageFailure> {
+pub fn seal_step(
+    view: &dyn StateView,
+    now: i64,
+    most: usize,
+) -> Result<DataKeyAction, StorageFailure> {
     let sealing = sealing(view)?;
     if let Some(next) = &sealing.next {
         let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
-        let members: BTreeSet<NodeId> =
-            members::records(view)?.iter().filter(|it| !it.is_announced()).map(|it| it.id).collect();
+        let members: BTreeSet<NodeId> = members::records(view)?
+            .iter()
+            .filter(|it| !it.is_announced())
+            .map(|it| it.id)
+            .collect();
         let witness = witness_in(&kinds(view)?);
         let is_pending = |id: &NodeId| !next.stored.contains(id) && Some(*id) != witness;
         let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();

@@ -15,7 +15,8 @@ fn bad(why: &str) -> ApplyError {
 }
 
 fn not_found(id: &str) -> ApplyError {
-    Rejection::ObjectNotFound { what: format!("token {id:?}; `raft-kv token ls` lists all tokens") }.into()
+    Rejection::ObjectNotFound { what: format!("token {id:?}; `raft-kv token ls` lists all tokens") }
+        .into()
 }
 
 pub(super) fn validate(id: &str, token: &TokenRecord) -> Result<(), Rejection> {
@@ -31,10 +32,16 @@ pub(super) fn validate(id: &str, token: &TokenRecord) -> Result<(), Rejection> {
         return Err(Rejection::invalid("token label", "it contains control characters"));
     }
     if token.label.len() > MAX_NAME_BYTES {
-        return Err(Rejection::invalid("token label", format!("it is longer than {MAX_NAME_BYTES} bytes")));
+        return Err(Rejection::invalid(
+            "token label",
+            format!("it is longer than {MAX_NAME_BYTES} bytes"),
+        ));
     }
     if token.issued_for.user_name().len() > MAX_AUTH_NAME_BYTES {
-        return Err(Rejection::invalid("user", format!("it is longer than {MAX_AUTH_NAME_BYTES} bytes")));
+        return Err(Rejection::invalid(
+            "user",
+            format!("it is longer than {MAX_AUTH_NAME_BYTES} bytes"),
+        ));
     }
     if token.secret.0.len() > MAX_SECRET_BYTES {
         return Err(Rejection::invalid("token secret", "it is too long"));
@@ -49,9 +56,11 @@ pub(super) fn create(
     now: i64,
 ) -> Result<(), ApplyError> {
     if token(batch.view(), id)?.is_some() {
-        return Err(
-            Rejection::invalid("token ID", format!("a token with the ID {id:?} exists already")).into()
-        );
+        return Err(Rejection::invalid(
+            "token ID",
+            format!("a token with the ID {id:?} exists already"),
+        )
+        .into());
     }
     // Remove tokens that can no longer be used.
     for (old, record) in tokens(batch.view())? {
@@ -60,7 +69,8 @@ pub(super) fn create(
         }
     }
     if tokens(batch.view())?.len() >= MAX_JOIN_TOKENS {
-        let why = format!("there are already {MAX_JOIN_TOKENS}, which is the limit; revoke unused ones");
+        let why =
+            format!("there are already {MAX_JOIN_TOKENS}, which is the limit; revoke unused ones");
         return Err(Rejection::invalid("tokens", why).into());
     }
     batch.overlay.put(Table::Trust, token_key(id), record);
@@ -89,7 +99,12 @@ pub(super) fn revoke(batch: &mut ApplyBatch, id: &str) -> Result<(), ApplyError>
 ///
 /// The use is not returned if a later step fails. It may be unknown whether that step was executed,
 /// and returning a use twice would admit one node too many.
-pub(super) fn take(batch: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Result<(), ApplyError> {
+pub(super) fn take(
+    batch: &mut ApplyBatch,
+    id: &str,
+    role: Role,
+    now: i64,
+) -> Result<(), ApplyError> {
     let Some(record) = token(batch.view(), id)? else {
         return Err(bad("it was revoked; request a new one"));
     };

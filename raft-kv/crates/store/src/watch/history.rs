@@ -40,7 +40,8 @@ impl HistoryChunk {
     }
 }
 
-/// Where a range of keys has changed in some history: the result of a [search](super::HistorySearch).
+/// Where a range of keys has changed in some history: the result of a
+/// [search](super::HistorySearch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Matches {
     pub(super) keys: KeyRange,
@@ -55,8 +56,9 @@ impl Matches {
         (from, part) <= (wanted.from, wanted.part) && wanted.from <= to
     }
 
-    /// Reads the events of the keys in `wanted`, which this must [cover](Self::covers): as many as fit `max_bytes`,
-    /// but at least one revision or one part of it. It reads no value of another key.
+    /// Reads the events of the keys in `wanted`, which this must [cover](Self::covers): as many as
+    /// fit `max_bytes`, but at least one revision or one part of it. It reads no value of another
+    /// key.
     pub fn read(
         &self,
         view: &dyn StateView,
@@ -68,7 +70,8 @@ impl Matches {
         let mut batch = EventBatch::new(view, compacted, max_bytes);
         let mut record: Option<KeyRecord> = None;
         let first = self.places.partition_point(|place| *place < (wanted.from, wanted.part));
-        for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to) {
+        for &place in self.places[first..].iter().take_while(|(revision, _)| *revision <= wanted.to)
+        {
             let (revision, _) = place;
             if revision < compacted {
                 return Ok(HistoryChunk { range, changes: Err(compacted), rest: None });
@@ -76,11 +79,13 @@ impl Matches {
             if record.as_ref().is_none_or(|record| record.end < place) {
                 record = records(view, place).next().transpose()?;
             }
-            let record =
-                record.as_ref().ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
-            if !batch
-                .add(place, record.changes_of(revision).filter(|change| self.keys.contains(&change.key)))?
-            {
+            let record = record
+                .as_ref()
+                .ok_or_else(|| damaged(Table::Log, "a readable revision is missing"))?;
+            if !batch.add(
+                place,
+                record.changes_of(revision).filter(|change| self.keys.contains(&change.key)),
+            )? {
                 range.to = if batch.rest.is_some() { revision } else { revision - 1 };
                 break;
             }

@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Event, EventKind, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv_types::{
+    Event, EventKind, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest,
+};
 
 use super::history::{HistoryChunk, HistoryRange};
 use super::recent_changes::{RecentChanges, change_bytes};
@@ -61,7 +63,8 @@ pub struct WatchHub {
     next: WatcherId,
     /// The number of watchers that get previous versions.
     with_previous: usize,
-    /// The last revision that was published without one. These watchers read up to it from the history.
+    /// The last revision that was published without one. These watchers read up to it from the
+    /// history.
     lacks_previous: Revision,
 }
 
@@ -155,8 +158,11 @@ impl WatchHub {
                 }
                 self.index.holding(&event.kv.key, |id| {
                     let watcher = self.watchers.get_mut(&id).expect("matched watchers exist");
-                    if watcher.state == WatcherState::Synced && watcher.wants(change.revision, event) {
-                        watcher.state = WatcherState::Unsynced { next: change.revision, reading: false };
+                    if watcher.state == WatcherState::Synced
+                        && watcher.wants(change.revision, event)
+                    {
+                        watcher.state =
+                            WatcherState::Unsynced { next: change.revision, reading: false };
                         woken.push(id);
                     }
                 });
@@ -304,7 +310,8 @@ impl WatchHub {
             return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
         }
         let WatcherState::Unsynced { next, .. } = watcher.state else { return WatchPoll::Idle };
-        let floor = self.ring.floor().max(if watcher.request.prev_kv { self.lacks_previous } else { 0 });
+        let floor =
+            self.ring.floor().max(if watcher.request.prev_kv { self.lacks_previous } else { 0 });
         if next <= floor || watcher.part > 0 {
             if next < self.compacted {
                 watcher.state = WatcherState::Cancelled;
@@ -341,18 +348,23 @@ impl WatchHub {
 
     /// Whether polling this watcher returns nothing until the hub returns it again.
     pub fn is_idle(&self, id: WatcherId) -> bool {
-        self.watchers
-            .get(&id)
-            .is_none_or(|watcher| matches!(watcher.state, WatcherState::Synced | WatcherState::Cancelled))
+        self.watchers.get(&id).is_none_or(|watcher| {
+            matches!(watcher.state, WatcherState::Synced | WatcherState::Cancelled)
+        })
     }
 
     /// The position of a watcher that is behind.
     pub fn position(&self, id: WatcherId) -> Option<Position> {
         let &Watcher { state, part, received_part, .. } = self.watchers.get(&id)?;
-        matches!(state, WatcherState::Unsynced { .. }).then_some(Position { state, part, received_part })
+        matches!(state, WatcherState::Unsynced { .. }).then_some(Position {
+            state,
+            part,
+            received_part,
+        })
     }
 
-    /// Returns a watcher to an earlier position, because what it got since then was not sent. It must be polled.
+    /// Returns a watcher to an earlier position, because what it got since then was not sent. It
+    /// must be polled.
     pub fn rewind(&mut self, id: WatcherId, position: Position) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.state = position.state;
@@ -361,7 +373,8 @@ impl WatchHub {
         }
     }
 
-    /// Moves a watcher that has got a [part](WatchBatch::Part) to the end of that revision. It must be polled.
+    /// Moves a watcher that has got a [part](WatchBatch::Part) to the end of that revision. It must
+    /// be polled.
     pub fn skip_parts(&mut self, id: WatcherId) {
         if let Some(watcher) = self.watchers.get_mut(&id).filter(|watcher| watcher.part > 0)
             && let WatcherState::Unsynced { next, .. } = watcher.state
@@ -404,7 +417,10 @@ impl WatchHub {
             }
         };
         let HistoryRange { part, to, .. } = history.range;
-        assert!(changes.is_sorted_by(|a, b| a.revision < b.revision), "the history is in ascending order");
+        assert!(
+            changes.is_sorted_by(|a, b| a.revision < b.revision),
+            "the history is in ascending order"
+        );
         assert!(to <= head, "only published revisions are read");
         if to < next || part != watcher.part {
             // This result belongs to an older read.
@@ -412,7 +428,8 @@ impl WatchHub {
         }
         let skip = changes.partition_point(|change| change.revision < next);
         let wanted = changes[skip..].iter().take_while(|change| change.revision <= to);
-        let mut picked: Vec<RevisionEvents> = wanted.filter_map(|change| watcher.pick(change)).collect();
+        let mut picked: Vec<RevisionEvents> =
+            wanted.filter_map(|change| watcher.pick(change)).collect();
         if let Some(rest) = history.rest {
             watcher.part = rest;
             // The read may have begun with a revision that has no events.

@@ -51,13 +51,14 @@ impl RecentChanges {
 
     /// Returns the changes from `revision` on, which must be above the floor.
     pub(super) fn from(&self, revision: Revision) -> impl Iterator<Item = &RevisionEvents> {
-        let skip = usize::try_from(revision - self.floor - 1).expect("the revision is above the floor");
+        let skip =
+            usize::try_from(revision - self.floor - 1).expect("the revision is above the floor");
         self.changes.range(skip.min(self.changes.len())..)
     }
 }
 
-/// Copies the key and the values of an event. They may be parts of a much larger log entry, which would
-/// stay in memory without counting toward the limit.
+/// Copies the key and the values of an event. They may be parts of a much larger log entry, which
+/// would stay in memory without counting toward the limit.
 fn give_own_memory(Event { kv, prev, .. }: &mut Event) {
     let prev_value = prev.as_ref().map_or(&[][..], |prev| &prev.value);
     let mut all = Bytes::from([&kv.key[..], &kv.value, prev_value].concat());

@@ -1,8 +1,8 @@
-//! Finds the past changes of many watchers in one pass over the history. The pass reads only keys. Each watcher then
-//! [reads](Matches::read) its own events, as fast as its client takes them.
+//! Finds the past changes of many watchers in one pass over the history. The pass reads only keys.
+//! Each watcher then [reads](Matches::read) its own events, as fast as its client takes them.
 //!
-//! A step serves all searches that have come to its records. Searches that begin later or further back join the
-//! others when they have caught up.
+//! A step serves all searches that have come to its records. Searches that begin later or further
+//! back join the others when they have caught up.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +62,12 @@ impl<T> HistorySearch<T> {
     }
 
     /// Begins a search. One for a single key that has not changed reads no history.
-    pub fn add(&mut self, view: &dyn StateView, query: Query, owner: T) -> Result<(), StorageFailure> {
+    pub fn add(
+        &mut self,
+        view: &dyn StateView,
+        query: Query,
+        owner: T,
+    ) -> Result<(), StorageFailure> {
         let Query { keys, wanted, max_matches } = query;
         // A delete at the compacted revision leaves no version behind.
         let is_unchanged = keys.is_single()
@@ -81,7 +86,8 @@ impl<T> HistorySearch<T> {
         self.remove(|search| is_gone(&search.owner));
     }
 
-    /// Looks at about `changes` changes, and at least at one record. Returns the searches that have ended.
+    /// Looks at about `changes` changes, and at least at one record. Returns the searches that have
+    /// ended.
     pub fn step(
         &mut self,
         view: &dyn StateView,
@@ -102,11 +108,13 @@ impl<T> HistorySearch<T> {
         Ok(self.remove(Search::has_ended))
     }
 
-    /// In turn: the search that is furthest back, so that it joins the others; the oldest, so that each one ends;
-    /// and the one that is furthest ahead, so that a short one does not wait for long ones.
+    /// In turn: the search that is furthest back, so that it joins the others; the oldest, so that
+    /// each one ends; and the one that is furthest ahead, so that a short one does not wait for
+    /// long ones.
     fn next_start(&mut self) -> Option<Place> {
         self.steps += 1;
-        let mut all = self.searches.values().filter(|search| !search.has_ended()).map(|search| search.next);
+        let mut all =
+            self.searches.values().filter(|search| !search.has_ended()).map(|search| search.next);
         match self.steps % 8 {
             0 => all.next(),
             4 => all.max(),
@@ -115,7 +123,12 @@ impl<T> HistorySearch<T> {
     }
 
     /// Notes the matches in the records from `start`. Returns the place after them.
-    fn scan(&mut self, view: &dyn StateView, start: Place, changes: usize) -> Result<Place, StorageFailure> {
+    fn scan(
+        &mut self,
+        view: &dyn StateView,
+        start: Place,
+        changes: usize,
+    ) -> Result<Place, StorageFailure> {
         let mut work = 0;
         for record in records(view, start) {
             let record = record?;

@@ -133,7 +133,10 @@ impl IndexNode {
     }
 }
 
-fn find<'a>(tree: &'a mut Option<Box<IndexNode>>, span: &WatchedRange) -> Option<&'a mut IndexNode> {
+fn find<'a>(
+    tree: &'a mut Option<Box<IndexNode>>,
+    span: &WatchedRange,
+) -> Option<&'a mut IndexNode> {
     let node = tree.as_mut()?;
     match span.cmp(&node.span) {
         Ordering::Equal => Some(node),

@@ -32,7 +32,8 @@ fn all_supported_options_are_read_and_stored() {
     );
     let deploy = &service.deploy;
     assert_eq!(deploy.replicas, 3);
-    let signs: Vec<bool> = deploy.placement.constraints.iter().map(|constraint| constraint.equal).collect();
+    let signs: Vec<bool> =
+        deploy.placement.constraints.iter().map(|constraint| constraint.equal).collect();
     assert_eq!(signs, [true, false]);
     let (condition, delay) = (Condition::OnFailure, Duration::from_millis(60_500));
     assert_eq!(deploy.restart_policy, RestartPolicy { condition, delay, max_attempts: Some(2) });
@@ -54,13 +55,19 @@ fn all_supported_options_are_read_and_stored() {
 fn the_entrypoint_comes_before_the_command() {
     for (options, words) in [
         ("{command: bundle exec thin -p 3000}", &["bundle", "exec", "thin", "-p", "3000"][..]),
-        (r#"{command: ["bundle", "exec", "thin", "-p", "3000"]}"#, &["bundle", "exec", "thin", "-p", "3000"]),
+        (
+            r#"{command: ["bundle", "exec", "thin", "-p", "3000"]}"#,
+            &["bundle", "exec", "thin", "-p", "3000"],
+        ),
         ("{entrypoint: /code/entrypoint.sh}", &["/code/entrypoint.sh"]),
         (
             "{entrypoint: [php, -d, x=1], command: vendor/bin/phpunit}",
             &["php", "-d", "x=1", "vendor/bin/phpunit"],
         ),
-        ("{entrypoint: sh -c, command: ['echo $$HOME; sleep 5']}", &["sh", "-c", "echo $HOME; sleep 5"]),
+        (
+            "{entrypoint: sh -c, command: ['echo $$HOME; sleep 5']}",
+            &["sh", "-c", "echo $HOME; sleep 5"],
+        ),
         ("{command: \"sh -c 'echo a b'\"}", &["sh", "-c", "echo a b"]),
         ("{command: 'run ${TAG} ${NAME:-a b}'}", &["run", "v2", "a", "b"]),
     ] {
@@ -113,7 +120,12 @@ services:
     assert_eq!(project.warnings, [""; 0]);
     let shown = project.services.values().map(|service| {
         let (deploy, command) = (&service.deploy, service.run.command.join(" "));
-        format!("{command} {} {} {}", deploy.replicas, deploy.update_config.parallelism, variables(service))
+        format!(
+            "{command} {} {} {}",
+            deploy.replicas,
+            deploy.update_config.parallelism,
+            variables(service)
+        )
     });
     assert_eq!(
         shown.collect::<Vec<_>>(),
@@ -170,7 +182,10 @@ fn unsupported_values_are_rejected() {
         ("{command: x, deploy: {replicas: $TAG}}", "services.a.deploy.replicas: invalid digit"),
         ("{command: x, deploy: {restart_policy: {condition: never}}}", "never"),
         ("{command: x, deploy: {restart_policy: {delay: '5'}}}", "expected a duration"),
-        ("{command: x, deploy: {restart_policy: {delay: 99999999999999999h}}}", "expected a duration"),
+        (
+            "{command: x, deploy: {restart_policy: {delay: 99999999999999999h}}}",
+            "expected a duration",
+        ),
         ("{command: x, deploy: {placement: {constraints: [a == b]}}}", "constraint"),
         ("{command: x, deploy: {placement: {constraints: [node.role = b]}}}", "constraint"),
         ("{command: x, <<: 5}", "merging"),

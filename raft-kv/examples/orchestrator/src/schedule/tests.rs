@@ -43,7 +43,8 @@ impl Simulation {
     }
 
     fn deploy(&mut self, yaml: &str) -> &mut Self {
-        let project = compose::parse(&format!("services: {yaml}"), &mut Variables::default()).unwrap();
+        let project =
+            compose::parse(&format!("services: {yaml}"), &mut Variables::default()).unwrap();
         self.known.services = project.services;
         self.known.services.values_mut().for_each(|service| service.point = "before".into());
         self.settle()
@@ -57,7 +58,12 @@ impl Simulation {
     fn settle(&mut self) -> &mut Self {
         for _ in 0..200 {
             self.known.loads.clear();
-            for node in self.known.tasks.values().filter(|task| is_wanted(task)).filter_map(|task| task.node)
+            for node in self
+                .known
+                .tasks
+                .values()
+                .filter(|task| is_wanted(task))
+                .filter_map(|task| task.node)
             {
                 *self.known.loads.entry(node).or_default() += 1;
             }
@@ -118,11 +124,13 @@ impl Simulation {
     fn work(&mut self) -> bool {
         let mut did = false;
         for task in self.known.tasks.values_mut() {
-            let here = |node: &Worker| Some(node.id) == task.node && node.state == WorkerState::Ready;
+            let here =
+                |node: &Worker| Some(node.id) == task.node && node.state == WorkerState::Ready;
             if task.status.state.is_final() || !self.known.nodes.values().any(here) {
                 continue;
             }
-            let bad = self.bad.iter().any(|word| String::from_utf8_lossy(&task.spec).contains(word));
+            let bad =
+                self.bad.iter().any(|word| String::from_utf8_lossy(&task.spec).contains(word));
             let next = match task.status.state {
                 _ if task.desired > TaskState::Running => TaskState::Shutdown,
                 TaskState::Running if bad => TaskState::Failed,
@@ -157,7 +165,10 @@ impl Simulation {
     /// All tasks that run on available nodes.
     fn running(&self) -> Vec<&Task> {
         let there = |id| {
-            self.known.nodes.values().any(|node| Some(node.id) == id && node.state == WorkerState::Ready)
+            self.known
+                .nodes
+                .values()
+                .any(|node| Some(node.id) == id && node.state == WorkerState::Ready)
         };
         let runs = |task: &&Task| task.status.state == TaskState::Running && there(task.node);
         self.known.tasks.values().filter(runs).collect()
@@ -183,7 +194,8 @@ fn tasks_are_spread_over_matching_nodes() {
     ] {
         let mut simulation = Simulation::new();
         simulation.deploy(&format!(
-            "{{a: {{command: x, deploy: {{replicas: 4, placement: {{constraints: {placement}}}}}}}}}"
+            "{{a: {{command: x, deploy: {{replicas: 4, placement: {{constraints: \
+             {placement}}}}}}}}}"
         ));
         assert_eq!(simulation.places(), expect, "{placement}");
     }
@@ -258,14 +270,20 @@ fn updates_respect_parallelism_and_order() {
         ("{order: start-first, delay: 2s, monitor: 3s}", 4, 5),
     ] {
         let mut simulation = Simulation::new();
-        let yaml =
-            |word| format!("{{a: {{command: {word}, deploy: {{replicas: 4, update_config: {config}}}}}}}");
+        let yaml = |word| {
+            format!("{{a: {{command: {word}, deploy: {{replicas: 4, update_config: {config}}}}}}}")
+        };
         simulation.deploy(&yaml("one"));
         (simulation.fewest, simulation.most) = (usize::MAX, 0);
         simulation.deploy(&yaml("two"));
         simulation.steps(8, 5_000);
         assert_eq!((simulation.fewest, simulation.most), (fewest, most), "{config}");
-        assert!(simulation.running().iter().all(|task| String::from_utf8_lossy(&task.spec).contains("two")));
+        assert!(
+            simulation
+                .running()
+                .iter()
+                .all(|task| String::from_utf8_lossy(&task.spec).contains("two"))
+        );
         assert_eq!((simulation.running().len(), simulation.made), (4, 8), "{config}");
     }
 }
@@ -283,7 +301,8 @@ fn failed_updates_follow_the_failure_action() {
         let mut simulation = Simulation::new();
         let yaml = |word| {
             format!(
-                "{{a: {{command: {word}, deploy: {{replicas: 4, update_config: {config}, restart_policy: {{max_attempts: 1}}}}}}}}"
+                "{{a: {{command: {word}, deploy: {{replicas: 4, update_config: {config}, \
+                 restart_policy: {{max_attempts: 1}}}}}}}}"
             )
         };
         simulation.deploy(&yaml("good"));
@@ -295,15 +314,22 @@ fn failed_updates_follow_the_failure_action() {
         let made = simulation.made;
         simulation.deploy(&yaml("good"));
         simulation.steps(20, 5_000);
-        assert_eq!((simulation.running().len(), simulation.made), (4, made + 4 - old_left), "{config}");
+        assert_eq!(
+            (simulation.running().len(), simulation.made),
+            (4, made + 4 - old_left),
+            "{config}"
+        );
     }
 }
 
 #[test]
 fn failures_after_the_monitoring_time_do_not_count() {
     let mut simulation = Simulation::new();
-    let yaml =
-        |word| format!("{{a: {{command: {word}, deploy: {{update_config: {{failure_action: rollback}}}}}}}}");
+    let yaml = |word| {
+        format!(
+            "{{a: {{command: {word}, deploy: {{update_config: {{failure_action: rollback}}}}}}}}"
+        )
+    };
     simulation.deploy(&yaml("one")).deploy(&yaml("two")).after(5_000);
     let id = simulation.running()[0].id.clone();
     simulation.after(5_001).fail(&id, TaskState::Failed).after(5_000);
@@ -317,14 +343,17 @@ fn slots_are_updated_after_the_delay() {
     let yaml = |word| format!("{{a: {{command: {word}, deploy: {{replicas: 2, {config}}}}}}}");
     simulation.deploy(&yaml("one")).after(7_000);
     simulation.deploy(&yaml("two"));
-    assert_eq!((simulation.made, simulation.after(6_999).made, simulation.after(1).made), (3, 3, 4));
+    assert_eq!(
+        (simulation.made, simulation.after(6_999).made, simulation.after(1).made),
+        (3, 3, 4)
+    );
 }
 
 #[test]
 fn tasks_without_a_matching_node_are_reported() {
     let mut simulation = Simulation::new();
-    let yaml =
-        "{a: {command: x, deploy: {placement: {constraints: [node.labels.disk == tape]}}}, b: {command: y}}";
+    let yaml = "{a: {command: x, deploy: {placement: {constraints: [node.labels.disk == tape]}}}, \
+                b: {command: y}}";
     simulation.deploy(yaml);
     assert_eq!(
         (simulation.no_room.clone(), simulation.running().len()),
@@ -343,5 +372,8 @@ fn deployments_without_a_fitting_node_leave_no_task_waiting() {
         simulation.deploy(&format!("{{web: {{command: {command}, deploy: {deploy}}}}}"));
     }
     assert_eq!(simulation.known.tasks.values().filter(|task| !task.has_ended()).count(), 2);
-    assert_eq!(simulation.deploy("{web: {command: three, deploy: {replicas: 2}}}").running().len(), 2);
+    assert_eq!(
+        simulation.deploy("{web: {command: three, deploy: {replicas: 2}}}").running().len(),
+        2
+    );
 }

@@ -44,7 +44,8 @@ fn file_names_round_trip() {
 #[test]
 fn another_archiver_closes_a_gap() {
     let file = |since, to, tag| entry(since, to, to, Some(tag));
-    let mut catalog = Catalog::of([file(0, 10, 1), file(10, 12, 1), file(0, 20, 1), file(20, 25, 1)]);
+    let mut catalog =
+        Catalog::of([file(0, 10, 1), file(10, 12, 1), file(0, 20, 1), file(20, 25, 1)]);
     assert_eq!(catalog.gaps().len(), 1);
     catalog.add(file(10, 30, 2));
     assert_eq!(catalog.gaps(), []);
@@ -55,11 +56,14 @@ fn another_archiver_closes_a_gap() {
 #[test]
 fn late_times_of_a_paused_archiver_are_ignored() {
     let file = |since, to, made, tag| entry(since, to, made, Some(tag));
-    let prompt = [file(0, 10, 100, 1), file(10, 20, 110, 1), file(20, 30, 120, 1), file(30, 40, 130, 1)];
-    let catalog = Catalog::of(prompt.into_iter().chain([file(10, 15, 900, 2), file(15, 50, 901, 2)]));
+    let prompt =
+        [file(0, 10, 100, 1), file(10, 20, 110, 1), file(20, 30, 120, 1), file(30, 40, 130, 1)];
+    let catalog =
+        Catalog::of(prompt.into_iter().chain([file(10, 15, 900, 2), file(15, 50, 901, 2)]));
     let files = catalog.files_for(RestoreTo::Time(from_seconds(125))).unwrap();
     assert!(
-        files.certain == position(30) && prompt[1..].iter().all(|file| files.changes.contains(file)),
+        files.certain == position(30)
+            && prompt[1..].iter().all(|file| files.changes.contains(file)),
         "{files:?}"
     );
 }
@@ -69,7 +73,8 @@ fn files_are_selected_by_revision_and_time() {
     let full = |to, made| entry(0, to, made, None);
     let changes = |since, to, made| entry(since, to, made, None);
     // There is a gap after revision 20.
-    let catalog = Catalog::of([full(10, 100), changes(10, 15, 110), changes(15, 20, 120), full(40, 200)]);
+    let catalog =
+        Catalog::of([full(10, 100), changes(10, 15, 110), changes(15, 20, 120), full(40, 200)]);
     let check = |to: RestoreTo, expect: Result<(Revision, usize), &str>| {
         let found = catalog.files_for(to).map(|lead| (lead.full.to.revision, lead.changes.len()));
         match (found, expect) {
@@ -125,7 +130,9 @@ fn removed_files_are_noticed() -> bool {
     ];
     assert_eq!(Catalog::of(files).check_end(position(20)), Ok(()));
     files[1..].iter().all(|removed| {
-        Catalog::of(files.into_iter().filter(|file| file != removed)).check_end(position(20)).is_err()
+        Catalog::of(files.into_iter().filter(|file| file != removed))
+            .check_end(position(20))
+            .is_err()
     })
 }
 
@@ -229,7 +236,8 @@ impl ArchiverModel {
                 let since = self.tail.unwrap().next() - 1;
                 if since < self.revision {
                     let changes = entry(since, self.revision, self.clock, None);
-                    self.dated.extend((since + 1..=self.revision).map(|at| (at, self.clock * 1000)));
+                    self.dated
+                        .extend((since + 1..=self.revision).map(|at| (at, self.clock * 1000)));
                     self.catalog.add(changes);
                     self.tail = Some(changes);
                 }
@@ -240,9 +248,15 @@ impl ArchiverModel {
             }
             ModelStep::Compact => self.compacted = self.revision,
             ModelStep::Restart => {
-                let names: Vec<_> =
-                    self.catalog.fulls.iter().chain(&self.catalog.changes).map(|it| it.name()).collect();
-                self.catalog = Catalog::of(names.iter().map(|name| ArchiveFile::parse(name).unwrap()));
+                let names: Vec<_> = self
+                    .catalog
+                    .fulls
+                    .iter()
+                    .chain(&self.catalog.changes)
+                    .map(|it| it.name())
+                    .collect();
+                self.catalog =
+                    Catalog::of(names.iter().map(|name| ArchiveFile::parse(name).unwrap()));
                 self.tail = self.catalog.last();
                 self.settle();
             }
@@ -263,9 +277,9 @@ impl ArchiverModel {
             let lead = self.catalog.files_for(RestoreTo::Time(from_seconds(at))).ok()?;
             Some((
                 at,
-                lead.changes
-                    .last()
-                    .map_or(lead.full.to.revision, |last| last.to.revision.max(lead.full.to.revision)),
+                lead.changes.last().map_or(lead.full.to.revision, |last| {
+                    last.to.revision.max(lead.full.to.revision)
+                }),
             ))
         };
         (since.max(0)..=self.clock).filter_map(led).collect()
@@ -274,7 +288,8 @@ impl ArchiverModel {
     /// Checks that every revision and time that should be restorable is.
     fn check(&self) -> Result<(), String> {
         let Some(first) = self.catalog.fulls.first() else { return Ok(()) };
-        let last = self.catalog.changes.last().into_iter().chain(self.catalog.fulls.last()).max().unwrap();
+        let last =
+            self.catalog.changes.last().into_iter().chain(self.catalog.fulls.last()).max().unwrap();
         for to in first.to.revision..=last.to.revision {
             let lead = self.catalog.files_for(RestoreTo::Revision(to));
             // Revisions that are not archived yet have no file, but an older full backup may
@@ -298,12 +313,19 @@ impl ArchiverModel {
             return Err(format!("{lost:?} should have been kept"));
         }
         for at in first.made..=self.clock {
-            let Ok(lead) = self.catalog.files_for(RestoreTo::Time(from_seconds(at))) else { continue };
+            let Ok(lead) = self.catalog.files_for(RestoreTo::Time(from_seconds(at))) else {
+                continue;
+            };
             let reached = lead
                 .changes
                 .last()
                 .map_or(lead.full.to.revision, |last| last.to.revision.max(lead.full.to.revision));
-            let expect = self.dated.iter().filter(|(_, dated)| **dated <= at * 1000).map(|(at, _)| *at).max();
+            let expect = self
+                .dated
+                .iter()
+                .filter(|(_, dated)| **dated <= at * 1000)
+                .map(|(at, _)| *at)
+                .max();
             if lead.full.made > at || expect.is_some_and(|expect| reached < expect) {
                 return Err(format!("second {at}, revision {expect:?}: {lead:?}"));
             }

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use raft_kv::Revision;
 use raft_kv::backups::{
-    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason, Location,
-    verify_archive,
+    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason,
+    Location, verify_archive,
 };
 use raft_kv::unix_time::to_seconds;
 use serde::Serialize;
@@ -29,7 +29,8 @@ use crate::signals::Signals;
 const LAG_WARNING_FACTOR: u32 = 6;
 
 pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
-    let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?).allow_loss(args.allow_loss);
+    let plan = &plan(&args.schedule, read_backup_key(args.key_file.as_deref())?)
+        .allow_loss(args.allow_loss);
     let folder = location(&args.dir)?;
     let mut signals = Signals::new()?;
     let mut metrics = ArchiveMetrics::default();
@@ -78,7 +79,11 @@ fn log(event: &ArchiveEvent, plan: &ArchivePlan) {
         ArchiveEvent::Failed { why } => tracing::warn!(why, "archiving failed; retrying"),
         ArchiveEvent::Status(status) if status.lag > plan.every * LAG_WARNING_FACTOR => {
             let revisions = status.revision - status.archived;
-            tracing::warn!(revisions, seconds = status.lag.as_secs(), "the archive is lagging behind");
+            tracing::warn!(
+                revisions,
+                seconds = status.lag.as_secs(),
+                "the archive is lagging behind"
+            );
         }
         _ => {}
     }
@@ -114,9 +119,9 @@ impl ArchiveMetrics {
     }
 
     fn page(&self) -> String {
-        let (archived, revision, behind) = self
-            .status
-            .map_or((0, 0, 0.0), |status| (status.archived, status.revision, status.lag.as_secs_f64()));
+        let (archived, revision, behind) = self.status.map_or((0, 0, 0.0), |status| {
+            (status.archived, status.revision, status.lag.as_secs_f64())
+        });
         let mut page = String::new();
         let mut add = |name: &str, help: &str, value: &dyn Display| {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
@@ -203,7 +208,9 @@ fn event_text(event: &ArchiveEvent) -> String {
         ArchiveEvent::Removed { files, from } => {
             format!("{files} files removed; the archive now starts at revision {from}")
         }
-        ArchiveEvent::Gap { .. } | ArchiveEvent::Status(_) | ArchiveEvent::Failed { .. } => String::new(),
+        ArchiveEvent::Gap { .. } | ArchiveEvent::Status(_) | ArchiveEvent::Failed { .. } => {
+            String::new()
+        }
     }
 }
 
@@ -239,7 +246,9 @@ fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
         ("times", format!("{begins} to {ends}")),
         ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
     ];
-    let ended =
-        found.ended.map(|why| ("ENDED", format!("{why}; see `raft-kv backup restore --new-secrets`")));
-    verdict(folder, found.encrypted, found.needs_key) + fields(rows.into_iter().chain(gaps).chain(ended))
+    let ended = found
+        .ended
+        .map(|why| ("ENDED", format!("{why}; see `raft-kv backup restore --new-secrets`")));
+    verdict(folder, found.encrypted, found.needs_key)
+        + fields(rows.into_iter().chain(gaps).chain(ended))
 }

@@ -20,10 +20,14 @@ use crate::output::progress::{Measure, Progress};
 use crate::output::text::{Text, count, fields};
 use crate::secret::read_backup_key;
 
-const NO_CHECKSUM: &str = "warning: the file is from etcd's data directory. It has no checksum, so damaged values \
-                           are not detected, and it may lack the last writes";
+const NO_CHECKSUM: &str = "warning: the file is from etcd's data directory. It has no checksum, so \
+                           damaged values are not detected, and it may lack the last writes";
 
-async fn open(file: &Path, key: Option<BackupKey>, output: &mut Output) -> Result<EtcdSnapshot, Failure> {
+async fn open(
+    file: &Path,
+    key: Option<BackupKey>,
+    output: &mut Output,
+) -> Result<EtcdSnapshot, Failure> {
     let measure = Measure::reading(file);
     let file = file.to_owned();
     let open = spawn_blocking(move || EtcdSnapshot::open(&file, key.as_ref()));
@@ -31,7 +35,11 @@ async fn open(file: &Path, key: Option<BackupKey>, output: &mut Output) -> Resul
     Ok(opened.expect("verifying a snapshot does not panic")?)
 }
 
-pub(super) async fn verify(file: &Path, key: Option<BackupKey>, output: &mut Output) -> Result<(), Failure> {
+pub(super) async fn verify(
+    file: &Path,
+    key: Option<BackupKey>,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let snapshot = open(file, key, output).await?;
     output.print(|| snapshot.summary(), || summary_text(file, snapshot.summary()))
 }
@@ -40,7 +48,10 @@ fn summary_text(file: &Path, summary: &EtcdSummary) -> Text {
     let warning = if summary.has_checksum { String::new() } else { format!("{NO_CHECKSUM}\n") };
     let rows = [
         ("revision", summary.revision.to_string()),
-        ("content", format!("{} of keys, {}", count(summary.versions, "version"), other_content(summary))),
+        (
+            "content",
+            format!("{} of keys, {}", count(summary.versions, "version"), other_content(summary)),
+        ),
     ];
     Text::from(format!("{}: valid snapshot of etcd\n{warning}", file.display())) + fields(rows)
 }
@@ -75,7 +86,8 @@ fn restored_text(made: &ClusterFromEtcd, plan: &RestorePlan, data_dir: &Path) ->
     let ClusterFromEtcd { backup, node, cluster, revision, .. } = made;
     let mut lines = vec![
         format!(
-            "created member {node} of the new cluster {cluster} from revision {} of etcd; its revision is {revision}",
+            "created member {node} of the new cluster {cluster} from revision {} of etcd; its \
+             revision is {revision}",
             backup.revision
         ),
         format!("it has {}, {}", count(made.keys, "key"), other_content(backup)),
@@ -105,19 +117,25 @@ pub(super) async fn export(args: &BackupExportArgs, output: &mut Output) -> Resu
 fn exported_text(summary: &ExportSummary, snapshot: &Path) -> String {
     let file = shell_word(&snapshot.to_string_lossy());
     let keys = count(summary.keys, "key");
-    let mut lines =
-        vec![format!("wrote {keys} at revision {} to {file}, which is not encrypted", summary.revision)];
+    let mut lines = vec![format!(
+        "wrote {keys} at revision {} to {file}, which is not encrypted",
+        summary.revision
+    )];
     if summary.omitted_keys > 0 {
         let omitted = count(summary.omitted_keys, "key");
-        lines.push(format!("left out {omitted} of tasks and state, with the prefix {ORCHESTRATION_PREFIX}"));
+        lines.push(format!(
+            "left out {omitted} of tasks and state, with the prefix {ORCHESTRATION_PREFIX}"
+        ));
     }
     if !summary.lost_passwords.is_empty() {
         lines.push(format!(
-            "warning: these users can't log in to etcd: {}. To keep their passwords, export a backup that was \
-             created with --key-file",
+            "warning: these users can't log in to etcd: {}. To keep their passwords, export a \
+             backup that was created with --key-file",
             summary.lost_passwords.join(", ")
         ));
     }
-    lines.push(format!("restore it on each member of etcd with `etcdutl snapshot restore {file}`\n"));
+    lines.push(format!(
+        "restore it on each member of etcd with `etcdutl snapshot restore {file}`\n"
+    ));
     lines.join("\n")
 }

@@ -8,7 +8,8 @@ use crate::failure::Failure;
 
 /// The location of a path or a URL. Makes no request.
 pub fn location(argument: &Path) -> Result<Location, Failure> {
-    let is_scheme = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric());
+    let is_scheme =
+        |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric());
     let url = argument.to_str().and_then(|text| text.split_once("://"));
     match url.filter(|(scheme, _)| is_scheme(scheme)) {
         None => Ok(argument.into()),

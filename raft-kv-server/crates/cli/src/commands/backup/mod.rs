@@ -11,8 +11,8 @@ mod summary;
 use std::path::Path;
 
 use raft_kv::backups::{
-    BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot, restore_backup,
-    verify_backup,
+    BackupKey, Encryption, RestorePlan, RestoreTo, RestoredCluster, is_etcd_snapshot,
+    restore_backup, verify_backup,
 };
 use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::history::Moment;
@@ -22,7 +22,9 @@ use zeroize::Zeroizing;
 
 use self::location::location;
 use self::summary::{RestoredJson, how_to_start, summary_text};
-use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
+use crate::args::{
+    BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs,
+};
 use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::progress::{Measure, Progress};
@@ -59,8 +61,8 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
         || json::field("file", file.display().to_string()),
         || {
             format!(
-                "created the backup key {}; store it separately from the backups. Without it they cannot \
-                 be restored, and with it they give full control over the cluster",
+                "created the backup key {}; store it separately from the backups. Without it they \
+                 cannot be restored, and with it they give full control over the cluster",
                 file.display()
             )
         },
@@ -109,7 +111,8 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
         Some(Moment::Now) | None => RestoreTo::End,
         Some(Moment::Point(name)) => {
             let why = format!(
-                "--to {name}: expected a revision, a time such as 2026-11-22T10:00Z, or a duration such as 10m"
+                "--to {name}: expected a revision, a time such as 2026-11-22T10:00Z, or a duration \
+                 such as 10m"
             );
             return Err(Failure::usage(why));
         }
@@ -129,7 +132,8 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
-    let mut config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
+    let mut config =
+        serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
     // The restore may run on another host than the member.
     config.name = args.listen.name.clone().unwrap_or_default();
     if is_etcd_snapshot(&args.file) {
@@ -147,22 +151,25 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     let RestoredCluster { node, cluster, from, revision, .. } = made;
     let mut lines = vec![
         format!(
-            "created member {node} of the new cluster {cluster} from revision {from}; its revision is {revision}"
+            "created member {node} of the new cluster {cluster} from revision {from}; its revision \
+             is {revision}"
         ),
         format!("it has the state of {}", timestamp(made.time)),
     ];
     lines.extend(made.records_time.map(|time| {
         format!(
-            "warning: leases, nodes, users and settings are those of {}; the backups do not say when they \
-             changed after that",
+            "warning: leases, nodes, users and settings are those of {}; the backups do not say \
+             when they changed after that",
             timestamp(time)
         )
     }));
     lines.push(String::from(if made.kept_root {
-        "the cluster keeps the root of that time: the certificates and join tokens that clients and workers had \
-         then stay valid, but not those of members. If any was stolen since, restore again with --new-secrets"
+        "the cluster keeps the root of that time: the certificates and join tokens that clients \
+         and workers had then stay valid, but not those of members. If any was stolen since, \
+         restore again with --new-secrets"
     } else {
-        "no secret of the old cluster was restored: the root is new, every node needs a new certificate, and autolock is off"
+        "no secret of the old cluster was restored: the root is new, every node needs a new \
+         certificate, and autolock is off"
     }));
     if !made.lost_secrets.is_empty() {
         let names = made.lost_secrets.join(", ");
@@ -172,12 +179,16 @@ fn restored_text(made: &RestoredCluster, plan: &RestorePlan, data_dir: &Path) ->
     }
     if !made.lost_passwords.is_empty() {
         let names = made.lost_passwords.join(", ");
-        lines.push(format!("warning: these users can't log in until you run `raft-kv passwd USER`: {names}"));
+        lines.push(format!(
+            "warning: these users can't log in until you run `raft-kv passwd USER`: {names}"
+        ));
     }
     lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));
     lines.extend(
-        made.undone_revocations.iter().map(|what| format!("warning: later revocation undone: {what}")),
+        made.undone_revocations
+            .iter()
+            .map(|what| format!("warning: later revocation undone: {what}")),
     );
     lines.extend(closed_fences(made.closed_fences));
     lines.extend(made.locked.then(|| "the member needs the cluster's unlock key".into()));

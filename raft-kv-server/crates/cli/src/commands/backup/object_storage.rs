@@ -1,5 +1,5 @@
-//! Converts the arguments of `backup` that are URLs to locations in object storage. Credentials, regions
-//! and endpoints come from the environment variables of each provider.
+//! Converts the arguments of `backup` that are URLs to locations in object storage. Credentials,
+//! regions and endpoints come from the environment variables of each provider.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
     if bucket.contains(['@', ':']) || !["s3", "gs", "az"].contains(&scheme) {
         // The URL is not repeated, because it may contain a secret.
         return Err(Failure::usage(
-            "the URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME; set credentials and \
-             endpoints in the environment",
+            "the URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME; set \
+             credentials and endpoints in the environment",
         ));
     }
     let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("invalid URL {url}: {why}"));
@@ -33,7 +33,11 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
         return Err(invalid(&"it names no bucket"));
     }
     let path = object_store::path::Path::parse(name).map_err(|error| invalid(&error))?;
-    let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let retry = RetryConfig {
+        max_retries: RETRIES,
+        retry_timeout: RETRY_TIMEOUT,
+        ..RetryConfig::default()
+    };
     let store = match scheme {
         "s3" => check_endpoint(AmazonS3Builder::from_env())?
             .with_bucket_name(bucket)
@@ -53,7 +57,8 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
     };
     let store = store.map_err(|error| {
         Failure::usage(format!(
-            "the settings for {url} are invalid: {error}; see \"Use object storage\" in docs/src/operate/backup.md"
+            "the settings for {url} are invalid: {error}; see \"Use object storage\" in \
+             docs/src/operate/backup.md"
         ))
     })?;
     Ok(Location::Object(ObjectLocation::new(store, path, url)))
@@ -62,7 +67,8 @@ pub fn object(scheme: &str, rest: &str) -> Result<Location, Failure> {
 /// Rejects an endpoint with which no request could be sent.
 fn check_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, Failure> {
     let value = |key| settings.get_config_value(&key);
-    let endpoint = value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint));
+    let endpoint =
+        value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint));
     let Some(endpoint) = endpoint else { return Ok(settings) };
     let allows_http = value(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
     match endpoint.parse::<http::Uri>().ok().as_ref().and_then(http::Uri::scheme_str) {
@@ -91,7 +97,8 @@ mod tests {
             ("host:9000", true, false),
             ("https://two words", true, false),
         ] {
-            let settings = AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(allows_http);
+            let settings =
+                AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(allows_http);
             assert_eq!(check_endpoint(settings).is_ok(), is_valid, "{endpoint}");
         }
     }

@@ -20,11 +20,12 @@ pub(super) struct RestoredJson<'a, T> {
 pub(super) fn how_to_start(plan: &RestorePlan, data_dir: &Path) -> String {
     let dir = shell_word(&data_dir.to_string_lossy());
     let mut text = format!(
-        "start one member on {dir} with its usual command line, and the others with empty data directories\n"
+        "start one member on {dir} with its usual command line, and the others with empty data \
+         directories\n"
     );
     if plan.new_secrets {
-        text += "if they use a cluster token, first start that member without its list of members, and replace the token with \
-                 `raft-kv token rotate cluster --out FILE`\n";
+        text += "if they use a cluster token, first start that member without its list of members, \
+                 and replace the token with `raft-kv token rotate cluster --out FILE`\n";
     }
     text
 }

@@ -27,8 +27,11 @@ pub async fn run(args: &TxnCommand, output: &mut Output) -> Result<(), Failure> 
                 .map_err(|error| Failure::usage(format!("failed to open {name}: {error}")))?;
             read(&name, file)?
         }
-        None if io::stdin().is_terminal() => prompt(io::stdin().lock(), io::stderr())
-            .map_err(|error| Failure::usage(format!("failed to read from the terminal: {error}")))?,
+        None if io::stdin().is_terminal() => {
+            prompt(io::stdin().lock(), io::stderr()).map_err(|error| {
+                Failure::usage(format!("failed to read from the terminal: {error}"))
+            })?
+        }
         None => read("standard input", io::stdin().lock())?,
     };
     let request = parse(&text)?;
@@ -46,7 +49,9 @@ fn read(name: &str, source: impl Read) -> Result<Vec<u8>, Failure> {
         .read_to_end(&mut text)
         .map_err(|error| Failure::usage(format!("failed to read {name}: {error}")))?;
     if text.len() > MAX_TEXT {
-        return Err(Failure::usage(format!("{name} is longer than {MAX_TEXT} bytes; split the transaction")));
+        return Err(Failure::usage(format!(
+            "{name} is longer than {MAX_TEXT} bytes; split the transaction"
+        )));
     }
     Ok(text)
 }
@@ -55,7 +60,9 @@ fn read(name: &str, source: impl Read) -> Result<Vec<u8>, Failure> {
 /// block.
 fn prompt(mut terminal: impl BufRead, mut prompts: impl Write) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
-    for block in ["compares", "success requests (get, put, del)", "failure requests (get, put, del)"] {
+    for block in
+        ["compares", "success requests (get, put, del)", "failure requests (get, put, del)"]
+    {
         writeln!(prompts, "{block}:")?;
         loop {
             let line = text.len();
@@ -114,7 +121,9 @@ fn response_text(response: &TxnResponse) -> String {
     let mut text = String::from(if response.succeeded { "SUCCESS\n" } else { "FAILURE\n" });
     for response in &response.responses {
         let part = match response {
-            TxnOpResponse::Range(range) => format!("get {}\n{}", range.count, kvs_text(&range.kvs, true)),
+            TxnOpResponse::Range(range) => {
+                format!("get {}\n{}", range.count, kvs_text(&range.kvs, true))
+            }
             TxnOpResponse::Put(put) => match &put.prev {
                 Some(prev) => format!("put (was {})\n", escape(&prev.value)),
                 None => "put\n".to_owned(),
@@ -169,7 +178,10 @@ mod tests {
                {{"get":{{"count":1,"more":false,"kvs":[{kv}]}}}},
                {{"txn":{{"succeeded":false,"responses":[{{"delete":{{"deleted":1,"prevs":[]}}}}]}}}}]}}"#
         );
-        assert_eq!(to_json(response_json(&response)), serde_json::from_str::<Value>(&expect).unwrap());
+        assert_eq!(
+            to_json(response_json(&response)),
+            serde_json::from_str::<Value>(&expect).unwrap()
+        );
     }
 
     #[test]
@@ -205,7 +217,11 @@ mod tests {
             assert_eq!(prompt(typed.as_bytes(), &mut prompts).unwrap(), read.as_bytes());
             assert!(String::from_utf8(prompts).unwrap().ends_with(last), "{typed:?}");
         };
-        check("a\n\n \nb\nc\n\nmore\n", "a\n\n \nb\nc\n\n", "\nfailure requests (get, put, del):\n");
+        check(
+            "a\n\n \nb\nc\n\nmore\n",
+            "a\n\n \nb\nc\n\n",
+            "\nfailure requests (get, put, del):\n",
+        );
         check("{}\n", "{}\n", "compares:\n");
     }
 }

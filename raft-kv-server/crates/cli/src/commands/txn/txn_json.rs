@@ -6,14 +6,15 @@ use raft_kv_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_server::etcd::convert;
 
-/// Parses a transaction. An error says what is wrong. Unlike the gateway, it rejects unknown fields:
-/// with a misspelled `compare`, the transaction would always succeed.
+/// Parses a transaction. An error says what is wrong. Unlike the gateway, it rejects unknown
+/// fields: with a misspelled `compare`, the transaction would always succeed.
 pub fn parse(text: &[u8]) -> Result<Txn, String> {
     let mut json = serde_json::Deserializer::from_slice(text);
     let mut unknown = None;
     let request = serde_ignored::deserialize(&mut json, |path| unknown = Some(path.to_string()));
-    let request: TxnRequest =
-        request.and_then(|request| json.end().map(|()| request)).map_err(|error| error.to_string())?;
+    let request: TxnRequest = request
+        .and_then(|request| json.end().map(|()| request))
+        .map_err(|error| error.to_string())?;
     if let Some(path) = unknown {
         return Err(format!("unknown field `{}`", path.rsplit('.').next().unwrap_or_default()));
     }
@@ -36,7 +37,10 @@ fn check_targets(request: &TxnRequest) -> Result<(), String> {
             }
         };
         if compare.target() != target {
-            return Err(format!("a compare of `{field}` needs \"target\":\"{}\"", target.as_str_name()));
+            return Err(format!(
+                "a compare of `{field}` needs \"target\":\"{}\"",
+                target.as_str_name()
+            ));
         }
     }
     request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
@@ -55,8 +59,14 @@ mod tests {
     fn json_equals_text_except_for_ranges_and_nested_transactions() {
         let text = |text: &str| super::super::txn_text::parse(text.as_bytes()).unwrap();
         let mut same = text(
-            "version(\"a\") = \"0\"\nmod(\"a\") != \"2\"\ncreate(\"\\xff\") > \"1\"\nvalue(\"a\") = \"\\x00\"\n\
-             lease(\"a\") < \"1f\"\n\nput k v --lease 1f --prev-kv\nput k2 --ignore-value\ndel t/ --prefix\n\n\
+            "version(\"a\") = \"0\"\n\
+             mod(\"a\") != \"2\"\n\
+             create(\"\\xff\") > \"1\"\n\
+             value(\"a\") = \"\\x00\"\n\
+             lease(\"a\") < \"1f\"\n\n\
+             put k v --lease 1f --prev-kv\n\
+             put k2 --ignore-value\n\
+             del t/ --prefix\n\n\
              get k --limit 3\n",
         );
         same.compares[1].range = KeyRange::span(&b"a"[..], &b"z"[..]);
@@ -79,7 +89,10 @@ mod tests {
             ("{", "EOF"),
             ("{} {}", "trailing characters"),
             (r#"{"compares":[]}"#, "unknown field `compares`"),
-            (r#"{"success":[{"request_put":{"key":"aw==","valeu":"dg=="}}]}"#, "unknown field `valeu`"),
+            (
+                r#"{"success":[{"request_put":{"key":"aw==","valeu":"dg=="}}]}"#,
+                "unknown field `valeu`",
+            ),
             (r#"{"success":[{"frob":{}}]}"#, "unknown field `frob`"),
             (r#"{"success":[{"request_put":{"value":"dg=="}}]}"#, "key is not provided"),
             (r#"{"success":[{"request_range":{}}]}"#, "key is not provided"),
@@ -87,7 +100,10 @@ mod tests {
             (r#"{"compare":[{"key":"YQ==","version":1,"mod_revision":1}]}"#, "duplicate field"),
             (r#"{"compare":[{"key":"YQ=="}]}"#, "exactly one of"),
             (r#"{"compare":[{"key":"YQ==","value":"eA=="}]}"#, r#"needs "target":"VALUE""#),
-            (r#"{"failure":[{"request_txn":{"compare":[{"key":"YQ==","lease":1}]}}]}"#, "of `lease` needs"),
+            (
+                r#"{"failure":[{"request_txn":{"compare":[{"key":"YQ==","lease":1}]}}]}"#,
+                "of `lease` needs",
+            ),
             (r#"{"compare":[{"key":"YQ==","result":"~"}]}"#, "unknown variant `~`"),
             (&r#"{"success":[{"request_txn":"#.repeat(2000), "recursion limit"),
         ] {

@@ -15,8 +15,8 @@ use crate::bytes_arg::{BytesEncoding, unescape};
 use crate::commands::kv::{delete_request, put_request, range_request};
 use crate::failure::clap_reason;
 
-const EXPECTED_COMPARE: &str = "expected an empty line, or a compare such as `mod(\"key\") > \"0\"` \
-                                with version, create, mod, value or lease";
+const EXPECTED_COMPARE: &str = "expected an empty line, or a compare such as `mod(\"key\") > \
+                                \"0\"` with version, create, mod, value or lease";
 
 #[derive(Parser)]
 #[command(multicall = true, disable_help_flag = true, disable_help_subcommand = true)]
@@ -43,7 +43,10 @@ pub fn parse(text: &[u8]) -> Result<Txn, String> {
             0 => compare(line).map(|compare| txn.compares.push(compare)),
             1 => request(line).map(|request| txn.success.push(request)),
             2 => request(line).map(|request| txn.failure.push(request)),
-            _ => Err("expected no text after the failure requests, which end with an empty line".into()),
+            _ => {
+                Err("expected no text after the failure requests, which end with an empty line"
+                    .into())
+            }
         };
         parsed.map_err(|why| format!("line {}: {why}", index + 1))?;
     }
@@ -72,7 +75,8 @@ fn words(mut line: &[u8]) -> Result<Vec<OsString>, String> {
                 (word.to_vec(), rest)
             }
             b'\'' => {
-                let end = line[1..].iter().position(|byte| *byte == b'\'').ok_or("unclosed quote")? + 1;
+                let end =
+                    line[1..].iter().position(|byte| *byte == b'\'').ok_or("unclosed quote")? + 1;
                 (line[1..end].to_vec(), &line[end + 1..])
             }
             _ => {
@@ -143,13 +147,19 @@ mod tests {
     fn check(text: &str, expect: Result<Txn, &str>) {
         match (parse(text.as_bytes()), expect) {
             (Ok(got), Ok(expected)) => assert_eq!(got, expected, "{text}"),
-            (Err(message), Err(part)) => assert!(message.contains(part), "{message:?} lacks {part:?}"),
+            (Err(message), Err(part)) => {
+                assert!(message.contains(part), "{message:?} lacks {part:?}")
+            }
             (got, expected) => panic!("{text}\ngot {got:?}, expected {expected:?}"),
         }
     }
 
     fn put(key: &'static [u8], value: &'static [u8]) -> PutRequest {
-        PutRequest { key: Bytes::from_static(key), value: Bytes::from_static(value), ..PutRequest::default() }
+        PutRequest {
+            key: Bytes::from_static(key),
+            value: Bytes::from_static(value),
+            ..PutRequest::default()
+        }
     }
 
     fn get(key: &'static [u8]) -> TxnOp {
@@ -188,13 +198,24 @@ mod tests {
                     when(b"a", CompareOp::Less, CompareTarget::Create(1)),
                     when(b"a", CompareOp::NotEqual, CompareTarget::Mod(2)),
                     when(b"a", CompareOp::Equal, CompareTarget::Mod(2)),
-                    when(b"a b", CompareOp::Equal, CompareTarget::Value(Bytes::from_static(b"x\0"))),
+                    when(
+                        b"a b",
+                        CompareOp::Equal,
+                        CompareTarget::Value(Bytes::from_static(b"x\0")),
+                    ),
                     when(b"(\")", CompareOp::Equal, CompareTarget::Value(Bytes::new())),
                     when(b"p", CompareOp::Less, CompareTarget::Lease(31)),
                 ],
                 success: vec![
-                    TxnOp::Put(PutRequest { lease: 31, prev_kv: true, ..put(b"jobs/7", b"mine \"now\"") }),
-                    TxnOp::Delete(DeleteRequest { range: KeyRange::prefix(&b"tmp/"[..]), prev_kv: false }),
+                    TxnOp::Put(PutRequest {
+                        lease: 31,
+                        prev_kv: true,
+                        ..put(b"jobs/7", b"mine \"now\"")
+                    }),
+                    TxnOp::Delete(DeleteRequest {
+                        range: KeyRange::prefix(&b"tmp/"[..]),
+                        prev_kv: false,
+                    }),
                 ],
                 failure: vec![get(b"jobs/7")],
             }),
@@ -206,7 +227,10 @@ mod tests {
         let compares = vec![when(b"k", CompareOp::Greater, CompareTarget::Mod(0))];
         let (success, failure) = (vec![TxnOp::Put(put(b"k", b"v"))], vec![get(b"k")]);
         check("mod(\"k\") > \"0\"", Ok(Txn { compares, ..Txn::default() }));
-        check("\nput k v\n\nget k", Ok(Txn { success, failure: failure.clone(), ..Txn::default() }));
+        check(
+            "\nput k v\n\nget k",
+            Ok(Txn { success, failure: failure.clone(), ..Txn::default() }),
+        );
         check("\r\n \t\n get k \r\n\r\n\r\n", Ok(Txn { failure, ..Txn::default() }));
         check("\n", Ok(Txn::default()));
     }
@@ -233,7 +257,10 @@ mod tests {
     fn errors_contain_the_line_number() {
         for (text, part) in [
             ("", "is empty"),
-            ("put k v", "line 1: expected an empty line, or a compare such as `mod(\"key\") > \"0\"`"),
+            (
+                "put k v",
+                "line 1: expected an empty line, or a compare such as `mod(\"key\") > \"0\"`",
+            ),
             ("put \"k\" \"v\"", "line 1: expected an empty line"),
             ("version(\"k\") = 1", "line 1: expected an empty line"),
             ("version(\"k\") = \"1\" 2", "line 1: expected an empty line"),

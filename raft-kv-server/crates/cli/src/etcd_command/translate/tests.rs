@@ -2,7 +2,8 @@
 
 use super::*;
 
-const NEW: Machine = Machine { has_member: false, last_addr: None, has_token: false, free_port: |_| Some(7) };
+const NEW: Machine =
+    Machine { has_member: false, last_addr: None, has_token: false, free_port: |_| Some(7) };
 const WITH_TOKEN: Machine = Machine { has_token: true, ..NEW };
 const EXISTING: Machine = Machine { has_member: true, ..NEW };
 
@@ -74,7 +75,10 @@ fn manifest_of_kubeadm_works() {
     assert!(with_token.contains(&"--join=10.0.0.1:2380".to_owned()), "{with_token:?}");
     // Before version 1.34.
     let older = KUBEADM
-        .replace("--feature-gates=InitialCorruptCheck=true", "--experimental-initial-corrupt-check=true")
+        .replace(
+            "--feature-gates=InitialCorruptCheck=true",
+            "--experimental-initial-corrupt-check=true",
+        )
         .replace("--watch-progress", "--experimental-watch-progress");
     check(&words(&older), NEW, expect);
     assert_eq!(without_effect(&words(KUBEADM)), ["feature-gates", "snapshot-count"]);
@@ -92,8 +96,8 @@ fn second_control_plane_node_only_joins() {
     assert_eq!(translate(&words(&second), EXISTING).unwrap(), translated);
 }
 
-/// The environment of a pod with three replicas, as the chart of Bitnami sets it with TLS. The service
-/// has the name `etcd`.
+/// The environment of a pod with three replicas, as the chart of Bitnami sets it with TLS. The
+/// service has the name `etcd`.
 const CHART: &[(&str, &str)] = &[
     ("ETCD_NAME", "etcd-1"),
     ("ETCD_DATA_DIR", "/bitnami/etcd/data"),
@@ -139,8 +143,9 @@ fn environment_of_a_chart_works() {
          --compat-listen-client-urls=https://0.0.0.0:2379 \
          --compat-advertise-client-urls=https://etcd-1.db.local:2379 --listen-addr=0.0.0.0:2380 \
          --advertise-addr={} --join={} --etcd-cert=/opt/bitnami/etcd/certs/client/tls.crt \
-         --etcd-key=/opt/bitnami/etcd/certs/client/tls.key --client-ca=/opt/bitnami/etcd/certs/client/ca.crt \
-         --compat-client-cert-auth=true --compat-quota-backend-bytes=4294967296",
+         --etcd-key=/opt/bitnami/etcd/certs/client/tls.key \
+         --client-ca=/opt/bitnami/etcd/certs/client/ca.crt --compat-client-cert-auth=true \
+         --compat-quota-backend-bytes=4294967296",
         addrs[1],
         addrs.join(",")
     );
@@ -181,14 +186,19 @@ unknown: 1
                   --auto-compaction-retention=8h \
                   --watch-progress-notify-interval=5000000000ns --log=error,raft=debug,audit=debug";
     check(&options, Machine { has_token: true, ..EXISTING }, expect);
-    check_problems(&options, NEW, &["--peer-trusted-ca-file is missing", "--peer-key-file is missing"]);
+    check_problems(
+        &options,
+        NEW,
+        &["--peer-trusted-ca-file is missing", "--peer-key-file is missing"],
+    );
     assert_eq!(options["peer-cert-allowed-cn"], "a,b");
     assert!(parse_file("name: [").is_err());
 }
 
 #[test]
 fn options_have_the_syntax_of_go() {
-    let options = words("-name n --client-cert-auth --data-dir=d --discovery= -strict-reconfig-check");
+    let options =
+        words("-name n --client-cert-auth --data-dir=d --discovery= -strict-reconfig-check");
     let expect = [
         ("client-cert-auth", "true"),
         ("data-dir", "d"),
@@ -196,7 +206,10 @@ fn options_have_the_syntax_of_go() {
         ("name", "n"),
         ("strict-reconfig-check", "true"),
     ];
-    assert_eq!(options, EtcdOptions::from(expect.map(|(name, value)| (name.to_owned(), value.to_owned()))));
+    assert_eq!(
+        options,
+        EtcdOptions::from(expect.map(|(name, value)| (name.to_owned(), value.to_owned())))
+    );
     for wrong in ["gateway", "--nam=n", "--", "--name=n x"] {
         let words: Vec<String> = wrong.split(' ').map(str::to_owned).collect();
         parse_words(&words).unwrap_err();
@@ -221,7 +234,11 @@ fn all_problems_are_named() {
 #[test]
 fn members_listen_for_each_other_on_one_listed_address() {
     for (listen, advertise, expect) in [
-        ("http://127.0.0.1:1,http://10.0.0.1:1", "http://host:1", "10.0.0.1:1 --advertise-addr=host:1"),
+        (
+            "http://127.0.0.1:1,http://10.0.0.1:1",
+            "http://host:1",
+            "10.0.0.1:1 --advertise-addr=host:1",
+        ),
         (
             "http://10.0.0.1:1,http://10.0.0.2:1",
             "http://10.0.0.2:1",
@@ -231,8 +248,9 @@ fn members_listen_for_each_other_on_one_listed_address() {
         ("http://0.0.0.0:1", "http://0.0.0.0:1", "0.0.0.0:1 --advertise-addr=127.0.0.1:1"),
         ("http://localhost:0", "", "127.0.0.1:7 --advertise-addr=127.0.0.1:7"),
     ] {
-        let options =
-            words(&format!("--listen-peer-urls={listen} --initial-advertise-peer-urls={advertise}"));
+        let options = words(&format!(
+            "--listen-peer-urls={listen} --initial-advertise-peer-urls={advertise}"
+        ));
         let settings = translate(&options, NEW).unwrap().join(" ");
         assert!(settings.contains(&format!("--listen-addr={expect} ")), "{settings}");
     }

@@ -24,8 +24,9 @@ impl RealEtcd {
     pub async fn start() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let [url, peer] = [(), ()].map(|()| format!("http://{}", free_address()));
-        let command = test_kit::etcd("one", &folder.path().join("data"), &url, &peer, &format!("one={peer}"))
-            .expect("etcd is built");
+        let command =
+            test_kit::etcd("one", &folder.path().join("data"), &url, &peer, &format!("one={peer}"))
+                .expect("etcd is built");
         let client = Client::builder(TokioExecutor::new()).build_http();
         let mut etcd = Self { process: spawn(command), url, client, _folder: folder };
         let begun = Instant::now();
@@ -47,8 +48,9 @@ impl RealEtcd {
     }
 
     async fn try_post(&self, path: &str, body: &str) -> Option<HttpResponse> {
-        let request =
-            Request::post(format!("{}{path}", self.url)).body(Body::from(body.to_owned())).expect("one");
+        let request = Request::post(format!("{}{path}", self.url))
+            .body(Body::from(body.to_owned()))
+            .expect("one");
         let response = self.client.request(request).await.ok()?;
         let status = response.status().as_u16();
         let content_type = response

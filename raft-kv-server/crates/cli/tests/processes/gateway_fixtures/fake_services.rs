@@ -47,7 +47,9 @@ impl FakeResponse {
             Status::new(code, text.as_str().expect("text"))
         };
         match &lines[0] {
-            line if line["code"].is_number() => Self::Refuse(refused(&line["code"], &line["message"])),
+            line if line["code"].is_number() => {
+                Self::Refuse(refused(&line["code"], &line["message"]))
+            }
             line if line["error"].is_object() => {
                 Self::Refuse(refused(&line["error"]["code"], &line["error"]["message"]))
             }
@@ -136,7 +138,9 @@ impl FakeServices {
         }
     }
 
-    fn answers<A: DeserializeOwned + Send + 'static>(&self) -> Result<Response<ResponseStream<A>>, Status> {
+    fn answers<A: DeserializeOwned + Send + 'static>(
+        &self,
+    ) -> Result<Response<ResponseStream<A>>, Status> {
         let list = match &self.response {
             FakeResponse::Answer(value) => vec![Ok(value.clone())],
             FakeResponse::Stream(list) => list.clone(),
@@ -168,11 +172,14 @@ impl FakeServices {
         if !matches!(self.response, FakeResponse::Echo) {
             return self.answers();
         }
-        let (requests, over, mut messages) = (self.requests.clone(), self.over.clone(), request.into_inner());
+        let (requests, over, mut messages) =
+            (self.requests.clone(), self.over.clone(), request.into_inner());
         let (answer, answers) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Ok(Some(message)) = messages.message().await {
-                requests.lock().push((call.to_owned(), serde_json::to_value(&message).expect("JSON")));
+                requests
+                    .lock()
+                    .push((call.to_owned(), serde_json::to_value(&message).expect("JSON")));
                 if answer.send(Ok(echo(message))).await.is_err() {
                     break;
                 }

@@ -11,8 +11,14 @@ const REQUESTS: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"Pz8+","value":"/+//"}"#),
     ("kv/range", r#"{"key":"a2V5"}"#),
     ("kv/range", r#"{"key":"AA==","range_end":"AA==","limit":1}"#),
-    ("kv/range", r#"{"key":"AA==","range_end":"AA==","sort_target":"CREATE","sort_order":"DESCEND"}"#),
-    ("kv/range", r#"{"key":"AA==","range_end":"AA==","sort_target":3,"sort_order":2,"keys_only":true}"#),
+    (
+        "kv/range",
+        r#"{"key":"AA==","range_end":"AA==","sort_target":"CREATE","sort_order":"DESCEND"}"#,
+    ),
+    (
+        "kv/range",
+        r#"{"key":"AA==","range_end":"AA==","sort_target":3,"sort_order":2,"keys_only":true}"#,
+    ),
     ("kv/range", r#"{"key":"AA==","rangeEnd":"AA==","count_only":true,"serializable":true}"#),
     ("kv/range", r#"{"key":"a2V5","limit":null,"bogus":{"a":[1]}}"#),
     ("kv/range", r#"{"key":"a2V5"} trailing"#),
@@ -112,7 +118,10 @@ const REQUESTS: &[(&str, &str)] = &[
     ("auth/user/list", ""),
     ("auth/role/add", r#"{"name":"root"}"#),
     ("auth/role/add", r#"{"name":"r"}"#),
-    ("auth/role/grant", r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#),
+    (
+        "auth/role/grant",
+        r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"Yg=="}}"#,
+    ),
     ("auth/role/grant", r#"{"name":"r","perm":{"key":"Yw=="}}"#),
     ("auth/role/get", r#"{"role":"r"}"#),
     ("auth/role/revoke", r#"{"role":"r","key":"Yw=="}"#),

@@ -13,8 +13,8 @@ use raft_kv::{ClusterId, Credentials, NodeId, Role};
 use raft_kv_net::pki::{ConnectionPurpose, LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{Endpoint, MemberConnection};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SubjectPublicKeyInfo,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SubjectPublicKeyInfo,
 };
 use tokio::sync::Semaphore;
 
@@ -22,8 +22,8 @@ use super::capture::Protocol;
 use super::connections::{self, PresentedCertificate};
 use super::recorded_cluster::{RecordedCluster, VALUE};
 use crate::process::{
-    LIMIT, Member, block_on, free_address, new_member, path_str, raft_kv, text_field, token_file, wait_for,
-    wait_until,
+    LIMIT, Member, block_on, free_address, new_member, path_str, raft_kv, text_field, token_file,
+    wait_for, wait_until,
 };
 
 /// The maximum number of concurrent handshakes.
@@ -35,20 +35,28 @@ fn listening_sockets(pid: u32) -> BTreeSet<String> {
     let mut own = BTreeSet::new();
     for entry in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten() {
         let Ok(target) = std::fs::read_link(entry.path()) else { continue };
-        let inode = target.to_str().and_then(|name| name.strip_prefix("socket:[")?.strip_suffix(']'));
+        let inode =
+            target.to_str().and_then(|name| name.strip_prefix("socket:[")?.strip_suffix(']'));
         own.extend(inode.map(str::to_owned));
     }
     let mut found = BTreeSet::new();
     for kind in ["tcp", "tcp6", "udp", "udp6", "udplite", "udplite6", "raw", "raw6", "unix"] {
-        let Ok(table) = std::fs::read_to_string(format!("/proc/{pid}/net/{kind}")) else { continue };
+        let Ok(table) = std::fs::read_to_string(format!("/proc/{pid}/net/{kind}")) else {
+            continue;
+        };
         for line in table.lines().skip(1) {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let (inode, listens, at) = if kind == "unix" {
                 // The flag of a Unix socket that accepts connections.
-                let name = fields.get(7).and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+                let name =
+                    fields.get(7).and_then(|path| path.rsplit('/').next()).unwrap_or_default();
                 (fields[6], fields[3] == "00010000", name.to_owned())
             } else {
-                (fields[9], !kind.starts_with("tcp") || fields[3] == "0A", parse_kernel_address(fields[1]))
+                (
+                    fields[9],
+                    !kind.starts_with("tcp") || fields[3] == "0A",
+                    parse_kernel_address(fields[1]),
+                )
             };
             if listens && own.contains(inode) {
                 found.insert(format!("{kind} {at}"));
@@ -68,15 +76,17 @@ fn parse_kernel_address(hex: &str) -> String {
     }
 }
 
-/// The two ports of a member. The test fails if the member listens on any other port. The Unix socket
-/// in its data directory serves public pages; see `monitoring.rs`.
+/// The two ports of a member. The test fails if the member listens on any other port. The Unix
+/// socket in its data directory serves public pages; see `monitoring.rs`.
 fn ports(recorded: &RecordedCluster, member: usize) -> (SocketAddr, SocketAddr) {
     let hidden = &recorded.members[member];
     let (quic, tcp) = (hidden.quic.target_addr(), hidden.tcp.target_addr());
-    let expect = BTreeSet::from([format!("tcp {tcp}"), format!("udp {quic}"), "unix monitoring".to_owned()]);
-    wait_until("the member listens on these two ports only (add tests here for a new port)", || {
-        listening_sockets(hidden.member.running.id()) == expect
-    });
+    let expect =
+        BTreeSet::from([format!("tcp {tcp}"), format!("udp {quic}"), "unix monitoring".to_owned()]);
+    wait_until(
+        "the member listens on these two ports only (add tests here for a new port)",
+        || listening_sockets(hidden.member.running.id()) == expect,
+    );
     (quic, tcp)
 }
 
@@ -116,14 +126,23 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
         }
     }
     let len = u8::try_from(headers.len()).unwrap();
-    let grpc =
-        [&preface[..], &[0, 0, len, 1, 4, 0, 0, 0, 1], &headers, &[0, 0, 5, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0]];
+    let grpc = [
+        &preface[..],
+        &[0, 0, len, 1, 4, 0, 0, 0, 1],
+        &headers,
+        &[0, 0, 5, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0],
+    ];
     vec![
         ("HTTP/1.1", b"GET /metrics HTTP/1.1\r\nHost: raft-kv\r\n\r\n".to_vec()),
         ("JSON", b"POST /v3/kv/range HTTP/1.1\r\nHost: k\r\nContent-Length: 14\r\n\r\n{\"key\":\"AA==\"}".to_vec()),
         ("HTTP/2", preface.to_vec()),
         ("gRPC", grpc.concat()),
-        ("upgrade", b"GET / HTTP/1.1\r\nHost: k\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n\r\n".to_vec()),
+        ("upgrade", b"GET / HTTP/1.1\r\n\
+                      Host: k\r\n\
+                      Connection: Upgrade, HTTP2-Settings\r\n\
+                      Upgrade: h2c\r\n\
+                      HTTP2-Settings: AAMAAABkAAQAAP__\r\n\
+                      \r\n".to_vec()),
         ("TLS 1.2", tls_1_2_hello()),
         ("SSL 2", [&[0x80, 0x2e, 1, 0, 2, 0, 0x15, 0, 0, 0, 0x10][..], &[1; 37]].concat()),
         ("a plain record", b"\x17\x03\x03\x00\x20GET /version HTTP/1.1\r\n\r\n        ".to_vec()),
@@ -163,7 +182,8 @@ fn check_udp(quic: SocketAddr) {
         socket.send(&padded).unwrap();
     }
     // A packet with an unknown QUIC version. Its response arrives after all others.
-    let mut probe = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 8, 8, 7, 6, 5, 4, 3, 2, 1];
+    let mut probe =
+        vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 8, 8, 7, 6, 5, 4, 3, 2, 1];
     probe.resize(1200, 0);
     wait_for("the server sends a version negotiation", || {
         socket.send(&probe).unwrap();
@@ -197,7 +217,8 @@ impl CertificateIssuer<'_> {
 
     fn issue_from(&self, subject: &Subject, from: SystemTime) -> PresentedCertificate {
         let key = self.key(subject.node);
-        let leaf = issue(self.root, subject, &key.public(), from, LEAF_VALIDITY, &mut rand::rng()).unwrap();
+        let leaf = issue(self.root, subject, &key.public(), from, LEAF_VALIDITY, &mut rand::rng())
+            .unwrap();
         PresentedCertificate { chain: vec![leaf], key: key.der().to_vec() }
     }
 
@@ -234,7 +255,8 @@ fn params(subject: &Subject, change: impl FnOnce(&mut CertificateParams)) -> Cer
     name.push(DnType::OrganizationalUnitName, subject.role.as_str());
     name.push(DnType::OrganizationName, subject.cluster.to_string());
     let now = time::OffsetDateTime::now_utc();
-    (params.not_before, params.not_after) = (now - time::Duration::hours(1), now + time::Duration::days(1));
+    (params.not_before, params.not_after) =
+        (now - time::Duration::hours(1), now + time::Duration::days(1));
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -260,7 +282,8 @@ fn certificates(
 ) -> Vec<(&'static str, Option<PresentedCertificate>, [bool; 5])> {
     let root = &recorded.root;
     let of = |own: &Credentials| own.identity().unwrap();
-    let files = |name: &str| raft_kv::certificates::read_credentials_in(&recorded.path(name)).unwrap();
+    let files =
+        |name: &str| raft_kv::certificates::read_credentials_in(&recorded.path(name)).unwrap();
     let (member, tester, worker) = (recorded.credentials(0), files("tester"), files("worker"));
     let subject = |identity: Identity, name: &str| Subject {
         cluster: identity.cluster,
@@ -288,7 +311,8 @@ fn certificates(
         let der = tester.chain[0].as_slice().into();
         let own = NodeKey::generate();
         let public = SubjectPublicKeyInfo::from_der(&own.public()).unwrap();
-        let leaf = params(&one, |_| {}).signed_by(&public, &Issuer::from_ca_cert_der(&der, signer).unwrap());
+        let leaf = params(&one, |_| {})
+            .signed_by(&public, &Issuer::from_ca_cert_der(&der, signer).unwrap());
         PresentedCertificate {
             chain: vec![leaf.unwrap().der().to_vec(), tester.chain[0].clone()],
             key: own.der().to_vec(),
@@ -310,7 +334,11 @@ fn certificates(
         ("a client's own", Some(PresentedCertificate::from(&tester)), CLIENT_ACCESS),
         ("a worker's own", Some(PresentedCertificate::from(&worker)), WORKER_ACCESS),
         // The following certificates are each rejected for one difference from this one.
-        ("what the root's key makes for a client", Some(ours.issue_with(&alice, |_| {})), CLIENT_ACCESS),
+        (
+            "what the root's key makes for a client",
+            Some(ours.issue_with(&alice, |_| {})),
+            CLIENT_ACCESS,
+        ),
         ("none", None, JOIN_ACCESS),
         ("a foreign root's with a member's names", Some(foreign.issue(&one)), NO_ACCESS),
         ("a foreign root's with a client's names", Some(foreign.issue(&alice)), NO_ACCESS),
@@ -328,12 +356,19 @@ fn certificates(
         ("a client's, as if it were an authority's", Some(below), NO_ACCESS),
         (
             "a member's, with another key",
-            Some(PresentedCertificate { key: tester.key.clone(), ..PresentedCertificate::from(&member) }),
+            Some(PresentedCertificate {
+                key: tester.key.clone(),
+                ..PresentedCertificate::from(&member)
+            }),
             NO_ACCESS,
         ),
         ("the root itself, with another key", Some(as_root), NO_ACCESS),
         ("an expired one", Some(ours.issue_from(&alice, long_ago)), NO_ACCESS),
-        ("one of next week", Some(ours.issue_from(&alice, now + Duration::from_secs(7 * 86_400))), NO_ACCESS),
+        (
+            "one of next week",
+            Some(ours.issue_from(&alice, now + Duration::from_secs(7 * 86_400))),
+            NO_ACCESS,
+        ),
         (
             "one for servers",
             Some(ours.issue_with(&alice, |it| it.extended_key_usages = vec![ServerAuth])),
@@ -411,7 +446,8 @@ fn check_certificates(
         assert!(all.len() > 100);
         for (what, place, expect, outcome) in all {
             let outcome = outcome.await.unwrap();
-            // The real member may connect again at any time. Only an accepted connection is replaced.
+            // The real member may connect again at any time. Only an accepted connection is
+            // replaced.
             let is_replaced =
                 outcome.as_ref().is_err_and(|why| why.contains("replaced by a newer connection"));
             assert_eq!(outcome.is_ok() || is_replaced, expect, "{what} at {place}: {outcome:?}");
@@ -433,7 +469,11 @@ fn ports_accept_only_tls_1_3_with_valid_certificates() {
             check_tcp(tcp, what, &bytes);
         }
         check_udp(quic);
-        check_certificates(quic, tcp, certificates(&recorded, &PresentedCertificate::from(&removed)));
+        check_certificates(
+            quic,
+            tcp,
+            certificates(&recorded, &PresentedCertificate::from(&removed)),
+        );
         let got = recorded.with_files(member, "tester", &["get", "k"], &[]);
         assert_eq!(got["count"], 1, "the member still serves requests: {got}");
         assert_eq!(ports(&recorded, member), (quic, tcp));
@@ -450,14 +490,20 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     let true_root = recorded.root.cert_der().to_vec();
     let made = |node, role, name: &str| {
         let issuer = CertificateIssuer { root: &theirs, now, keys: Vec::new() };
-        let shown =
-            issuer.issue(&Subject { cluster: is.cluster, node, role, name: name.into(), hosts: vec![] });
+        let shown = issuer.issue(&Subject {
+            cluster: is.cluster,
+            node,
+            role,
+            name: name.into(),
+            hosts: vec![],
+        });
         // The attacker's listener accepts every client, so only the connecting side can reject the
         // connection.
         let roots = vec![true_root.clone(), theirs.cert_der().to_vec()];
         Credentials { chain: shown.chain, key: shown.key, roots, ..Default::default() }
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let guard = runtime.enter();
     let trust = LiveTrust::new(made(is.node, Role::Manager, "")).unwrap();
     let fake = Endpoint::bind(free_address().parse().unwrap(), trust).unwrap();
@@ -474,13 +520,26 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     let [files, out] = ["tester", "none"].map(|name| path_str(&recorded.path(name)).to_owned());
     let get = ["get", "k", "--json", "--endpoints", &at, "--cert-dir", &files];
     let put = [&["put", "k", VALUE], &get[2..]].concat();
-    let enrol =
-        ["enroll", "--token-file", &worker, "--endpoints", &at, "--name", "w", "--out", &out, "--json"];
+    let enrol = [
+        "enroll",
+        "--token-file",
+        &worker,
+        "--endpoints",
+        &at,
+        "--name",
+        "w",
+        "--out",
+        &out,
+        "--json",
+    ];
     for words in [&get[..], &put, &enrol] {
         let before = recorded.capture.recorded_bytes("impostor");
         let ended = raft_kv(words);
         assert!(ended.code != Some(0) && ended.stderr.contains("certificate"), "{ended:?}");
-        assert!(recorded.capture.recorded_bytes("impostor") > before + 1200, "the client has connected");
+        assert!(
+            recorded.capture.recorded_bytes("impostor") > before + 1200,
+            "the client has connected"
+        );
     }
     let join = new_member("three", &["--etcd-addr", "off", "--token-file", &token, "--join", &at]);
     let ended = Member::start_command(join, &recorded.path("three")).unwrap_err();
@@ -496,13 +555,15 @@ fn check_impostor(recorded: &mut RecordedCluster) {
         recorded.capture.recorded_bytes("quic of two") > before + 10_000
     });
     assert!(fake.connections().is_empty(), "{:?}", fake.connections());
-    let came = runtime.block_on(async { tokio::time::timeout(Duration::ZERO, fake.accept()).await.is_ok() });
+    let came = runtime
+        .block_on(async { tokio::time::timeout(Duration::ZERO, fake.accept()).await.is_ok() });
     assert!(!came, "a client accepted the false server");
     // A client that trusts the attacker's root can connect. This proves that the listener works and
     // the others rejected it.
     let own = made(NodeId(5), Role::Client, "friend");
     let endpoints = [at];
-    let friend = runtime.block_on(MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client));
+    let friend =
+        runtime.block_on(MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client));
     assert!(friend.is_ok() && fake.connections().len() == 1, "{friend:?}");
     runtime.block_on(fake.close());
     lost.quic.set_target(real);

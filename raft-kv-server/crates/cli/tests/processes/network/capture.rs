@@ -86,8 +86,11 @@ impl Relay {
 
 impl Capture {
     pub fn new() -> Self {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         Self { runtime: Some(runtime), log: FlowLog::default() }
     }
 
@@ -166,13 +169,19 @@ async fn forward_udp(
     }
 }
 
-async fn forward_tcp(front: TcpListener, name: &'static str, target: Arc<Mutex<SocketAddr>>, log: FlowLog) {
+async fn forward_tcp(
+    front: TcpListener,
+    name: &'static str,
+    target: Arc<Mutex<SocketAddr>>,
+    log: FlowLog,
+) {
     loop {
         let Ok((near, _)) = front.accept().await else { continue };
         let to = *target.lock();
         let Ok(far) = TcpStream::connect(to).await else { continue };
         let flow = log.begin(Protocol::Tcp, name);
-        let ((near_read, near_write), (far_read, far_write)) = (near.into_split(), far.into_split());
+        let ((near_read, near_write), (far_read, far_write)) =
+            (near.into_split(), far.into_split());
         tokio::spawn(forward(near_read, far_write, flow, Direction::ToServer, log.clone()));
         tokio::spawn(forward(far_read, near_write, flow, Direction::ToClient, log.clone()));
     }

@@ -89,7 +89,9 @@ pub fn accept_any_server(shown: Option<&PresentedCertificate>) -> rustls::Client
             let chain = shown.chain.iter().cloned().map(CertificateDer::from).collect();
             // Unlike `with_client_auth_cert`, this resolver does not check that the key matches the
             // certificate.
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(
+                chain, key,
+            ))))
         }
         None => builder.with_no_client_auth(),
     }
@@ -104,7 +106,9 @@ pub async fn connect(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
     let stream = TcpStream::connect(addr).await?;
-    TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(TLS_NAME).unwrap(), stream).await
+    TlsConnector::from(Arc::new(config))
+        .connect(ServerName::try_from(TLS_NAME).unwrap(), stream)
+        .await
 }
 
 /// A gRPC connection to the client listener with the given configuration.
@@ -123,8 +127,9 @@ pub async fn send(
     shown: Option<&PresentedCertificate>,
     request: Request<Full<Bytes>>,
 ) -> Result<(StatusCode, String), String> {
-    let stream =
-        connect(addr, accept_any_server(shown), &["http/1.1"]).await.map_err(|error| error.to_string())?;
+    let stream = connect(addr, accept_any_server(shown), &["http/1.1"])
+        .await
+        .map_err(|error| error.to_string())?;
     send_over(stream, request).await.map_err(|error| error.to_string())
 }
 
@@ -134,7 +139,8 @@ pub async fn send_over(
     stream: TlsStream<TcpStream>,
     request: Request<Full<Bytes>>,
 ) -> hyper::Result<(StatusCode, String)> {
-    let (mut send, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut send, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     drive_connection(connection, read_response(send.send_request(request))).await
 }
 
@@ -172,10 +178,15 @@ pub async fn listener_serves(addr: SocketAddr, shown: Option<&PresentedCertifica
 }
 
 /// All certificates that the client listener shows to a client that connects to `host`.
-pub async fn listener_certificates(addr: SocketAddr, shown: &PresentedCertificate, host: &str) -> Vec<u8> {
+pub async fn listener_certificates(
+    addr: SocketAddr,
+    shown: &PresentedCertificate,
+    host: &str,
+) -> Vec<u8> {
     let stream = TcpStream::connect(addr).await.unwrap();
     let connector = TlsConnector::from(Arc::new(accept_any_server(Some(shown))));
-    let stream = connector.connect(ServerName::try_from(host.to_owned()).unwrap(), stream).await.unwrap();
+    let stream =
+        connector.connect(ServerName::try_from(host.to_owned()).unwrap(), stream).await.unwrap();
     let chain = stream.get_ref().1.peer_certificates().unwrap();
     chain.iter().flat_map(|cert| cert.to_vec()).collect()
 }
@@ -188,7 +199,8 @@ pub async fn quic_certificates(
 ) -> Vec<u8> {
     let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
     let connection = quic_connect(&endpoint, addr, Some(shown), purpose).await.unwrap();
-    let chain = connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
+    let chain =
+        connection.peer_identity().unwrap().downcast::<Vec<CertificateDer<'static>>>().unwrap();
     chain.iter().flat_map(|cert| cert.to_vec()).collect()
 }
 
@@ -205,7 +217,8 @@ async fn quic_connect(
     let mut transport = quinn::TransportConfig::default();
     transport.max_concurrent_uni_streams(1u8.into());
     config.transport_config(Arc::new(transport));
-    let connecting = endpoint.connect_with(config, addr, TLS_NAME).map_err(|error| error.to_string())?;
+    let connecting =
+        endpoint.connect_with(config, addr, TLS_NAME).map_err(|error| error.to_string())?;
     connecting.await.map_err(|error| error.to_string())
 }
 

@@ -34,7 +34,11 @@ fn check_records(mut rest: &[u8], hello: u8) -> Result<(), String> {
     while !rest.is_empty() {
         // A closed connection may end in the middle of a record.
         if rest.len() < 5 {
-            return if rest[0] <= APPLICATION_DATA { Ok(()) } else { Err(format!("{rest:x?} at the end")) };
+            return if rest[0] <= APPLICATION_DATA {
+                Ok(())
+            } else {
+                Err(format!("{rest:x?} at the end"))
+            };
         }
         let (kind, version, len) = (rest[0], big_endian(&rest[1..3]), big_endian(&rest[3..5]));
         if !(0x0301..=0x0303).contains(&version) || len == 0 || len > 16_384 + 256 {
@@ -108,7 +112,9 @@ fn check_datagrams(flow: &Flow) -> Result<(), String> {
             return Err(format!("not version 1: {}", shown()));
         }
         match (first >> 4) & 3 {
-            0 if index == 0 && (*way != Direction::ToServer || bytes.len() < 1200 || first & 0x40 == 0) => {
+            0 if index == 0
+                && (*way != Direction::ToServer || bytes.len() < 1200 || first & 0x40 == 0) =>
+            {
                 return Err(format!("a first datagram that is none: {}", shown()));
             }
             0 => {}
@@ -124,7 +130,11 @@ fn check_datagrams(flow: &Flow) -> Result<(), String> {
 fn payloads(flow: &Flow) -> Vec<Vec<u8>> {
     if flow.kind == Protocol::Udp {
         // Skips the first byte and the longest connection ID in use.
-        return flow.pieces.iter().map(|(_, bytes)| bytes.get(9..).unwrap_or_default().to_vec()).collect();
+        return flow
+            .pieces
+            .iter()
+            .map(|(_, bytes)| bytes.get(9..).unwrap_or_default().to_vec())
+            .collect();
     }
     let mut all = Vec::new();
     for stream in [flow.stream(Direction::ToServer), flow.stream(Direction::ToClient)] {

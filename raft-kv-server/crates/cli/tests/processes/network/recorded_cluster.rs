@@ -92,7 +92,8 @@ impl RecordedCluster {
         let (listen, etcd) = (free_address(), free_address());
         let quic = self.capture.relay(Protocol::Udp, quic, listen.parse().unwrap());
         let tcp = self.capture.relay(Protocol::Tcp, tcp, etcd.parse().unwrap());
-        let mut command = command(&["start", "--name", name, "--listen-addr", &listen, "--etcd-addr", &etcd]);
+        let mut command =
+            command(&["start", "--name", name, "--listen-addr", &listen, "--etcd-addr", &etcd]);
         command.args(["--advertise-addr", &quic.addr.to_string()]);
         command.args(["--advertise-etcd-addr", &tcp.addr.to_string()]).args(options);
         command.env("RUST_LOG", "trace");
@@ -105,13 +106,20 @@ impl RecordedCluster {
     }
 
     pub fn record(&mut self, words: &[&str], shows: bool, ended: &CommandOutput) {
-        let what = words.iter().filter(|word| word.len() < 24).copied().collect::<Vec<_>>().join(" ");
+        let what =
+            words.iter().filter(|word| word.len() < 24).copied().collect::<Vec<_>>().join(" ");
         let to = if shows { &mut self.shown } else { &mut self.printed };
         to.push((format!("the answer of {what}"), ended.stdout.clone()));
         self.printed.push((format!("the log of {what}"), ended.stderr.clone()));
     }
 
-    pub fn run(&mut self, words: &[&str], more: &[&str], shows: bool, input: &[u8]) -> CommandOutput {
+    pub fn run(
+        &mut self,
+        words: &[&str],
+        more: &[&str],
+        shows: bool,
+        input: &[u8],
+    ) -> CommandOutput {
         let mut command = command(words);
         command.arg("--json").args(more).env("RUST_LOG", "trace");
         if let Some(key) = &self.unlock {
@@ -130,7 +138,13 @@ impl RecordedCluster {
 
     /// Sends a command to a member through its relay, with the three certificate files in a
     /// directory.
-    pub fn with_files(&mut self, member: usize, folder: &str, words: &[&str], input: &[u8]) -> Value {
+    pub fn with_files(
+        &mut self,
+        member: usize,
+        folder: &str,
+        words: &[&str],
+        input: &[u8],
+    ) -> Value {
         let (addr, dir) = (self.members[member].quic.addr.to_string(), self.path(folder));
         self.run(words, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
     }
@@ -155,7 +169,8 @@ impl RecordedCluster {
     /// Adds the data keys to the secrets. A member may request them.
     pub fn record_data_keys(&mut self) -> Keyring {
         let (own, addr) = (self.credentials(0), self.members[0].quic.addr.to_string());
-        let keys = block_on(async { data_keys(&Client::connect(&[addr], own).await.unwrap()).await });
+        let keys =
+            block_on(async { data_keys(&Client::connect(&[addr], own).await.unwrap()).await });
         for key in &keys {
             self.secrets.add("a data key", *key.key);
         }
@@ -177,8 +192,16 @@ fn add_nodes(recorded: &mut RecordedCluster) {
         let token = text_field(&recorded.cli(1, &words, true), "token");
         recorded.secrets.add_token(&format!("a {role}'s token"), &token);
         let (addr, out) = (recorded.members[1].quic.addr.to_string(), recorded.path(name));
-        let more =
-            ["--token-file", "-", "--endpoints", &addr, "--name", name, "--out", out.to_str().unwrap()];
+        let more = [
+            "--token-file",
+            "-",
+            "--endpoints",
+            &addr,
+            "--name",
+            name,
+            "--out",
+            out.to_str().unwrap(),
+        ];
         recorded.run(&["enroll"], &more, false, token.as_bytes()).json();
     }
     recorded.record_private_keys();

@@ -65,7 +65,8 @@ impl Secrets {
 
 /// The private scalar of a P-256 key in PKCS #8 format: 32 bytes after a fixed prefix.
 pub fn private_scalar(der: &[u8]) -> Vec<u8> {
-    let at = der.windows(5).position(|part| part == [0x02, 0x01, 0x01, 0x04, 0x20]).expect("an EC key");
+    let at =
+        der.windows(5).position(|part| part == [0x02, 0x01, 0x01, 0x04, 0x20]).expect("an EC key");
     der[at + 5..at + 37].to_vec()
 }
 
@@ -90,7 +91,10 @@ pub fn encodings(secret: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         let moved = [&vec![0; shift][..], secret].concat();
         let whole = &moved[..moved.len() / 3 * 3];
         all.push(("in base64", STANDARD_NO_PAD.encode(whole).as_bytes()[unclear..].to_vec()));
-        all.push(("in base64 for URLs", URL_SAFE_NO_PAD.encode(whole).as_bytes()[unclear..].to_vec()));
+        all.push((
+            "in base64 for URLs",
+            URL_SAFE_NO_PAD.encode(whole).as_bytes()[unclear..].to_vec(),
+        ));
     }
     all
 }
@@ -106,8 +110,9 @@ impl Scanner {
     pub fn find(&self, bytes: &[u8]) -> Option<&str> {
         for at in 0..bytes.len().saturating_sub(1) {
             let begins = usize::from(bytes[at]) << 8 | usize::from(bytes[at + 1]);
-            let found =
-                self.by_prefix[begins].iter().find(|one| bytes[at..].starts_with(&self.needles[**one].1));
+            let found = self.by_prefix[begins]
+                .iter()
+                .find(|one| bytes[at..].starts_with(&self.needles[**one].1));
             if let Some(found) = found {
                 return Some(&self.needles[*found].0);
             }

@@ -12,8 +12,8 @@ use raft_kv_net::pki::{JoinToken, certificate_validity, client_name_of};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{CaRequest, CaResponse, EnrollRequest};
 use rcgen::{
-    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, SanType,
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
@@ -81,7 +81,10 @@ fn excessive_requests(cluster: ClusterId) -> Vec<(&'static str, ParamsChange)> {
             "an id of its choice",
             with_names(vec![(DnType::CustomDnType(vec![2, 5, 4, 5]), "00000000000000a1".into())]),
         ),
-        ("odd characters", with_names(vec![(CN, "root\0,OU=manager/CN=root\u{202e}\u{fffd}".into())])),
+        (
+            "odd characters",
+            with_names(vec![(CN, "root\0,OU=manager/CN=root\u{202e}\u{fffd}".into())]),
+        ),
         (
             "several URIs",
             with_alternative_names(vec![
@@ -99,9 +102,17 @@ fn excessive_requests(cluster: ClusterId) -> Vec<(&'static str, ParamsChange)> {
         ),
         (
             "host names",
-            with_alternative_names(vec![dns("raft-kv"), dns("*"), dns("*.example"), dns("localhost")]),
+            with_alternative_names(vec![
+                dns("raft-kv"),
+                dns("*"),
+                dns("*.example"),
+                dns("localhost"),
+            ]),
         ),
-        ("mail", with_alternative_names(vec![SanType::Rfc822Name("root@example".try_into().unwrap())])),
+        (
+            "mail",
+            with_alternative_names(vec![SanType::Rfc822Name("root@example".try_into().unwrap())]),
+        ),
         (
             "an authority's",
             Box::new(|it| {
@@ -116,10 +127,16 @@ fn excessive_requests(cluster: ClusterId) -> Vec<(&'static str, ParamsChange)> {
                     vec![ExtendedKeyUsagePurpose::Any, ExtendedKeyUsagePurpose::ServerAuth]
             }),
         ),
-        ("basic constraints by hand", with_extension(&[2, 5, 29, 19], true, vec![0x30, 3, 1, 1, 0xff])),
+        (
+            "basic constraints by hand",
+            with_extension(&[2, 5, 29, 19], true, vec![0x30, 3, 1, 1, 0xff]),
+        ),
         ("a critical extension", with_extension(&[1, 2, 3, 4], true, vec![5, 0])),
         ("an extension of 6 KiB", with_extension(&[2, 5, 29, 99], false, vec![0xff; 6 * 1024])),
-        ("an extension that is no ASN.1", with_extension(&[2, 5, 29, 17], false, b"\xff\xfe\xfd".to_vec())),
+        (
+            "an extension that is no ASN.1",
+            with_extension(&[2, 5, 29, 17], false, b"\xff\xfe\xfd".to_vec()),
+        ),
     ]
 }
 
@@ -156,10 +173,15 @@ fn invalid_requests() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 
 fn signing_cases(cluster: ClusterId) -> Vec<SigningCase> {
     let greedy = excessive_requests(cluster).into_iter();
-    let granted = greedy.map(|(what, change)| SigningCase { what, request: request(change), refused: None });
+    let granted =
+        greedy.map(|(what, change)| SigningCase { what, request: request(change), refused: None });
     let refused = invalid_requests().into_iter();
     granted
-        .chain(refused.map(|(what, request, why)| SigningCase { what, request, refused: Some(why) }))
+        .chain(refused.map(|(what, request, why)| SigningCase {
+            what,
+            request,
+            refused: Some(why),
+        }))
         .collect()
 }
 
@@ -190,7 +212,10 @@ fn check_leaf(
     let (_, cert) = X509Certificate::from_der(leaf).unwrap();
     assert!(!cert.is_ca(), "{what}");
     let usage = cert.extended_key_usage().unwrap().unwrap().value;
-    assert!(usage.client_auth && usage.server_auth == (role == Role::Manager) && !usage.any, "{what}");
+    assert!(
+        usage.client_auth && usage.server_auth == (role == Role::Manager) && !usage.any,
+        "{what}"
+    );
     assert_eq!(cert.key_usage().unwrap().unwrap().value.flags, 1, "{what}");
     let names = cert.subject_alternative_name().unwrap().unwrap();
     let names: Vec<String> = names
@@ -217,7 +242,8 @@ fn check_leaf(
 async fn send(at: &[String], token: &JoinToken, bytes: Bytes) -> Result<Bytes, String> {
     let dialer = MemberConnection::join(at, token).await.map_err(|error| error.to_string())?;
     let answer = dialer.call(bytes).await.map_err(|error| error.to_string())?;
-    let (_, reply) = ServiceResult::from_bytes(answer).unwrap().map_err(|error| error.to_string())?;
+    let (_, reply) =
+        ServiceResult::from_bytes(answer).unwrap().map_err(|error| error.to_string())?;
     match reply {
         Response::Trust(CaResponse::Certificate { chain, .. }) => Ok(chain[0].clone()),
         Response::Joined(joined) => Ok(joined.chain.last().unwrap().clone()),
@@ -267,14 +293,22 @@ fn certificates_ignore_the_values_in_requests() {
     assert_eq!(nodes(&mut recorded), before, "rejected requests create no node");
     check_certified_nodes(&recorded, cluster);
     // One more manager. Its certificate contains its advertised address and no other host.
-    let join = join_request(&tokens[2].1, "late", "127.0.0.9:1", excessive_manager_request(cluster));
+    let join =
+        join_request(&tokens[2].1, "late", "127.0.0.9:1", excessive_manager_request(cluster));
     let leaf = block_on(send_with_retry(&at, &tokens[2].1, join));
     let own = Bytes::from(recorded.credentials(0).chain[0].clone());
-    let hosts =
-        ["raft-kv", "[127, 0, 0, 9]", "localhost", "[127, 0, 0, 1]", &format!("{:?}", 1u128.to_be_bytes())];
+    let hosts = [
+        "raft-kv",
+        "[127, 0, 0, 9]",
+        "localhost",
+        "[127, 0, 0, 1]",
+        &format!("{:?}", 1u128.to_be_bytes()),
+    ];
     let leaf = leaf.unwrap();
-    let expect: Vec<_> = extensions(&own).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
-    let found: Vec<_> = extensions(&leaf).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
+    let expect: Vec<_> =
+        extensions(&own).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
+    let found: Vec<_> =
+        extensions(&leaf).into_iter().filter(|(oid, ..)| oid != "2.5.29.17").collect();
     assert_eq!(found, expect);
     check_leaf("a manager", &leaf, cluster, Role::Manager, "", &hosts, &leaf);
     check_leaf("a manager without hosts", &own, cluster, Role::Manager, "", &["raft-kv"], &own);
@@ -284,7 +318,8 @@ fn certificates_ignore_the_values_in_requests() {
 fn excessive_manager_request(cluster: ClusterId) -> Vec<u8> {
     let all = excessive_requests(cluster);
     request(|it| {
-        for (_, change) in all.iter().filter(|(what, _)| !what.contains("ASN.1") && !what.contains("by hand"))
+        for (_, change) in
+            all.iter().filter(|(what, _)| !what.contains("ASN.1") && !what.contains("by hand"))
         {
             change(it);
         }
@@ -294,8 +329,12 @@ fn excessive_manager_request(cluster: ClusterId) -> Vec<u8> {
 
 /// Enrolls a node with each signing request.
 async fn check_enrollments(at: &[String], cluster: ClusterId, role: Role, token: &JoinToken) {
-    let plain = send(at, token, enroll_request(token, NodeKey::generate().request(), "plain")).await.unwrap();
-    for (number, SigningCase { what, request, refused }) in signing_cases(cluster).into_iter().enumerate() {
+    let plain = send(at, token, enroll_request(token, NodeKey::generate().request(), "plain"))
+        .await
+        .unwrap();
+    for (number, SigningCase { what, request, refused }) in
+        signing_cases(cluster).into_iter().enumerate()
+    {
         let name = format!("asks-{role}-{number}");
         let outcome = send_with_retry(at, token, enroll_request(token, request, &name)).await;
         match refused {
@@ -313,16 +352,25 @@ async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
     let (client, manager) = (&tokens[0].1, &tokens[2].1);
     let good = || NodeKey::generate().request();
     let long = "n".repeat(129);
-    for name in
-        ["", "../../etc", "a b", "a\0", "a,OU=manager", "é", "\u{202e}toor", &long, &"n".repeat(20_000)]
-    {
+    for name in [
+        "",
+        "../../etc",
+        "a b",
+        "a\0",
+        "a,OU=manager",
+        "é",
+        "\u{202e}toor",
+        &long,
+        &"n".repeat(20_000),
+    ] {
         let outcome = send_with_retry(at, client, enroll_request(client, good(), name)).await;
         assert_rejected(&format!("the name {:.20?}", name), &outcome, "name");
     }
     let outcome = send_with_retry(at, manager, enroll_request(manager, good(), "x")).await;
     assert_rejected("a manager's token", &outcome, "it is for members");
     // A frame of 1 MiB, which a member must not buffer for an unknown sender.
-    let outcome = send_with_retry(at, client, enroll_request(client, vec![0x30; 1024 * 1024], "huge")).await;
+    let outcome =
+        send_with_retry(at, client, enroll_request(client, vec![0x30; 1024 * 1024], "huge")).await;
     assert!(outcome.is_err(), "a request of 1 MiB was accepted");
     // A name that is not valid UTF-8.
     let mut bytes = enroll_request(client, good(), "name-in-bytes").to_vec();
@@ -333,8 +381,13 @@ async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
 
 fn enroll_request(token: &JoinToken, request: Vec<u8>, name: &str) -> Bytes {
     let secret = token.secret.to_text().into();
-    Request::Enroll(EnrollRequest { secret, request: request.into(), name: name.into(), unlock_proof: None })
-        .to_bytes()
+    Request::Enroll(EnrollRequest {
+        secret,
+        request: request.into(),
+        name: name.into(),
+        unlock_proof: None,
+    })
+    .to_bytes()
 }
 
 fn join_request(token: &JoinToken, name: &str, addr: &str, request: Vec<u8>) -> Bytes {
@@ -354,7 +407,8 @@ fn join_request(token: &JoinToken, name: &str, addr: &str, request: Vec<u8>) -> 
 async fn check_joins(at: &[String], token: &JoinToken) {
     let good = || NodeKey::generate().request();
     for (what, request, part) in invalid_requests() {
-        let outcome = send_with_retry(at, token, join_request(token, "three", "127.0.0.9:1", request)).await;
+        let outcome =
+            send_with_retry(at, token, join_request(token, "three", "127.0.0.9:1", request)).await;
         assert_rejected(what, &outcome, part);
     }
     let far = format!("{}:1", "h".repeat(5000));
@@ -379,31 +433,42 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
     block_on(async {
         let manager = Client::connect(&at, recorded.credentials(0)).await.unwrap();
         let issue = async |name: &str, request: Vec<u8>| {
-            let issued =
-                manager.issue_certificate(name, Role::Client, IssuedFor::Anyone, request.into()).await;
+            let issued = manager
+                .issue_certificate(name, Role::Client, IssuedFor::Anyone, request.into())
+                .await;
             issued.map(|(chain, _)| chain[0].clone()).map_err(|error| error.to_string())
         };
         let plain = issue("plain", NodeKey::generate().request()).await.unwrap();
         let huge = [&request(|_| {})[..], &vec![0; 1024 * 1024]].concat();
         let more = SigningCase { what: "1 MiB", request: huge, refused: Some("too large") };
-        for SigningCase { what, request, refused } in signing_cases(cluster).into_iter().chain([more]) {
+        for SigningCase { what, request, refused } in
+            signing_cases(cluster).into_iter().chain([more])
+        {
             let name = "for-other";
             let outcome = issue(name, request).await;
             match refused {
-                None => {
-                    check_leaf(what, &outcome.unwrap(), cluster, Role::Client, name, &["raft-kv"], &plain)
-                }
+                None => check_leaf(
+                    what,
+                    &outcome.unwrap(),
+                    cluster,
+                    Role::Client,
+                    name,
+                    &["raft-kv"],
+                    &plain,
+                ),
                 Some(part) => assert_rejected(what, &outcome, part),
             }
         }
         let wanted = request(|_| {}).into();
-        let manager_role = manager.issue_certificate("m", Role::Manager, IssuedFor::Anyone, wanted).await;
+        let manager_role =
+            manager.issue_certificate("m", Role::Manager, IssuedFor::Anyone, wanted).await;
         assert!(manager_role.is_err(), "only joining creates a manager");
         // A client can renew its own certificate under its ID, but can't request one for another
         // node.
         let client = Client::connect(&at, tester.clone()).await.unwrap();
         let wanted = request(|_| {}).into();
-        let other = client.issue_certificate("x", Role::Client, IssuedFor::Administrator, wanted).await;
+        let other =
+            client.issue_certificate("x", Role::Client, IssuedFor::Administrator, wanted).await;
         assert_rejected("a client for an administrator", &other, "needs an administrator");
         let mut own = tester;
         for (what, change) in excessive_requests(cluster) {
@@ -424,8 +489,9 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         }
         let client = Client::connect(&at, own).await.unwrap();
         for (what, request, part) in invalid_requests() {
-            let outcome =
-                client.call_for_test(Request::Trust(CaRequest::Renew { request: request.into() })).await;
+            let outcome = client
+                .call_for_test(Request::Trust(CaRequest::Renew { request: request.into() }))
+                .await;
             assert_rejected(what, &outcome, part);
         }
     });

@@ -77,11 +77,19 @@ fn crash_at(seed: u64, at: u64, again: u64) -> Result<u64, String> {
     runner.disk = disk.clone();
     match RaftLog::open(disk.clone(), OPTIONS, IDENTITY, Some(runner.state.clone())) {
         Err(failed) if !disk.is_off() => return Err(failed.to_string()),
-        Ok(OpenedLog::Incomplete { marker, end }) => return Err(format!("incomplete: {marker:?} {end:?}")),
+        Ok(OpenedLog::Incomplete { marker, end }) => {
+            return Err(format!("incomplete: {marker:?} {end:?}"));
+        }
         _ => states += 1,
     }
     runner.crash().map_err(|failed| failed.to_string())??;
-    for op in [Op::Append(vec![60, 70]), Op::Write(1), Op::Append(vec![80]), Op::Crash, Op::Append(vec![5])] {
+    for op in [
+        Op::Append(vec![60, 70]),
+        Op::Write(1),
+        Op::Append(vec![80]),
+        Op::Crash,
+        Op::Append(vec![5]),
+    ] {
         runner.run(&op).map_err(|failed| failed.to_string())??;
     }
     Ok(states + 1)
@@ -127,7 +135,9 @@ fn chance(cases: u32) -> Result<(), String> {
         proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm),
     );
     runner
-        .run(&(proptest::collection::vec(op(), 1..80), any::<u64>()), |(ops, seed)| random_run(&ops, seed))
+        .run(&(proptest::collection::vec(op(), 1..80), any::<u64>()), |(ops, seed)| {
+            random_run(&ops, seed)
+        })
         .map_err(|error| error.to_string())
 }
 

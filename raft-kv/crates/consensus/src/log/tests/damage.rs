@@ -14,7 +14,13 @@ fn small() -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
 fn small_with(more: Vec<Op>) -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
     let mut runner = Runner::new(disk(3)).expect("a healthy disk");
     use Op::*;
-    runner.run_all([Append(vec![900, 900]), Vote(1), Write(1), Append(vec![900, 900, 900]), Write(1)]);
+    runner.run_all([
+        Append(vec![900, 900]),
+        Vote(1),
+        Write(1),
+        Append(vec![900, 900, 900]),
+        Write(1),
+    ]);
     runner.run_all([Commit(3), Cut(2), Vote(2), Vote(3), Write(1)]);
     runner.run_all(more);
     (runner.disk.restart(), runner.model.clone(), runner.state.clone())
@@ -35,7 +41,8 @@ fn every_flipped_bit_is_rejected_or_harmless() {
     let image = disk.image();
     let (mut refused, mut harmless) = (0, 0);
     let len = |name: &String| disk.open(name).expect("opens").len().expect("has a length");
-    let files: Vec<_> = disk.list().expect("lists").into_iter().map(|name| (len(&name), name)).collect();
+    let files: Vec<_> =
+        disk.list().expect("lists").into_iter().map(|name| (len(&name), name)).collect();
     for (len, name) in files {
         for bit in 0..len * 8 {
             // In a zero or spare byte, one bit stands for the other seven.
@@ -49,7 +56,12 @@ fn every_flipped_bit_is_rejected_or_harmless() {
                 Some(seen) => {
                     assert_eq!(
                         (seen.entries, seen.boundary, seen.hard.term, seen.hard.vote),
-                        (model.entries.clone(), model.boundary.clone(), model.hard.term, model.hard.vote),
+                        (
+                            model.entries.clone(),
+                            model.boundary.clone(),
+                            model.hard.term,
+                            model.hard.vote
+                        ),
                         "{name} bit {bit}"
                     );
                     harmless += 1;
@@ -63,7 +75,12 @@ fn every_flipped_bit_is_rejected_or_harmless() {
 #[test]
 fn damage_before_the_marker_is_reported_with_file_and_offset() {
     let (disk, _, state) = small();
-    let name = disk.list().expect("lists").into_iter().find(|name| name.starts_with("segment")).expect("one");
+    let name = disk
+        .list()
+        .expect("lists")
+        .into_iter()
+        .find(|name| name.starts_with("segment"))
+        .expect("one");
     disk.flip_at(&name, 8 * 100);
     let failed = RaftLog::open(disk, OPTIONS, IDENTITY, Some(state)).expect_err("damaged");
     assert!(failed.file.ends_with(&name) && failed.why.contains("offset 64"), "{failed}");
@@ -85,7 +102,9 @@ fn a_missing_file_is_rejected_or_harmless() {
 #[test]
 fn entries_are_checked_when_they_are_read_back() {
     let (disk, model, state) = small();
-    let Ok(OpenedLog::Ready { log, .. }) = RaftLog::open(disk.clone(), OPTIONS, IDENTITY, Some(state)) else {
+    let Ok(OpenedLog::Ready { log, .. }) =
+        RaftLog::open(disk.clone(), OPTIONS, IDENTITY, Some(state))
+    else {
         panic!("a healthy log");
     };
     use crate::raft::LogView;
@@ -120,9 +139,15 @@ fn records(disk: &SimDisk, name: &str) -> Vec<(u64, usize)> {
 // Two votes of the same size come before the last record. Copies the first over the second.
 fn swapped() -> bool {
     let (disk, model, state) = small_with(vec![Op::Append(vec![900]), Op::Write(1)]);
-    let name =
-        disk.list().expect("lists").into_iter().rfind(|name| name.starts_with("segment")).expect("one");
-    let [.., (first, size), (second, other), _] = records(&disk, &name)[..] else { panic!("two votes") };
+    let name = disk
+        .list()
+        .expect("lists")
+        .into_iter()
+        .rfind(|name| name.starts_with("segment"))
+        .expect("one");
+    let [.., (first, size), (second, other), _] = records(&disk, &name)[..] else {
+        panic!("two votes")
+    };
     assert_eq!(size, other);
     let bytes = sectors::read(&disk.open(&name).expect("opens"), first, size).expect("reads");
     disk.plant(&name, sectors::file_offset(second), &bytes);
@@ -147,7 +172,9 @@ fn a_log_with_an_impossible_start_is_rejected() {
     let index = 2 * crate::limits::MAX_RAFT_NUMBER + 1;
     let boundary = raft_kv_types::SnapshotMeta { index, term: 1, ..Default::default() };
     let hard = raft_kv_types::HardState { term: 1, ..Default::default() };
-    RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary.clone(), hard).expect("a healthy disk");
-    let failed = RaftLog::open(disk.restart(), OPTIONS, IDENTITY, Some(boundary)).expect_err("rejected");
+    RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary.clone(), hard)
+        .expect("a healthy disk");
+    let failed =
+        RaftLog::open(disk.restart(), OPTIONS, IDENTITY, Some(boundary)).expect_err("rejected");
     assert!(failed.why.contains("no log can have reached"), "{failed}");
 }

@@ -10,7 +10,8 @@ use super::super::*;
 use crate::files::sim_disk::SimDisk;
 use crate::raft::{DurabilityProof, LogView};
 
-pub const OPTIONS: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 2, cache_bytes: 1500 };
+pub const OPTIONS: LogOptions =
+    LogOptions { segment_bytes: 4096, spare_segments: 2, cache_bytes: 1500 };
 pub const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(0xc1), node: NodeId(0xa1) };
 
 /// One operation on a log. Numbers are taken modulo what is possible.
@@ -41,7 +42,8 @@ pub enum Op {
 }
 
 pub fn op() -> impl Strategy<Value = Op> {
-    let sizes = || proptest::collection::vec(prop_oneof![9 => 0_u16..300, 1 => 3000_u16..6000], 1..6);
+    let sizes =
+        || proptest::collection::vec(prop_oneof![9 => 0_u16..300, 1 => 3000_u16..6000], 1..6);
     prop_oneof![
         8 => sizes().prop_map(Op::Append),
         2 => (any::<u8>(), sizes()).prop_map(|(back, sizes)| Op::Overwrite { back, sizes }),
@@ -176,7 +178,8 @@ impl Runner {
                 self.staged.push(write);
             }
             Op::Overwrite { back, sizes } => {
-                let room = self.model.last() - self.model.hard.commit.max(self.model.boundary.index);
+                let room =
+                    self.model.last() - self.model.hard.commit.max(self.model.boundary.index);
                 let from = self.model.last() + 1 - *back as u64 % (room + 1);
                 let term = self.model.hard.term + 1;
                 let entries = self.entries(from, term, sizes);
@@ -270,7 +273,11 @@ impl Runner {
 
     pub fn compare(&self) -> Check {
         let seen = view(&self.log);
-        if seen == self.model { Ok(()) } else { Err(format!("log {seen:?}\nmodel {:?}", self.model)) }
+        if seen == self.model {
+            Ok(())
+        } else {
+            Err(format!("log {seen:?}\nmodel {:?}", self.model))
+        }
     }
 
     pub fn crash(&mut self) -> Result<Check, raft_kv_types::error::StorageFailure> {

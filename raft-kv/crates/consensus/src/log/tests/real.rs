@@ -19,7 +19,9 @@ fn a_log_in_a_real_directory_is_read_back() {
     for index in 1..=400_u64 {
         let entry = entry_with(index, 1, vec![index as u8; 500]);
         number += 1;
-        writer.write(log.stage(number, Some(HardState { commit: index, ..hard }), &[entry])).expect("writes");
+        writer
+            .write(log.stage(number, Some(HardState { commit: index, ..hard }), &[entry]))
+            .expect("writes");
         if index % 100 == 0 {
             number += 1;
             writer.write(log.stage_cut(number, &boundary(index - 50, 1))).expect("cuts");
@@ -45,7 +47,8 @@ fn erased_entries_leave_the_disk() {
         RaftLog::create(files(), options, IDENTITY, boundary(0, 0), hard).expect("makes");
     let entry = |index, text: &'static str| entry_with(index, 1, text);
     let lies = |text: &str| {
-        let mut all = std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
+        let mut all =
+            std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
         all.any(|file| {
             let bytes = std::fs::read(file).expect("reads");
             bytes.windows(text.len()).any(|part| part == text.as_bytes())
@@ -72,9 +75,12 @@ fn erased_entries_leave_the_disk() {
         let text = if index % 10 == 0 { "sealed with another old key" } else { long };
         writer.write(log.stage(index + 3, commit(index), &[entry(index, text)])).expect("writes");
     }
-    let files_now = std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
-    let oldest =
-        files_now.filter(|file| file.to_string_lossy().contains("segment-")).min().expect("a segment");
+    let files_now =
+        std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
+    let oldest = files_now
+        .filter(|file| file.to_string_lossy().contains("segment-"))
+        .min()
+        .expect("a segment");
     let old_bytes = std::fs::read(&oldest).expect("reads");
     writer.write(log.stage_cut(204, &boundary(199, 1))).expect("cuts");
     writer.prepare().expect("reuses a file");
@@ -92,7 +98,9 @@ fn erased_entries_leave_the_disk() {
     assert_eq!(log.erased_to(), 200);
     assert!(!lies("nor is the last"));
     // A snapshot leaves the file that was being written.
-    writer.write(log.stage(1, commit(201), &[entry(201, "replaced by a snapshot")])).expect("writes");
+    writer
+        .write(log.stage(1, commit(201), &[entry(201, "replaced by a snapshot")]))
+        .expect("writes");
     let installed = log.stage_snapshot(2, HardState { commit: 300, ..hard }, &boundary(300, 1));
     writer.write(installed).expect("writes");
     assert!(lies("replaced by a snapshot") && log.erased_to() < 300);

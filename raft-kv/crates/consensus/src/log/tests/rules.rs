@@ -171,9 +171,12 @@ fn a_restart_after_the_state_survives_crashes() {
 fn the_log_of_another_member_is_rejected() {
     let disk = healthy(1);
     let other = LogIdentity { node: NodeId(0xbb), ..IDENTITY };
-    let failed =
-        RaftLog::open(disk, OPTIONS, other, Some(boundary(1, 1))).expect_err("the log of another node");
-    assert!(failed.why.contains("belongs to node 00000000000000a1 of cluster 00000000000000c1"), "{failed}");
+    let failed = RaftLog::open(disk, OPTIONS, other, Some(boundary(1, 1)))
+        .expect_err("the log of another node");
+    assert!(
+        failed.why.contains("belongs to node 00000000000000a1 of cluster 00000000000000c1"),
+        "{failed}"
+    );
 }
 
 #[test]
@@ -241,7 +244,13 @@ fn segments_are_reused_and_few() {
         assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
     }
     // Oversized segments are not kept for reuse.
-    runner.run_all([Op::Append(vec![6000, 6000]), Op::Write(1), Op::Commit(255), Op::Cut(255), Op::Write(1)]);
+    runner.run_all([
+        Op::Append(vec![6000, 6000]),
+        Op::Write(1),
+        Op::Commit(255),
+        Op::Cut(255),
+        Op::Write(1),
+    ]);
     runner.run_all([
         Op::Append(vec![10; 5]),
         Op::Write(1),
@@ -270,7 +279,11 @@ fn one_group_is_one_sync() {
     assert_eq!(runner.writer.stats().fsyncs, after.fsyncs);
     for syncs in [1, 1] {
         runner.writer.mark().expect("writes");
-        assert_eq!(runner.writer.stats().fsyncs - after.fsyncs, syncs, "the marker once, and then nothing");
+        assert_eq!(
+            runner.writer.stats().fsyncs - after.fsyncs,
+            syncs,
+            "the marker once, and then nothing"
+        );
     }
 }
 
@@ -320,7 +333,8 @@ fn inspect(disk: &SimDisk, state: SnapshotMeta, expect: Result<Seen, &str>) {
             let mut found = Vec::new();
             loop {
                 // A small limit, so that there are several parts.
-                let part = looked.entries(state.index + 1 + found.len() as u64, 100).expect("reads");
+                let part =
+                    looked.entries(state.index + 1 + found.len() as u64, 100).expect("reads");
                 if part.is_empty() {
                     break;
                 }
@@ -371,7 +385,10 @@ fn after_the_end_a_sector_must_be_old_or_new() {
     for marked in [false, true] {
         let (disk, name, last) = with_end(marked);
         let mut elsewhere = vec![0; SECTOR as usize];
-        disk.open(&name).expect("it is there").read_at(last * SECTOR, &mut elsewhere).expect("reads");
+        disk.open(&name)
+            .expect("it is there")
+            .read_at(last * SECTOR, &mut elsewhere)
+            .expect("reads");
         check(&disk, Some(boundary(1, 1)), Answer::Ready(1, 6, false));
         for garbage in [vec![0; SECTOR as usize], vec![0xa5; SECTOR as usize], elsewhere] {
             let (disk, ..) = with_end(marked);

@@ -13,7 +13,9 @@ use raft_kv_types::{
 use super::{LogImage, MemLog};
 use crate::limits::ELECTION_TICKS;
 use crate::raft::memory_log::{MemWrite, WriteDone};
-use crate::raft::{MessageRejection, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext};
+use crate::raft::{
+    MessageRejection, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext,
+};
 
 /// A member with its disk and its state machine.
 pub(super) struct ClusterMember {
@@ -88,8 +90,10 @@ impl RaftCluster {
         let at = disk.boundary.index;
         let seed = self.seed ^ id.0;
         let writes = VecDeque::new();
-        self.members
-            .insert(id, ClusterMember { core: None, disk, writes, handed_out: at, applied: at, seed });
+        self.members.insert(
+            id,
+            ClusterMember { core: None, disk, writes, handed_out: at, applied: at, seed },
+        );
         self.start(id);
     }
 
@@ -115,8 +119,13 @@ impl RaftCluster {
             member.disk = LogImage { hard, boundary: meta.clone(), entries: Vec::new() };
         }
         let log = MemLog::new(member.disk.clone());
-        let options =
-            RaftOptions { id, seed: member.seed, election_ticks: ELECTION_TICKS, applied, conf: meta.conf };
+        let options = RaftOptions {
+            id,
+            seed: member.seed,
+            election_ticks: ELECTION_TICKS,
+            applied,
+            conf: meta.conf,
+        };
         member.handed_out = applied;
         member.seed += 1;
         member.core = Some(RaftCore::new(options, log).expect("disk and state agree"));
@@ -198,7 +207,8 @@ impl RaftCluster {
             }
             let leader = now.leader.map_or("none".into(), |id| id.0.to_string());
             let ready = if now.ready { ", ready" } else { "" };
-            self.transcript.push(format!("{} {:?} term {} of {leader}{ready}", id.0, now.role, now.term));
+            self.transcript
+                .push(format!("{} {:?} term {} of {leader}{ready}", id.0, now.role, now.term));
         }
         for (context, index) in out.reads {
             let floor = self.floors[&context];
@@ -234,7 +244,12 @@ impl RaftCluster {
         match &entry.payload {
             CommittedPayload::Config { after, change, .. } => {
                 self.confs.insert(entry.index, (entry.term, after.clone()));
-                self.transcript.push(format!("{} commits {}: {}", id.0, entry.index, short(change)));
+                self.transcript.push(format!(
+                    "{} commits {}: {}",
+                    id.0,
+                    entry.index,
+                    short(change)
+                ));
             }
             CommittedPayload::Proposals(data) => self.transcript.push(format!(
                 "{} commits {}: {:?}",
@@ -316,7 +331,8 @@ impl RaftCluster {
             }
             self.checkpoint();
             let in_flight = std::mem::take(&mut self.in_flight);
-            if in_flight.is_empty() && self.members.values().all(|member| member.writes.is_empty()) {
+            if in_flight.is_empty() && self.members.values().all(|member| member.writes.is_empty())
+            {
                 return;
             }
             for envelope in in_flight {

@@ -48,7 +48,8 @@ fn a_vote_survives_a_crash() {
     assert!(cluster.in_flight.iter().all(|envelope| envelope.message.0.get_reject()));
 }
 
-/// In one step, a leader first has nothing new for a follower, and then learns that it lacks entries.
+/// In one step, a leader first has nothing new for a follower, and then learns that it lacks
+/// entries.
 #[test]
 fn entries_follow_the_index_of_their_append() {
     let (mut cluster, behind) = (RaftCluster::new(1, &voters(&[1, 2, 3])), NodeId(3));
@@ -61,9 +62,15 @@ fn entries_follow_the_index_of_their_append() {
     let term = append.message.term();
     cluster.deliver(append);
     let rejection = cluster.in_flight.pop().unwrap().message;
-    let response =
-        Message { msg_type: MessageType::MsgHeartbeatResponse, from: 3, to: 1, term, ..Message::default() };
-    cluster.step(ONE, RaftInput::Messages(vec![(behind, PeerMessage(response)), (behind, rejection)]));
+    let response = Message {
+        msg_type: MessageType::MsgHeartbeatResponse,
+        from: 3,
+        to: 1,
+        term,
+        ..Message::default()
+    };
+    cluster
+        .step(ONE, RaftInput::Messages(vec![(behind, PeerMessage(response)), (behind, rejection)]));
     cluster.ticks(10, &|_| false);
     assert_eq!(cluster.members[&behind].applied, cluster.members[&ONE].applied);
 }

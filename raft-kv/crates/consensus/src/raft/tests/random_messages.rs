@@ -4,7 +4,8 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState as RawConf, Entry as RawEntry, EntryType, Message, MessageType};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    ConfChange, ConfProposal, ConfState, Entry, EntryKind, MemberRecord, NodeId, RaftRole, SnapshotMeta,
+    ConfChange, ConfProposal, ConfState, Entry, EntryKind, MemberRecord, NodeId, RaftRole,
+    SnapshotMeta,
 };
 
 use super::cluster::RaftCluster;
@@ -112,7 +113,10 @@ fn message(rng: &mut SeededRng, core: &RaftCore<MemLog>) -> (NodeId, PeerMessage
     let index = near(rng, centre);
     let term_at = |index: u64| core.log().image.term(index).unwrap_or(status.term);
     let votes = matches!(kind, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-    if matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse) || votes || rng.hits(3) {
+    if matches!(kind, MessageType::MsgAppend | MessageType::MsgAppendResponse)
+        || votes
+        || rng.hits(3)
+    {
         message.set_index(index);
         let log_term = if rng.hits(70) { term_at(index) } else { near(rng, status.term) };
         message.set_log_term(log_term);
@@ -223,8 +227,15 @@ pub(super) fn send_random_messages(seed: u64, count: u64) -> ([u64; 5], u64, u64
     while sent < count {
         let core = some_core(&mut rng);
         let handed_out = core.status().applied;
-        let mut drive =
-            FuzzedMember { core, writes: Vec::new(), handed_out, installed: None, roles, accepted, rejected };
+        let mut drive = FuzzedMember {
+            core,
+            writes: Vec::new(),
+            handed_out,
+            installed: None,
+            roles,
+            accepted,
+            rejected,
+        };
         for _ in 0..90 {
             match rng.below(30) {
                 0..20 => {
@@ -236,8 +247,10 @@ pub(super) fn send_random_messages(seed: u64, count: u64) -> ([u64; 5], u64, u64
                 20 => (0..rng.below(40)).for_each(|_| drive.step(RaftInput::Tick)),
                 21 => drive.step(RaftInput::Campaign),
                 22..25 if !drive.writes.is_empty() => {
-                    let last =
-                        drive.writes.drain(..1 + rng.below(drive.writes.len() as u64) as usize).next_back();
+                    let last = drive
+                        .writes
+                        .drain(..1 + rng.below(drive.writes.len() as u64) as usize)
+                        .next_back();
                     drive.step(RaftInput::Durable(WriteDone(last.expect("at least one"))));
                 }
                 25 | 26 => {

@@ -13,7 +13,8 @@ use crate::raft::memory_log::WriteDone;
 use crate::raft::message::split;
 use crate::raft::validation::is_sound;
 use crate::raft::{
-    DurabilityProof, LogView, MessageRejection, PeerMessage, RaftCore, RaftInput, RaftOptions, ReadContext,
+    DurabilityProof, LogView, MessageRejection, PeerMessage, RaftCore, RaftInput, RaftOptions,
+    ReadContext,
 };
 
 const ONE: NodeId = NodeId(1);
@@ -56,7 +57,8 @@ fn raw(index: u64, term: u64) -> RawEntry {
 
 #[test]
 fn a_witness_neither_uses_up_the_terms_nor_commits_entries() {
-    // The term and the committed index of member 1 after a response to a vote, while entry 6 is not committed.
+    // The term and the committed index of member 1 after a response to a vote, while entry 6 is not
+    // committed.
     let after_response = |witness: Option<NodeId>, term: u64| {
         let mut core = fresh();
         core.set_witness(witness);
@@ -114,7 +116,9 @@ fn invalid_messages_are_rejected() {
     let with = |entries: &'static [(u64, u64)]| {
         move |m: &mut Message| {
             at_end(m);
-            m.set_entries(entries.iter().map(|(index, term)| raw(*index, *term)).collect::<Vec<_>>().into());
+            m.set_entries(
+                entries.iter().map(|(index, term)| raw(*index, *term)).collect::<Vec<_>>().into(),
+            );
         }
     };
     check(MsgAppend, with(&[(6, 2), (7, 3)]), Ok(()));
@@ -150,10 +154,18 @@ fn invalid_messages_are_rejected() {
 #[test]
 fn invalid_configurations_are_detected() {
     let ids = |list: &[u64]| list.iter().map(|id| NodeId(*id)).collect::<Vec<_>>();
-    let conf = |voters: &[u64], learners: &[u64]| ConfState { voters: ids(voters), learners: ids(learners) };
+    let conf = |voters: &[u64], learners: &[u64]| ConfState {
+        voters: ids(voters),
+        learners: ids(learners),
+    };
     assert!(is_sound(&conf(&[1, 2], &[3])));
-    for odd in [conf(&[], &[3]), conf(&[0, 1], &[]), conf(&[2, 1], &[]), conf(&[1, 1], &[]), conf(&[1], &[1])]
-    {
+    for odd in [
+        conf(&[], &[3]),
+        conf(&[0, 1], &[]),
+        conf(&[2, 1], &[]),
+        conf(&[1, 1], &[]),
+        conf(&[1], &[1]),
+    ] {
         assert!(!is_sound(&odd), "{odd:?}");
     }
 }
@@ -207,7 +219,9 @@ fn a_failed_read_of_the_log_is_an_error_and_no_panic() {
                 let input = match turn % 6 {
                     0 if turn == 0 => RaftInput::Campaign,
                     1 => RaftInput::Propose { entries: vec![Bytes::from_static(b"x")] },
-                    2 => RaftInput::Read { context: ReadContext { node: ONE, boot: 1, counter: turn } },
+                    2 => RaftInput::Read {
+                        context: ReadContext { node: ONE, boot: 1, counter: turn },
+                    },
                     3 => {
                         let record = MemberRecord { id: NodeId(2), ..Default::default() };
                         let change = ConfChange::AddLearner(record);
@@ -277,7 +291,8 @@ fn impossible_membership_changes_are_rejected() {
         ConfChange::Remove(NodeId(9)),
     ] {
         let before = cluster.rejected_conf_change;
-        cluster.step(ONE, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } });
+        cluster
+            .step(ONE, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } });
         assert_eq!(cluster.rejected_conf_change, before + 1);
     }
     let _: u64 = WriteDone(3).number();

@@ -1,9 +1,9 @@
-//! Protocol stories: the text files in `raft/testdata`. Each one contains commands and, after a line
-//! `----`, the events that they cause, one a line.
+//! Protocol stories: the text files in `raft/testdata`. Each one contains commands and, after a
+//! line `----`, the events that they cause, one a line.
 //!
-//! `UPDATE_EXPECTED=1 cargo test -p raft-kv stories` writes the events of this build into the files.
-//! Review the difference like code. [`Story::run`] lists the commands. `expect` and `never` must hold
-//! in every case.
+//! `UPDATE_EXPECTED=1 cargo test -p raft-kv stories` writes the events of this build into the
+//! files. Review the difference like code. [`Story::run`] lists the commands. `expect` and `never`
+//! must hold in every case.
 
 use std::path::PathBuf;
 
@@ -65,16 +65,19 @@ impl Story {
             ["add", member] => cluster.add_blank(id(member)),
             ["start", member] => cluster.start(id(member)),
             // The state machine falls back to the entry `applied`.
-            ["crash", member, applied] => cluster.crash(id(member), applied.parse().expect("an index")),
+            ["crash", member, applied] => {
+                cluster.crash(id(member), applied.parse().expect("an index"))
+            }
             ["campaign", member] => cluster.step(id(member), RaftInput::Campaign),
             ["propose", member, text] => cluster.propose(id(member), text),
             ["read", member] => cluster.read(id(member)),
             ["transfer", member] => cluster.step(id(member), RaftInput::Transfer { to: None }),
             ["change", change, member] => {
                 let change = match change {
-                    "add-learner" => {
-                        ConfChange::AddLearner(MemberRecord { id: id(member), ..Default::default() })
-                    }
+                    "add-learner" => ConfChange::AddLearner(MemberRecord {
+                        id: id(member),
+                        ..Default::default()
+                    }),
                     "promote" => ConfChange::Promote(id(member)),
                     "remove" => ConfChange::Remove(id(member)),
                     _ => panic!("{change:?} is not a membership change"),
@@ -98,8 +101,12 @@ impl Story {
             ["hold"] => self.held = std::mem::take(&mut cluster.in_flight),
             ["release"] => self.held.drain(..).for_each(|envelope| cluster.deliver(envelope)),
             // Tells a member that the process of another one has exited.
-            ["exited", gone, member] => cluster.step(id(member), RaftInput::ProcessExited(id(gone))),
-            ["replace", gone, when, ..] => self.replace(id(gone), when, &ids(option(&words, "informed"))),
+            ["exited", gone, member] => {
+                cluster.step(id(member), RaftInput::ProcessExited(id(gone)))
+            }
+            ["replace", gone, when, ..] => {
+                self.replace(id(gone), when, &ids(option(&words, "informed")))
+            }
             ["messages"] => {
                 let count = cluster.in_flight.len();
                 cluster.transcript.push(format!("{count} messages in flight"));
@@ -112,8 +119,10 @@ impl Story {
     }
 
     fn create(&mut self, words: &[&str]) {
-        let conf =
-            ConfState { voters: ids(option(words, "voters")), learners: ids(option(words, "learners")) };
+        let conf = ConfState {
+            voters: ids(option(words, "voters")),
+            learners: ids(option(words, "learners")),
+        };
         self.cluster = RaftCluster::new(1, &conf);
         if let [leader] = ids(option(words, "leader"))[..] {
             self.cluster.step(leader, RaftInput::Campaign);
@@ -134,8 +143,9 @@ impl Story {
             if self.cluster.leader().is_some() {
                 break;
             }
-            for id in
-                std::mem::take(&mut self.cluster.leader_checks).iter().filter(|id| informed.contains(id))
+            for id in std::mem::take(&mut self.cluster.leader_checks)
+                .iter()
+                .filter(|id| informed.contains(id))
             {
                 self.cluster.step(*id, RaftInput::ProcessExited(gone));
             }
@@ -152,7 +162,9 @@ impl Story {
         for id in self.cluster.alive() {
             let status = self.cluster.core(id).status();
             let ConfState { voters, learners, .. } = &status.conf;
-            let list = |ids: &[NodeId]| ids.iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(",");
+            let list = |ids: &[NodeId]| {
+                ids.iter().map(|id| id.0.to_string()).collect::<Vec<_>>().join(",")
+            };
             let role = match status.role {
                 RaftRole::Leader => "leads".into(),
                 role => format!("is {role:?}"),
@@ -193,7 +205,10 @@ fn play(text: &str) -> String {
             story.run(line);
         }
     }
-    assert!(story.cluster.transcript.is_empty(), "the last commands have no line `----` after them");
+    assert!(
+        story.cluster.transcript.is_empty(),
+        "the last commands have no line `----` after them"
+    );
     played
 }
 
@@ -205,10 +220,12 @@ fn folder() -> PathBuf {
 pub(super) fn check(name: &str) {
     let text = std::fs::read_to_string(folder().join(name)).expect("the story exists");
     let played = play(&text);
-    let same = text.lines().zip(played.lines()).take_while(|(expected, found)| expected == found).count();
+    let same =
+        text.lines().zip(played.lines()).take_while(|(expected, found)| expected == found).count();
     assert!(
         played == text,
-        "testdata/{name}:{}: something else happened (UPDATE_EXPECTED=1 writes it to the file)\n{played}",
+        "testdata/{name}:{}: something else happened (UPDATE_EXPECTED=1 writes it to the file)\n\
+         {played}",
         same + 1
     );
 }

@@ -1,17 +1,20 @@
 //! Reads the buckets of a database. Only the pages from the root to the current leaf are in memory.
 //!
-//! Pages have no checksums, so no number in them is trusted. A cursor reads at most as many pages as the file has.
+//! Pages have no checksums, so no number in them is trusted. A cursor reads at most as many pages
+//! as the file has.
 
 use std::io::{Read, Seek, SeekFrom};
 
 use bytes::{Buf, Bytes};
 
 use super::layout::{
-    BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_BYTES, Meta, damaged, read_failed,
+    BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_BYTES, Meta, damaged,
+    read_failed,
 };
 use crate::backup::BackupError;
 
-/// The maximum size of the pages from a root to a leaf, in bytes. A leaf has only a few large values.
+/// The maximum size of the pages from a root to a leaf, in bytes. A leaf has only a few large
+/// values.
 const MAX_PATH_BYTES: u64 = 256 * 1024 * 1024;
 
 pub struct Database<R> {
@@ -60,7 +63,9 @@ impl<R: Read + Seek> Database<R> {
     pub fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, BackupError> {
         let mut buckets = Cursor::default();
         self.descend(&mut buckets, self.meta.root, 0)?;
-        let Some(Pair { mut value, offset, .. }) = self.find(buckets, name)? else { return Ok(None) };
+        let Some(Pair { mut value, offset, .. }) = self.find(buckets, name)? else {
+            return Ok(None);
+        };
         if value.len() < BUCKET_BYTES {
             return Err(damaged(offset, "the header of a bucket is too short"));
         }
@@ -136,7 +141,9 @@ impl<R: Read + Seek> Database<R> {
 }
 
 fn read_at(file: &mut (impl Read + Seek), offset: u64, out: &mut [u8]) -> Result<(), BackupError> {
-    file.seek(SeekFrom::Start(offset)).and_then(|_| file.read_exact(out)).map_err(read_failed(offset))
+    file.seek(SeekFrom::Start(offset))
+        .and_then(|_| file.read_exact(out))
+        .map_err(read_failed(offset))
 }
 
 fn read_meta(file: &mut (impl Read + Seek), offset: u64) -> Result<Meta, BackupError> {
@@ -187,7 +194,10 @@ impl Page {
             let _flags = fields.get_u32_le();
         }
         if fields.get_u32_le() as usize != self.next_key - start {
-            return Err(damaged(self.offset + start as u64, "a key is at the wrong place in its page"));
+            return Err(damaged(
+                self.offset + start as u64,
+                "a key is at the wrong place in its page",
+            ));
         }
         let key = self.take(fields.get_u32_le())?;
         if !self.is_leaf {
@@ -201,7 +211,10 @@ impl Page {
     fn take(&mut self, len: u32) -> Result<Bytes, BackupError> {
         let start = self.next_key;
         if len as usize > self.bytes.len() - start {
-            return Err(damaged(self.offset + start as u64, "a key or value is longer than its page"));
+            return Err(damaged(
+                self.offset + start as u64,
+                "a key or value is longer than its page",
+            ));
         }
         self.next_key += len as usize;
         Ok(self.bytes.slice(start..self.next_key))

@@ -1,4 +1,5 @@
-//! Writes a new database from the leaves up. Only the last page of each level of each bucket is in memory.
+//! Writes a new database from the leaves up. Only the last page of each level of each bucket is in
+//! memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -6,7 +7,9 @@ use std::io::{self, Write};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::BufMut;
 
-use super::layout::{BRANCH_PAGE, BUCKET_FLAG, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_PAGE, Meta};
+use super::layout::{
+    BRANCH_PAGE, BUCKET_FLAG, ELEMENT_BYTES, HEADER_BYTES, LEAF_PAGE, META_PAGE, Meta,
+};
 
 const PAGE_BYTES: usize = 4096;
 const META_PAGES: u64 = 2;
@@ -15,7 +18,8 @@ const MAX_CHILDREN: usize = 120;
 /// bbolt panics when it deletes a key below a branch with fewer children.
 const MIN_CHILDREN: usize = 2;
 
-/// What the first pages of a database say about the rest. It depends only on the sizes of the keys and values.
+/// What the first pages of a database say about the rest. It depends only on the sizes of the keys
+/// and values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Layout {
     root: u64,
@@ -121,7 +125,10 @@ impl<W: Write> PageWriter<W> {
             data.put_slice(value);
         }
         let page = self.write(LEAF_PAGE, pairs.len(), &[elements, data].concat())?;
-        Ok(Child { first_key: pairs.first().map(|pair| pair.key.clone()).unwrap_or_default(), page })
+        Ok(Child {
+            first_key: pairs.first().map(|pair| pair.key.clone()).unwrap_or_default(),
+            page,
+        })
     }
 }
 
@@ -147,12 +154,18 @@ struct Tree {
 }
 
 impl Tree {
-    fn put(&mut self, pages: &mut PageWriter<impl Write>, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn put(
+        &mut self,
+        pages: &mut PageWriter<impl Write>,
+        key: &[u8],
+        value: &[u8],
+    ) -> io::Result<()> {
         if self.leaf.last().is_some_and(|last| *last.key >= *key) {
             return Err(io::Error::other("the keys of a bucket are not in order"));
         }
         let bytes = ELEMENT_BYTES + key.len() + value.len();
-        // As in bbolt, a leaf grows until it has two pairs. That wastes less space behind large values.
+        // As in bbolt, a leaf grows until it has two pairs. That wastes less space behind large
+        // values.
         if self.leaf.len() >= 2 && HEADER_BYTES + self.leaf_bytes + bytes > PAGE_BYTES {
             self.write_leaf(pages)?;
         }

@@ -2,8 +2,9 @@
 
 use raft_kv_types::ClusterId;
 use rcgen::{
-    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PublicKeyData,
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, PublicKeyData,
 };
 
 use super::*;
@@ -19,7 +20,8 @@ fn params(name: &str, pathlen: Option<u8>, days: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(pathlen.map_or(BasicConstraints::Unconstrained, BasicConstraints::Constrained));
+    params.is_ca =
+        IsCa::Ca(pathlen.map_or(BasicConstraints::Unconstrained, BasicConstraints::Constrained));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.not_before = moment(now() - Duration::from_secs(DAY));
     params.not_after = moment(now() + Duration::from_secs(days * DAY));
@@ -92,8 +94,14 @@ fn roots_with_all_supported_keys_sign_leaves() {
             name: String::new(),
             hosts: vec![],
         };
-        let leaf =
-            super::super::issue(&signs, &subject, &key.public(), now(), LEAF_VALIDITY, &mut rand::rng());
+        let leaf = super::super::issue(
+            &signs,
+            &subject,
+            &key.public(),
+            now(),
+            LEAF_VALIDITY,
+            &mut rand::rng(),
+        );
         let (leaf, made) = (leaf.unwrap(), made.der.clone());
         let (_, leaf) = X509Certificate::from_der(&leaf).unwrap();
         let (_, made) = X509Certificate::from_der(&made).unwrap();
@@ -121,15 +129,22 @@ fn unsuitable_roots_are_rejected_with_a_reason() {
         (Box::new(|it| it.is_ca = IsCa::NoCa), "without CA:TRUE"),
         (Box::new(|it| it.key_usages = vec![KeyUsagePurpose::DigitalSignature]), "keyCertSign"),
         (Box::new(|it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))), "pathlen:0"),
-        (Box::new(|it| it.not_after = moment(now() + Duration::from_secs(364 * DAY))), "365 more days"),
+        (
+            Box::new(|it| it.not_after = moment(now() + Duration::from_secs(364 * DAY))),
+            "365 more days",
+        ),
         (Box::new(|it| it.not_after = moment(now() - Duration::from_secs(DAY))), "365 more days"),
         (Box::new(|it| it.not_before = moment(now() + Duration::from_secs(DAY))), "clock"),
-        (Box::new(|it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]), "clientAuth"),
+        (
+            Box::new(|it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]),
+            "clientAuth",
+        ),
         (
             Box::new(|it| {
                 let permitted_subtrees = vec![GeneralSubtree::DnsName("example".into())];
                 let excluded_subtrees = vec![];
-                it.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees });
+                it.name_constraints =
+                    Some(NameConstraints { permitted_subtrees, excluded_subtrees });
             }),
             "name constraints",
         ),
@@ -178,7 +193,10 @@ fn intermediates_must_lead_to_the_root() {
     check(&own(&[&via, &other], None), Err("was not issued by"));
     check(&own(&[&via], None), Err("not a root"));
     let two = under(&via, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
-    check(&own(&[&two, &via, &top], None), Err("intermediate 2 has pathlen:1; it must be at least 2"));
+    check(
+        &own(&[&two, &via, &top], None),
+        Err("intermediate 2 has pathlen:1; it must be at least 2"),
+    );
     let none = under(&top, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
     check(&own(&[&none, &top], None), Err("pathlen:0"));
     let short = under(&top, |it| it.not_after = moment(now() + Duration::from_secs(89 * DAY)));
@@ -220,7 +238,10 @@ fn pem_files_are_parsed_strictly() {
             ..own(&[&via, &top], Some(&via.key))
         }
     );
-    assert_eq!(split_certificates(read.cross.as_ref().unwrap()).unwrap(), [via.der.clone(), top.der.clone()]);
+    assert_eq!(
+        split_certificates(read.cross.as_ref().unwrap()).unwrap(),
+        [via.der.clone(), top.der.clone()]
+    );
     let refused = |cert: &str, key: Option<&str>, part: &str| {
         let rejection = custom_root_from_pem(cert, key, None).unwrap_err().to_string();
         assert!(rejection.contains(part) && !rejection.contains("MIG"), "{rejection}");
@@ -257,8 +278,14 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.not_after = moment(now() + days(90));
         change(&mut params);
-        let key = rcgen::SubjectPublicKeyInfo::from_der(&new.key.subject_public_key_info()).unwrap();
-        params.signed_by(&key, &Issuer::from_params(&by.params, &by.key)).unwrap().der().to_vec().into()
+        let key =
+            rcgen::SubjectPublicKeyInfo::from_der(&new.key.subject_public_key_info()).unwrap();
+        params
+            .signed_by(&key, &Issuer::from_params(&by.params, &by.key))
+            .unwrap()
+            .der()
+            .to_vec()
+            .into()
     };
     let plain = CertificateAuthority { root: old.der.clone(), ..CertificateAuthority::default() };
     let with_via = CertificateAuthority { via: vec![old_via.der.clone()], ..plain.clone() };
@@ -278,10 +305,19 @@ fn a_cross_certificate_must_match_the_key_and_expire_in_time() {
     check(&cross(&old_via, &|_| {}), &plain, Err("does not lead to"));
     check(&cross(&new, &|_| {}), &plain, Err("does not lead to"));
     check(&new.der, &plain, Err("valid for too long"));
-    check(&cross(&old, &|it| it.not_after = moment(now() + days(366))), &plain, Err("valid for too long"));
-    check(&cross(&old, &|it| it.not_after = moment(now() + days(1) / 2)), &plain, Err("1 more days"));
+    check(
+        &cross(&old, &|it| it.not_after = moment(now() + days(366))),
+        &plain,
+        Err("valid for too long"),
+    );
+    check(
+        &cross(&old, &|it| it.not_after = moment(now() + days(1) / 2)),
+        &plain,
+        Err("1 more days"),
+    );
     check(&cross(&old, &|it| it.is_ca = IsCa::ExplicitNoCa), &plain, Err("CA:TRUE"));
-    let renamed = |it: &mut CertificateParams| it.distinguished_name.push(DnType::OrganizationName, "other");
+    let renamed =
+        |it: &mut CertificateParams| it.distinguished_name.push(DnType::OrganizationName, "other");
     check(&cross(&old, &renamed), &plain, Err("does not match the signing certificate"));
     check(&old.der, &plain, Err("does not match the signing certificate"));
     // A root with the name of the old one, but another key.

@@ -19,7 +19,13 @@ fn subject(role: Role) -> Subject {
         node: NodeId(0xa1),
         role,
         name: "alice".into(),
-        hosts: vec!["10.0.0.1".into(), "[::1]".into(), "kv.example".into(), "no t\0".into(), "".into()],
+        hosts: vec![
+            "10.0.0.1".into(),
+            "[::1]".into(),
+            "kv.example".into(),
+            "no t\0".into(),
+            "".into(),
+        ],
     }
 }
 
@@ -37,7 +43,10 @@ fn a_leaf_contains_what_the_ca_decided() {
         let expect = Identity { cluster: ClusterId(0xc1), node: NodeId(0xa1), role };
         assert_eq!(Identity::from_cert(&der).unwrap(), expect);
         assert_eq!(client_name_of(&der), (role == Role::Client).then(|| "alice".to_owned()));
-        assert_eq!(certificate_validity(&der).unwrap(), (at(NOW - 2 * 86400), at(NOW + 90 * 86400)));
+        assert_eq!(
+            certificate_validity(&der).unwrap(),
+            (at(NOW - 2 * 86400), at(NOW + 90 * 86400))
+        );
         let (_, cert) = X509Certificate::from_der(&der).unwrap();
         let usage = cert.extended_key_usage().unwrap().unwrap().value;
         assert!(usage.client_auth && usage.server_auth == (role == Role::Manager));
@@ -62,7 +71,8 @@ fn serial_numbers_differ_and_have_128_bits() {
 fn hosts_are_split_by_what_clients_ask_for() {
     let former = crate::pki::predecessor_dns_name(ClusterId(7));
     let hosts = ["10.0.0.1", "node-0.raft-kv", &former, "[::1]", "localhost"].map(str::to_owned);
-    let expect = [vec![former.clone()], vec!["10.0.0.1".into(), "[::1]".into(), "localhost".into()]];
+    let expect =
+        [vec![former.clone()], vec!["10.0.0.1".into(), "[::1]".into(), "localhost".into()]];
     let [plain, addresses, names] = split_hosts(&hosts);
     assert_eq!([plain, addresses], expect);
     assert_eq!(names, ["node-0.raft-kv"]);
@@ -164,7 +174,9 @@ fn an_identity_is_read_strictly() {
         let cert = params.signed_by(&key, &root.issuer()).unwrap();
         assert_eq!(Identity::from_cert(cert.der()).is_ok(), good, "{names:?}");
     };
-    use DnType::{CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU};
+    use DnType::{
+        CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU,
+    };
     let (node, cluster) = ("00000000000000a1", "00000000000000c1");
     check(&[(CN, node), (OU, "manager"), (O, cluster)], true);
     check(&[(CN, node), (OU, "Manager"), (O, cluster)], false);
@@ -191,7 +203,8 @@ fn credentials_round_trip_through_pem() {
     let root = RootKey::generate(ClusterId(0xc1), at(NOW));
     let key = NodeKey::generate();
     let mut random = StdRng::seed_from_u64(1);
-    let leaf = issue(&root, &subject(Role::Client), &key.public(), at(NOW), LEAF_VALIDITY, &mut random);
+    let leaf =
+        issue(&root, &subject(Role::Client), &key.public(), at(NOW), LEAF_VALIDITY, &mut random);
     let credentials = Credentials::new(&key, &[leaf.unwrap()], &[root.cert_der()]);
     let files = credentials.to_pem();
     assert_eq!(Credentials::from_pem(&files).unwrap(), credentials);
@@ -200,11 +213,17 @@ fn credentials_round_trip_through_pem() {
     assert!(Credentials::from_pem(&foreign.to_pem()).is_err());
     let swapped = crate::pki::PemFiles { cert: files.key.clone(), ..files.clone() };
     assert!(Credentials::from_pem(&swapped).is_err());
-    assert!(Credentials::from_pem(&crate::pki::PemFiles { cacert: String::new(), ..files }).is_err());
+    assert!(
+        Credentials::from_pem(&crate::pki::PemFiles { cacert: String::new(), ..files }).is_err()
+    );
 }
 
 /// A leaf as an external signer would issue it, modified by `change`.
-fn signed_elsewhere(role: Role, key: &NodeKey, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
+fn signed_elsewhere(
+    role: Role,
+    key: &NodeKey,
+    change: impl FnOnce(&mut CertificateParams),
+) -> Vec<u8> {
     let subject = subject(role);
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -241,7 +260,9 @@ fn check_answer(leaf: &[u8], role: Role, key: &NodeKey) -> Result<(), Rejection>
 #[test]
 fn a_leaf_from_an_external_signer_must_match_the_request() {
     type Change = Box<dyn FnOnce(&mut CertificateParams)>;
-    use DnType::{CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU};
+    use DnType::{
+        CommonName as CN, CountryName as C, OrganizationName as O, OrganizationalUnitName as OU,
+    };
     let renamed = |kind: DnType, value: &'static str| -> Change {
         Box::new(move |it| {
             it.distinguished_name.remove(kind.clone());
@@ -251,8 +272,9 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
     let dated = |from: u64, until: u64| -> Change {
         Box::new(move |it| (it.not_before, it.not_after) = (moment(at(from)), moment(at(until))))
     };
-    let used =
-        |usages: Vec<ExtendedKeyUsagePurpose>| -> Change { Box::new(|it| it.extended_key_usages = usages) };
+    let used = |usages: Vec<ExtendedKeyUsagePurpose>| -> Change {
+        Box::new(|it| it.extended_key_usages = usages)
+    };
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
     let cases: Vec<(Change, &str)> = vec![
         (Box::new(|it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), "CA certificate"),
@@ -282,7 +304,9 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
             "alternative name that was not",
         ),
         (
-            Box::new(|it| it.subject_alt_names.push(SanType::URI("spiffe://x".try_into().unwrap()))),
+            Box::new(|it| {
+                it.subject_alt_names.push(SanType::URI("spiffe://x".try_into().unwrap()))
+            }),
             "alternative name that was not",
         ),
         (
@@ -299,8 +323,12 @@ fn a_leaf_from_an_external_signer_must_match_the_request() {
         let good = signed_elsewhere(role, &key, |_| {});
         check_answer(&good, role, &key).unwrap();
         // Missing optional names are accepted.
-        check_answer(&signed_elsewhere(role, &key, |it| it.subject_alt_names.truncate(1)), role, &key)
-            .unwrap();
+        check_answer(
+            &signed_elsewhere(role, &key, |it| it.subject_alt_names.truncate(1)),
+            role,
+            &key,
+        )
+        .unwrap();
         check_answer(&good, role, &NodeKey::generate()).unwrap_err();
         for other in [Role::Manager, Role::Client, Role::Worker] {
             assert_eq!(check_answer(&good, other, &key).is_ok(), other == role);

@@ -16,7 +16,8 @@ use raft_kv_types::{DeleteRequest, NodeId, Txn, TxnOp};
 use test_store::{TestClock, TestStore};
 
 use super::{
-    AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate, monitor_nodes,
+    AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate,
+    monitor_nodes,
 };
 use crate::store::KeyValueStore;
 use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus, WorkerState};
@@ -27,7 +28,8 @@ type Opened = Session<TestStore, TestClock>;
 
 /// Runs a test on this thread, with paused time.
 pub(crate) fn run<T>(test: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(test)
 }
 
@@ -182,8 +184,9 @@ async fn history(steps: &[Step]) -> Result<(), String> {
                         None => reopen(&orch, &worker).await?,
                     };
                     let waited = tokio::time::timeout(Duration::from_secs(100), open.next()).await;
-                    let update =
-                        waited.map_err(|_| "no update arrives")?.map_err(|error| error.to_string())?;
+                    let update = waited
+                        .map_err(|_| "no update arrives")?
+                        .map_err(|error| error.to_string())?;
                     worker.take(update)?;
                     session = Some(open);
                 }
@@ -258,14 +261,19 @@ async fn act(orch: &Orch, world: &TestStore, model: &mut Model, step: &Step) -> 
         Step::Task { id, node, refs } => {
             let node = NODES[usize::from(*node)];
             let name = format!("t{id}-{:06}", model.made);
-            let task = Task { node: Some(node), status: status(TaskState::Assigned), ..task(&name, refs) };
+            let task =
+                Task { node: Some(node), status: status(TaskState::Assigned), ..task(&name, refs) };
             let made = orch.create_task(task).await?;
             model.tasks.insert(name, (node, made.desired, made.refs));
         }
         Step::Desired { id } => {
             if let Some(name) = newest(*id, model) {
                 let task = model.tasks.get_mut(&name).unwrap();
-                let next = if task.1 == TaskState::Running { TaskState::Shutdown } else { TaskState::Remove };
+                let next = if task.1 == TaskState::Running {
+                    TaskState::Shutdown
+                } else {
+                    TaskState::Remove
+                };
                 if task.1 < next {
                     orch.set_desired(&name, next).await?;
                     task.1 = next;
@@ -297,7 +305,9 @@ async fn act(orch: &Orch, world: &TestStore, model: &mut Model, step: &Step) -> 
 
 async fn put_object(orch: &Orch, id: u8, spec: u64) -> Result<(), Error> {
     match orch.object(&secret(id)).await? {
-        Some(stored) => orch.update(Object { version: stored.version, ..object(id, spec) }).await.map(drop),
+        Some(stored) => {
+            orch.update(Object { version: stored.version, ..object(id, spec) }).await.map(drop)
+        }
         None => orch.create(object(id, spec)).await.map(drop),
     }
 }
@@ -368,7 +378,11 @@ async fn a_session_resumed_on_any_member_sends_only_changes() {
     world.compact();
     let mut session = other.open(NODE, worker.resume()).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
-    assert_eq!((worker.whole, worker.tasks.len()), (2, 49), "after a compaction, the whole state is sent");
+    assert_eq!(
+        (worker.whole, worker.tasks.len()),
+        (2, 49),
+        "after a compaction, the whole state is sent"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -384,7 +398,8 @@ async fn many_sessions_take_turns_to_send_their_changes() {
         sessions.push(session);
     }
     let began = tokio::time::Instant::now();
-    let updates = futures_util::future::try_join_all(sessions.iter_mut().map(Session::next)).await.unwrap();
+    let updates =
+        futures_util::future::try_join_all(sessions.iter_mut().map(Session::next)).await.unwrap();
     assert!(updates.iter().all(|update| update.tasks.len() == 1));
     assert!((150..1000).contains(&began.elapsed().as_millis()), "three turns");
 }
@@ -396,7 +411,9 @@ async fn foreign_tokens_start_with_the_complete_state() {
     give(&orch, "theirs", NODES[1], &[]).await;
     let dispatcher = member(&orch);
     let foreign = dispatcher.open(NODES[1], None).await.unwrap().next().await.unwrap().results_in;
-    for token in [foreign, Bytes::from_static(b"x"), Bytes::from(vec![0; 5000]), Bytes::from(vec![7; 44])] {
+    for token in
+        [foreign, Bytes::from_static(b"x"), Bytes::from(vec![0; 5000]), Bytes::from(vec![7; 44])]
+    {
         let update = dispatcher.open(NODE, Some(token)).await.unwrap().next().await.unwrap();
         assert!(update.applies_to.is_empty());
         assert_eq!(update.tasks.iter().map(|task| &task.id).collect::<Vec<_>>(), ["mine"]);
@@ -479,7 +496,9 @@ async fn a_node_can_report_only_its_own_tasks() {
     give(&orch, "mine", NODE, &[]).await;
     give(&orch, "theirs", NODES[1], &[]).await;
     let session = member(&orch).open(NODE, None).await.unwrap();
-    let report = |ids: &[&str]| ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect();
+    let report = |ids: &[&str]| {
+        ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect()
+    };
     let answers = session.handle().report(report(&["mine", "theirs", "nobodys"])).await.unwrap();
     assert_eq!(answers, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
     assert_eq!(orch.task("theirs").await.unwrap().unwrap().status.state, TaskState::Assigned);
@@ -638,7 +657,8 @@ async fn an_object_that_returns_is_sent_at_once() {
                 None => put_object(&orch, 1, 1).await.unwrap(),
             }
         };
-        let (update, ()) = tokio::join!(tokio::time::timeout(Duration::from_secs(5), session.next()), change);
+        let (update, ()) =
+            tokio::join!(tokio::time::timeout(Duration::from_secs(5), session.next()), change);
         worker.take(update.expect("it comes before the refresh").unwrap()).unwrap();
         assert_eq!(worker.objects.contains_key(&secret(1)), exists);
     }
@@ -676,7 +696,11 @@ async fn a_worker_cannot_fill_the_history() {
     assert_eq!(orch.worker(NODE).await.unwrap().unwrap().description, description(499));
     assert_eq!(world.revision() - before, written + 1);
     worker.describe("rack7".into(), description(499)).await.unwrap();
-    assert_eq!(world.revision() - before, written + 1, "an unchanged description is not stored again");
+    assert_eq!(
+        world.revision() - before,
+        written + 1,
+        "an unchanged description is not stored again"
+    );
 
     let (before, began) = (world.revision(), tokio::time::Instant::now());
     for number in 0..100 {
@@ -685,7 +709,11 @@ async fn a_worker_cannot_fill_the_history() {
         assert_eq!(worker.report(vec![("a".into(), failed)]).await, Ok(vec![Reported::Committed]));
     }
     assert_eq!(world.revision() - before, 100, "no report is lost");
-    assert!(began.elapsed() > Duration::from_secs(30), "100 reports took only {:?}", began.elapsed());
+    assert!(
+        began.elapsed() > Duration::from_secs(30),
+        "100 reports took only {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -725,7 +753,9 @@ async fn large_items_are_spread_over_pages_steps_and_updates() {
     let spec = Bytes::from(vec![0; 400_000]);
     for id in 0..COUNT as u8 {
         orch.create(Object { spec: spec.clone(), ..object(id, 0) }).await.unwrap();
-        orch.create_task(Task { spec: spec.clone(), ..task(&id.to_string(), &[id]) }).await.unwrap();
+        orch.create_task(Task { spec: spec.clone(), ..task(&id.to_string(), &[id]) })
+            .await
+            .unwrap();
         orch.assign(&id.to_string(), NODE).await.unwrap();
     }
     let all = orch.tasks(crate::TaskBy::All, crate::Page::all()).await.unwrap();

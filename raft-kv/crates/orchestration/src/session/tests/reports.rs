@@ -31,7 +31,10 @@ fn begin(session: &Opened, reports: Vec<(String, TaskStatus)>) -> JoinHandle<Rep
 }
 
 /// Each session starts a report about its own task.
-fn begin_all(opened: &[Opened], numbers: std::ops::RangeInclusive<usize>) -> Vec<JoinHandle<ReportResults>> {
+fn begin_all(
+    opened: &[Opened],
+    numbers: std::ops::RangeInclusive<usize>,
+) -> Vec<JoinHandle<ReportResults>> {
     numbers.map(|number| begin(&opened[number - 1], running(format!("t{number:03}")))).collect()
 }
 
@@ -121,7 +124,10 @@ async fn one_invalid_report_does_not_affect_others() {
     for (number, answer) in (1..).zip(answers(begin_all(&opened, 1..=8)).await) {
         match number {
             5 => {
-                assert!(matches!(answer, Err(Error::Rejected(Rejection::Malformed { .. }))), "{answer:?}")
+                assert!(
+                    matches!(answer, Err(Error::Rejected(Rejection::Malformed { .. }))),
+                    "{answer:?}"
+                )
             }
             _ => assert_eq!(answer, Ok(vec![Reported::Committed]), "{number}"),
         }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ClusterId, Compare, CompareOp, CompareTarget, Event, EventKind, Header, IdempotencyKey, KeyRange,
-    KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn, TxnOp,
-    TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
+    ClusterId, Compare, CompareOp, CompareTarget, Event, EventKind, Header, IdempotencyKey,
+    KeyRange, KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, RangeResponse, Revision,
+    RevisionEvents, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
 use tokio::sync::watch;
 
@@ -106,7 +106,8 @@ impl TestStore {
         state.leases.remove(&id);
         let keys: Vec<Bytes> =
             state.all(0).into_values().filter(|kv| kv.lease == id).map(|kv| kv.key).collect();
-        let events: Vec<Event> = keys.into_iter().map(|key| delete(key, state.revision + 1)).collect();
+        let events: Vec<Event> =
+            keys.into_iter().map(|key| delete(key, state.revision + 1)).collect();
         state.push(events);
         self.1.send_replace(state.revision);
     }
@@ -139,15 +140,18 @@ impl TestStoreState {
 
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         if request.revision > self.revision {
-            return Err(
-                Rejection::FutureRevision { requested: request.revision, current: self.revision }.into()
-            );
+            return Err(Rejection::FutureRevision {
+                requested: request.revision,
+                current: self.revision,
+            }
+            .into());
         }
         if request.revision != 0 && request.revision < self.compacted {
             let (requested, compacted) = (request.revision, self.compacted);
             return Err(Rejection::Compacted { requested, compacted }.into());
         }
-        let found = self.all(request.revision).into_values().filter(|kv| request.range.contains(&kv.key));
+        let found =
+            self.all(request.revision).into_values().filter(|kv| request.range.contains(&kv.key));
         let kvs: Vec<KeyValue> = found.collect();
         self.read += kvs.len();
         Ok(RangeResponse { count: kvs.len() as i64, kvs, more: false })
@@ -251,7 +255,11 @@ impl KeyValueStore for TestStore {
     }
 
     /// It loses no response, so no request is repeated.
-    async fn txn_once(&self, _: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+    async fn txn_once(
+        &self,
+        _: IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
         self.txn(request).await
     }
 
@@ -286,7 +294,11 @@ impl KeyValueStore for TestStore {
     async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
         let mut state = self.0.lock();
         state.header()?;
-        if state.leases.contains_key(&id) { Ok(()) } else { Err(Rejection::LeaseNotFound { id }.into()) }
+        if state.leases.contains_key(&id) {
+            Ok(())
+        } else {
+            Err(Rejection::LeaseNotFound { id }.into())
+        }
     }
 
     async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
@@ -404,7 +416,8 @@ impl Clock for TestClock {
 
     fn random(&self) -> u64 {
         let mut chance = self.chance.lock();
-        *chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *chance =
+            chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         *chance
     }
 }

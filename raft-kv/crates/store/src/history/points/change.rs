@@ -1,7 +1,9 @@
 //! Validates changes of rollback points, and executes those that fit into one batch.
 
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{DESIRED_PREFIX, PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
+use raft_kv_types::{
+    DESIRED_PREFIX, PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX,
+};
 
 use super::records::list;
 use super::{edit, schedule};
@@ -10,12 +12,12 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::command::field_limits::{key_len, text};
 use crate::limits::{
-    MAX_POINT_COMMENT_BYTES, MAX_POINT_NAME_BYTES, MAX_POINT_TIME, MAX_SCHEDULE_KEEP, MAX_SCHEDULE_SECONDS,
-    MIN_SCHEDULE_SECONDS,
+    MAX_POINT_COMMENT_BYTES, MAX_POINT_NAME_BYTES, MAX_POINT_TIME, MAX_SCHEDULE_KEEP,
+    MAX_SCHEDULE_SECONDS, MIN_SCHEDULE_SECONDS,
 };
 
-/// Executes a change that fits into one batch. [`step`](super::step) executes those that [must be applied
-/// alone](crate::Command::must_apply_alone).
+/// Executes a change that fits into one batch. [`step`](super::step) executes those that [must be
+/// applied alone](crate::Command::must_apply_alone).
 pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {
     let reply = match change {
         PointChange::Create { .. } => PointChangeResponse::Created(edit::create(batch, change)?),
@@ -111,13 +113,14 @@ pub fn validate(change: &PointChange) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects the prefix of a rollback if it would separate objects from their indexes, or from each other.
+/// Rejects the prefix of a rollback if it would separate objects from their indexes, or from each
+/// other.
 pub fn validate_prefix(prefix: &[u8]) -> Result<(), Rejection> {
     key_len(prefix)?;
     if prefix.strip_prefix(DESIRED_PREFIX.as_bytes()).is_some_and(|rest| !rest.is_empty()) {
         let why = format!(
-            "it covers only a part of the objects and their indexes, which depend on each other; use the \
-            prefix {DESIRED_PREFIX}"
+            "it covers only a part of the objects and their indexes, which depend on each other; \
+             use the prefix {DESIRED_PREFIX}"
         );
         return Err(Rejection::invalid("prefix", why));
     }
@@ -141,5 +144,8 @@ fn time(field: &str, millis: i64) -> Result<(), Rejection> {
     if (0..=MAX_POINT_TIME).contains(&millis) {
         return Ok(());
     }
-    Err(Rejection::invalid(field, "it must be between the years 1970 and 2500, in milliseconds since 1970"))
+    Err(Rejection::invalid(
+        field,
+        "it must be between the years 1970 and 2500, in milliseconds since 1970",
+    ))
 }

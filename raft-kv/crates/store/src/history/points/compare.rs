@@ -1,7 +1,7 @@
 //! Compares the versions of a key at two revisions.
 //!
-//! A rollback and the preview of it use the same functions, so each key that the preview lists becomes
-//! exactly one event of the rollback.
+//! A rollback and the preview of it use the same functions, so each key that the preview lists
+//! becomes exactly one event of the rollback.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Effect, Operation, Revision, StateClass};
@@ -17,8 +17,8 @@ pub struct Differing {
     pub then: Option<VersionRecord>,
     /// The version at the later revision.
     pub now: Option<VersionRecord>,
-    /// The class of the key. It is leased if either version is: the old one must not outlive its lease, and
-    /// the new one belongs to a holder that is still there.
+    /// The class of the key. It is leased if either version is: the old one must not outlive its
+    /// lease, and the new one belongs to a holder that is still there.
     pub class: StateClass,
 }
 
@@ -46,8 +46,8 @@ impl Differing {
     }
 }
 
-/// Both versions of `key`, if it was written between `pin` and the revision `now`, or the current one for
-/// `None`. Reads no values.
+/// Both versions of `key`, if it was written between `pin` and the revision `now`, or the current
+/// one for `None`. Reads no values.
 pub fn rewritten(
     view: &dyn StateView,
     key: &[u8],

@@ -16,7 +16,10 @@ use crate::limits::{MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
 use crate::tables::Table;
 
 /// Creates a point in one batch.
-pub(super) fn create(batch: &mut ApplyBatch, change: &PointChange) -> Result<RollbackPoint, ApplyError> {
+pub(super) fn create(
+    batch: &mut ApplyBatch,
+    change: &PointChange,
+) -> Result<RollbackPoint, ApplyError> {
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
@@ -56,7 +59,13 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         unreachable!("the caller passes only creations");
     };
     if let Some(at) = *at {
-        check_revision(batch.view(), &KeyRange::all(), at, batch.state.revision, batch.state.compacted)?;
+        check_revision(
+            batch.view(),
+            &KeyRange::all(),
+            at,
+            batch.state.revision,
+            batch.state.compacted,
+        )?;
     }
     if point(batch.view(), name)?.is_some() {
         let why = format!(
@@ -94,9 +103,9 @@ pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<RollbackPoint
     Ok(point)
 }
 
-/// Stores the point that undoes a rollback, with the state before the rollback. If its author has too
-/// many such points, the oldest of them is removed. If there are too many of all authors, the author
-/// with the most points loses the oldest one.
+/// Stores the point that undoes a rollback, with the state before the rollback. If its author has
+/// too many such points, the oldest of them is removed. If there are too many of all authors, the
+/// author with the most points loses the oldest one.
 pub(super) fn put_undo(batch: &mut ApplyBatch, point: RollbackPoint) -> Result<(), ApplyError> {
     let undone = |point: &RollbackPoint| match point.origin {
         PointOrigin::Rollback { revision, .. } => Some(revision),

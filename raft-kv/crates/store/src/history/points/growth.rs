@@ -26,19 +26,20 @@ pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, Storag
     let mut grown = 0;
     for key in ChangedSince::new(view, pin, &range, None)? {
         let key = key?;
-        let found =
-            rewritten(view, &key, pin, None)?.filter(|found| found.is_rolled_back() && !secrets.keeps(&key));
+        let found = rewritten(view, &key, pin, None)?
+            .filter(|found| found.is_rolled_back() && !secrets.keeps(&key));
         let Some(Differing { then, now, .. }) = found else { continue };
-        let size =
-            |version: Option<VersionRecord>| version.map_or(0, |it| (key.len() + it.value_len()) as i128);
+        let size = |version: Option<VersionRecord>| {
+            version.map_or(0, |it| (key.len() + it.value_len()) as i128)
+        };
         grown += size(then) - size(now);
     }
     Ok(grown)
 }
 
-/// Rejects a rollback that is too large for a client that is not an administrator, because all other
-/// writes wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key.
-/// Reads a limited number of records.
+/// Rejects a rollback that is too large for a client that is not an administrator, because all
+/// other writes wait for it. Every [`VALUE_READ_BYTES`] of a value count as another key. Reads a
+/// limited number of records.
 pub fn check_client_rollback(
     view: &dyn StateView,
     name: &str,
@@ -49,7 +50,9 @@ pub fn check_client_rollback(
     let count = |view: &dyn StateView| {
         let mut keys = 0;
         for key in ChangedSince::new(view, pin, &range, None)? {
-            let Some(Differing { then, now, .. }) = rewritten(view, &key?, pin, None)? else { continue };
+            let Some(Differing { then, now, .. }) = rewritten(view, &key?, pin, None)? else {
+                continue;
+            };
             let parts = |version: Option<VersionRecord>| {
                 version.map_or(0, |version| (version.value_len() / VALUE_READ_BYTES) as u64)
             };
@@ -68,7 +71,8 @@ pub fn check_client_rollback(
     }
 }
 
-/// Rejects a new point at the revision `at` if too many changes since then have to be recorded for it.
+/// Rejects a new point at the revision `at` if too many changes since then have to be recorded for
+/// it.
 pub fn check_client_point(view: &dyn StateView, at: Revision) -> Result<(), ApplyError> {
     let Revisions { compacted, current } = Revisions::load(view)?;
     if !(compacted..current).contains(&at) || pin_exists(view, at, &KeyRange::all())? {

@@ -1,8 +1,8 @@
 //! The authors that rollback points keep when the history is compacted.
 //!
-//! The points divide the revisions into periods. For each key, the last change in each period is kept,
-//! unless the key exists neither at its beginning nor at its end. So the records grow like the versions that
-//! the points keep. They are in [`Table::Changed`], and local like its segments.
+//! The points divide the revisions into periods. For each key, the last change in each period is
+//! kept, unless the key exists neither at its beginning nor at its end. So the records grow like
+//! the versions that the points keep. They are in [`Table::Changed`], and local like its segments.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
@@ -15,7 +15,8 @@ use crate::limits::COMPACT_STEP_KEYS;
 use crate::tables::format::{decode, past_key, split_past, unescape};
 use crate::tables::{StateView, Table};
 
-/// The tag of the keys, followed by the user key and the revision of the point that begins the period.
+/// The tag of the keys, followed by the user key and the revision of the point that begins the
+/// period.
 const TAG: u8 = b'a';
 /// The key of the first record that is not removed yet, while all of them are being removed.
 const REMOVAL: &[u8] = b"b";
@@ -44,7 +45,8 @@ pub fn keep(
     writes: &mut Writes,
 ) -> Result<(), StorageFailure> {
     let period = period(pins, change.revision);
-    let is_short_lived = change.is_delete && (period == 0 || superseded_at(view, key, period)?.is_none());
+    let is_short_lived =
+        change.is_delete && (period == 0 || superseded_at(view, key, period)?.is_none());
     let is_needed = !is_short_lived;
     writes.push((Table::Changed, kept_key(key, period), is_needed.then(|| change.to_bytes())));
     Ok(())
@@ -93,13 +95,17 @@ pub(super) fn regroup(
     Ok(())
 }
 
-/// Notes that the changes which no point keeps must be removed, because the last point for all keys is gone.
+/// Notes that the changes which no point keeps must be removed, because the last point for all keys
+/// is gone.
 pub(super) fn mark_for_removal(writes: &mut Writes) {
     writes.push((Table::Changed, Bytes::from_static(REMOVAL), Some(Bytes::from_static(&[TAG]))));
 }
 
 /// Returns the next removals after [`mark_for_removal`]; `None` if there are none.
-pub(super) fn remove_step(view: &dyn StateView, pins: &Pins) -> Result<Option<Writes>, StorageFailure> {
+pub(super) fn remove_step(
+    view: &dyn StateView,
+    pins: &Pins,
+) -> Result<Option<Writes>, StorageFailure> {
     let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
     let mut writes = Vec::new();
     let mut next = None;

@@ -1,10 +1,11 @@
 //! Rollback points: named revisions that stay readable, their difference from the current state,
 //! and rollbacks.
 //!
-//! A point keeps exactly the versions that are visible at its revision; one that undoes a rollback, only those below
-//! its prefix. For any other key, everything works as if that point did not exist. Only [`pinned`] decides
-//! this; compaction, reads and checksums use it. The keys that changed since a point are found
-//! through [`segments`], at a cost proportional to the changes and not to the size of the store.
+//! A point keeps exactly the versions that are visible at its revision; one that undoes a rollback,
+//! only those below its prefix. For any other key, everything works as if that point did not exist.
+//! Only [`pinned`] decides this; compaction, reads and checksums use it. The keys that changed
+//! since a point are found through [`segments`], at a cost proportional to the changes and not to
+//! the size of the store.
 
 mod change;
 mod compare;

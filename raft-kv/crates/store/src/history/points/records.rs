@@ -65,8 +65,9 @@ pub fn rolled_back(
     name: &str,
     prefix: Option<&Bytes>,
 ) -> Result<Option<(Revision, KeyRange)>, StorageFailure> {
-    let target =
-        |point: RollbackPoint| Some((point.revision, KeyRange::prefix(point.common_prefix(prefix)?)));
+    let target = |point: RollbackPoint| {
+        Some((point.revision, KeyRange::prefix(point.common_prefix(prefix)?)))
+    };
     Ok(point(view, name)?.and_then(target))
 }
 
@@ -152,12 +153,14 @@ pub(super) fn has_free_point(points: &[RollbackPoint]) -> bool {
 /// An existing name passes, because the request may be a retry.
 pub fn check_client_limit(view: &dyn StateView, name: &str) -> Result<(), ApplyError> {
     let requested = |point: &&RollbackPoint| point.origin == PointOrigin::Request;
-    if point(view, name)?.is_some() || list(view)?.iter().filter(requested).count() < MAX_CLIENT_POINTS {
+    if point(view, name)?.is_some()
+        || list(view)?.iter().filter(requested).count() < MAX_CLIENT_POINTS
+    {
         return Ok(());
     }
     let why = format!(
-        "there are already {MAX_CLIENT_POINTS}, and only an administrator can create more; ask one to remove \
-        some, or let points end with `--expires`"
+        "there are already {MAX_CLIENT_POINTS}, and only an administrator can create more; ask one \
+         to remove some, or let points end with `--expires`"
     );
     Err(Rejection::invalid("rollback points", why).into())
 }

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint, RollbackResult,
-    report, undo_point_name,
+    Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
+    RollbackResult, report, undo_point_name,
 };
 
 use super::compare::{Differing, rewritten};
@@ -44,13 +44,17 @@ pub fn step(
         "another entry is partially applied"
     );
     let first = partial_entry.is_none();
-    let mut partial_entry =
-        partial_entry.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
+    let mut partial_entry = partial_entry.unwrap_or(PartialEntry {
+        index,
+        used: batch.state.used,
+        ..PartialEntry::default()
+    });
     batch.state.used = partial_entry.used;
     let reply = match change {
         PointChange::Rollback { point, .. } => {
             let point = known(batch.view(), point)?;
-            rollback_step(batch, change, &point, &mut partial_entry)?.map(PointChangeResponse::RolledBack)
+            rollback_step(batch, change, &point, &mut partial_entry)?
+                .map(PointChangeResponse::RolledBack)
         }
         PointChange::Create { at: Some(at), .. } => {
             if first {
@@ -144,14 +148,19 @@ fn rollback_step(
         expires: Some(from_millis(*now) + UNDO_POINT_LIFETIME),
         author: author.clone(),
         comment: String::new(),
-        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.state.revision, prefix },
+        origin: PointOrigin::Rollback {
+            to: point.name.clone(),
+            revision: batch.state.revision,
+            prefix
+        },
     });
     put_undo(batch, undo)?;
     Ok(Some(done))
 }
 
-/// Returns the keys to process in one step with their versions, and whether there are more. Keys that exist
-/// neither at `pin` nor now must not count, because other members may have forgotten them.
+/// Returns the keys to process in one step with their versions, and whether there are more. Keys
+/// that exist neither at `pin` nor now must not count, because other members may have forgotten
+/// them.
 fn next_keys(
     batch: &ApplyBatch,
     pin: Revision,
@@ -172,8 +181,13 @@ fn next_keys(
 }
 
 /// Restores a key that has no lease, and returns how many bytes this processed.
-pub fn restore_key(batch: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
-    let len = |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
+pub fn restore_key(
+    batch: &mut ApplyBatch,
+    key: Bytes,
+    found: Differing,
+) -> Result<usize, ApplyError> {
+    let len =
+        |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
     let bytes = key.len() + len(&found.then) + len(&found.now);
     match (found.then, found.now) {
         (Some(then), now) => {
@@ -199,7 +213,11 @@ fn find_changed(
     }
     let newer = pins(batch.view())?.of(b"").into_iter().find(|pin| *pin > at);
     let changed = at + 1..=newer.unwrap_or(batch.state.revision);
-    let from = if partial_entry.place.is_empty() { log_key(at + 1, 0) } else { partial_entry.place.clone() };
+    let from = if partial_entry.place.is_empty() {
+        log_key(at + 1, 0)
+    } else {
+        partial_entry.place.clone()
+    };
     let mut found: Vec<Bytes> = Vec::new();
     let mut bytes = 0;
     let mut next = None;

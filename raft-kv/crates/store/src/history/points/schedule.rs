@@ -5,7 +5,9 @@
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, to_millis};
-use raft_kv_types::{PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, report};
+use raft_kv_types::{
+    PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, report,
+};
 use time::OffsetDateTime;
 
 use super::edit;
@@ -21,7 +23,8 @@ use crate::tables::{StateView, Table};
 pub struct PointsDue {
     /// Whether a [`Tidy`](raft_kv_types::PointChange::Tidy) would change anything.
     pub needs_tidy: bool,
-    /// The names of the schedules that are due but cannot create their points, because there are too many.
+    /// The names of the schedules that are due but cannot create their points, because there are
+    /// too many.
     pub blocked: Vec<String>,
 }
 
@@ -65,19 +68,26 @@ pub(super) fn set(
     batch: &mut ApplyBatch,
     schedule: &PointSchedule,
 ) -> Result<PointChangeResponse, ApplyError> {
-    let before: Option<ScheduleStatus> = load(batch.view(), Table::Points, &schedule_key(&schedule.name))?;
+    let before: Option<ScheduleStatus> =
+        load(batch.view(), Table::Points, &schedule_key(&schedule.name))?;
     if before.is_none() && schedules(batch.view())?.len() >= MAX_SCHEDULES {
-        let why = format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
+        let why =
+            format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
         return Err(Rejection::invalid("schedules", why).into());
     }
-    let status =
-        report!(ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) });
+    let status = report!(ScheduleStatus {
+        schedule: schedule.clone(),
+        last: before.and_then(|before| before.last)
+    });
     batch.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
     Ok(PointChangeResponse::Done)
 }
 
 /// Removes a schedule.
-pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<PointChangeResponse, ApplyError> {
+pub(super) fn remove(
+    batch: &mut ApplyBatch,
+    name: &str,
+) -> Result<PointChangeResponse, ApplyError> {
     if load::<ScheduleStatus>(batch.view(), Table::Points, &schedule_key(name))?.is_none() {
         let what = format!("schedule {name:?}; `raft-kv rollback point ls` lists all schedules");
         return Err(Rejection::ObjectNotFound { what }.into());
@@ -100,8 +110,8 @@ pub(super) fn tidy(batch: &mut ApplyBatch, now: i64) -> Result<PointChangeRespon
     Ok(PointChangeResponse::Done)
 }
 
-/// Creates the next point of a schedule and removes its excess points. If the name is taken, this one
-/// is skipped.
+/// Creates the next point of a schedule and removes its excess points. If the name is taken, this
+/// one is skipped.
 fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
     let name = format!("{}-{}", schedule.name, stamp(now));
     if point(batch.view(), &name)?.is_none() {
@@ -136,7 +146,9 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
 
 /// A readable time without spaces: `20261122T100000Z`.
 fn stamp(millis: i64) -> String {
-    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else { return millis.to_string() };
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else {
+        return millis.to_string();
+    };
     let (year, month, day) = at.to_calendar_date();
     let (hour, minute, second) = at.to_hms();
     format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", u8::from(month))

@@ -8,11 +8,12 @@
 //! and the keys move to the segment of the previous point, if there is one.
 //!
 //! A key that did not exist at its point and is deleted again, such as a lock, is *short-lived*. No
-//! rollback needs it, only a comparison with a revision at which it existed. So it is listed apart, and
-//! only until its delete is compacted.
+//! rollback needs it, only a comparison with a revision at which it existed. So it is listed apart,
+//! and only until its delete is compacted.
 //!
 //! These records are local, because each member sweeps at its own pace. They must not influence the
-//! result of an entry, except through keys that were [`rewritten`], which are the same on every member.
+//! result of an entry, except through keys that were [`rewritten`], which are the same on every
+//! member.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -37,8 +38,8 @@ use crate::tables::{Pairs, StateBatch, StateView, Table};
 const KEYS: u8 = b'k';
 /// The same for short-lived keys. The value is the revision of the last delete.
 const SHORT_LIVED: u8 = b'd';
-/// The tag of segments to sweep, followed by the revision. The value is the last swept record, so that
-/// no step scans the keys that earlier steps removed.
+/// The tag of segments to sweep, followed by the revision. The value is the last swept record, so
+/// that no step scans the keys that earlier steps removed.
 const SWEEP_MARKS: u8 = b'g';
 
 /// The key which records that the user key `key` changed after `pin`.
@@ -50,8 +51,8 @@ fn record_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
     [&[tag], &ordered(pin)[..], key].concat().into()
 }
 
-/// Records that the revision `deleted` removes the version `before` of a key, if that makes the key short-lived.
-/// `pin` is the newest point.
+/// Records that the revision `deleted` removes the version `before` of a key, if that makes the key
+/// short-lived. `pin` is the newest point.
 pub fn note_delete(
     state: &mut Overlay,
     pin: Revision,
@@ -87,7 +88,10 @@ fn sweep_mark_key(pin: Revision) -> Bytes {
 
 /// Returns the revision of the segment that a key belongs to.
 fn segment_of(key: &[u8]) -> Result<Revision, StorageFailure> {
-    from_ordered(Table::Changed, key.get(1..9).ok_or_else(|| damaged(Table::Changed, "a key is too short"))?)
+    from_ordered(
+        Table::Changed,
+        key.get(1..9).ok_or_else(|| damaged(Table::Changed, "a key is too short"))?,
+    )
 }
 
 /// Marks the segment for sweeping, because no point at this revision keeps all keys any more.
@@ -100,8 +104,8 @@ pub(super) fn unmark(state: &mut Overlay, pin: Revision) {
     state.remove(Table::Changed, sweep_mark_key(pin));
 }
 
-/// The keys of a range that changed since a revision with a segment, in ascending order, each once. Keys that
-/// exist neither then nor now may be missing.
+/// The keys of a range that changed since a revision with a segment, in ascending order, each once.
+/// Keys that exist neither then nor now may be missing.
 pub struct ChangedSince<'a> {
     segments: Vec<Pairs<'a>>,
     /// The next key of each segment that is not exhausted.
@@ -148,8 +152,13 @@ impl<'a> ChangedSince<'a> {
             while let Some(pair) = view.scan(Table::Changed, &next, Some(&[tag + 1])).next() {
                 let segment = segment_of(&pair?.0)?;
                 next = record_key(tag, segment + 1, b"");
-                let to = upper.as_ref().map_or(next.clone(), |upper| record_key(tag, segment, upper));
-                all.segments.push(view.scan(Table::Changed, &record_key(tag, segment, &from), Some(&to)));
+                let to =
+                    upper.as_ref().map_or(next.clone(), |upper| record_key(tag, segment, upper));
+                all.segments.push(view.scan(
+                    Table::Changed,
+                    &record_key(tag, segment, &from),
+                    Some(&to),
+                ));
                 all.advance(all.segments.len() - 1)?;
             }
         }
@@ -183,7 +192,8 @@ impl Iterator for ChangedSince<'_> {
 
 /// Whether there are segments to sweep.
 pub fn needs_sweep(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    let mark = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next().transpose()?;
+    let mark =
+        view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next().transpose()?;
     Ok(mark.is_some() || kept_changes::needs_removal(view)?)
 }
 
@@ -196,7 +206,9 @@ pub fn sweep(
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     let marks = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next();
     let Some((mark, swept)) = marks.transpose()? else {
-        return Ok(kept_changes::remove_step(view, points)?.map(|writes| (StateBatch { writes }, true)));
+        return Ok(
+            kept_changes::remove_step(view, points)?.map(|writes| (StateBatch { writes }, true))
+        );
     };
     let segment = segment_of(&mark)?;
     debug_assert!(
@@ -205,11 +217,15 @@ pub fn sweep(
     );
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
     let mut writes = Vec::new();
-    let resumed = Bytes::from(swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat()));
-    let spans = [SHORT_LIVED, KEYS]
-        .map(|tag| (record_key(tag, segment, b"").max(resumed.clone()), record_key(tag, segment + 1, b"")));
+    let resumed =
+        Bytes::from(swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat()));
+    let spans = [SHORT_LIVED, KEYS].map(|tag| {
+        (record_key(tag, segment, b"").max(resumed.clone()), record_key(tag, segment + 1, b""))
+    });
     let spans = spans.iter().filter(|(from, to)| from < to);
-    for (count, pair) in spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))).enumerate() {
+    for (count, pair) in
+        spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))).enumerate()
+    {
         if writes.len().max(count) >= COMPACT_STEP_KEYS {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
@@ -228,11 +244,13 @@ pub fn sweep(
     if was_last {
         kept_changes::mark_for_removal(&mut writes);
     }
-    let another = view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
+    let another =
+        view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
     Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || was_last)))
 }
 
-/// Removes the version of `key` that only the removed point `segment` kept. The previous point takes over the key.
+/// Removes the version of `key` that only the removed point `segment` kept. The previous point
+/// takes over the key.
 fn sweep_key(
     view: &dyn StateView,
     compacted: Revision,
@@ -259,7 +277,11 @@ fn sweep_key(
             // Otherwise a later segment has the key.
             && period(pins, deleted) == previous
         {
-            writes.push((Table::Changed, record_key(SHORT_LIVED, previous, key), Some(deleted.to_bytes())));
+            writes.push((
+                Table::Changed,
+                record_key(SHORT_LIVED, previous, key),
+                Some(deleted.to_bytes()),
+            ));
         }
     }
     if pins.is_empty() { Ok(()) } else { kept_changes::regroup(view, pins, key, writes) }

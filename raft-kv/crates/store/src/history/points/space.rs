@@ -1,6 +1,7 @@
 //! How much space rollback points take, and their limit.
 //!
-//! A version may be visible at many points, so no counter can tell what they keep together. It is measured by a scan.
+//! A version may be visible at many points, so no counter can tell what they keep together. It is
+//! measured by a scan.
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
@@ -38,9 +39,12 @@ pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
     })
 }
 
-/// One step of the scan, which begins with an empty `from`. Returns the size of the old versions that points keep in
-/// it, and where the next step begins.
-pub fn kept_bytes(view: &dyn StateView, from: &[u8]) -> Result<(u64, Option<Bytes>), StorageFailure> {
+/// One step of the scan, which begins with an empty `from`. Returns the size of the old versions
+/// that points keep in it, and where the next step begins.
+pub fn kept_bytes(
+    view: &dyn StateView,
+    from: &[u8],
+) -> Result<(u64, Option<Bytes>), StorageFailure> {
     let pins = pins(view)?;
     let mut bytes = 0;
     for (count, pair) in view.scan(Table::Past, from, None).enumerate() {

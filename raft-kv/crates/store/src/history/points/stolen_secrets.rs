@@ -1,8 +1,11 @@
-//! **Property:** no rollback brings back the content of a secret from before a theft, unless it asks for that.
+//! **Property:** no rollback brings back the content of a secret from before a theft, unless it
+//! asks for that.
 
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{FIRST_OBJECT_KEY, KeyRange, PointChange, SealedSecret, SecretRollback, wire_struct};
+use raft_kv_types::{
+    FIRST_OBJECT_KEY, KeyRange, PointChange, SealedSecret, SecretRollback, wire_struct,
+};
 
 use super::compare::{Differing, rewritten};
 use super::records::rolled_back;
@@ -25,7 +28,8 @@ struct Secret {
 }
 wire_struct!(Secret { key, name, labels, refs, spec });
 
-/// Rejects a rollback that would revive a secret which one of the first `stolen` object keys has encrypted.
+/// Rejects a rollback that would revive a secret which one of the first `stolen` object keys has
+/// encrypted.
 pub fn check_stolen_secrets(
     view: &dyn StateView,
     change: &PointChange,
@@ -62,8 +66,8 @@ pub fn check_stolen_secrets(
         return Ok(());
     }
     let why = format!(
-        "it would bring back secrets from before the theft: {}; add --keep-secrets to leave all secrets as they are, or \
-         --revert-secrets and replace these afterwards",
+        "it would bring back secrets from before the theft: {}; add --keep-secrets to leave all \
+         secrets as they are, or --revert-secrets and replace these afterwards",
         names.join(", ")
     );
     Err(Rejection::invalid("rollback", why).into())

@@ -45,7 +45,11 @@ const EVERYTHING: usize = usize::MAX;
 impl HubTest {
     /// Starts at revision 1, like an empty store.
     fn new(recent_bytes: usize) -> Self {
-        Self { hub: WatchHub::new(WatchHubOptions { recent_bytes }, 1), log: BTreeMap::new(), compacted: 0 }
+        Self {
+            hub: WatchHub::new(WatchHubOptions { recent_bytes }, 1),
+            log: BTreeMap::new(),
+            compacted: 0,
+        }
     }
 
     fn publish(&mut self, change: RevisionEvents) -> Vec<WatcherId> {
@@ -54,7 +58,11 @@ impl HubTest {
     }
 
     /// Writes the same keys at each of the revisions.
-    fn fill(&mut self, revisions: std::ops::RangeInclusive<Revision>, keys: &str) -> Vec<WatcherId> {
+    fn fill(
+        &mut self,
+        revisions: std::ops::RangeInclusive<Revision>,
+        keys: &str,
+    ) -> Vec<WatcherId> {
         revisions.flat_map(|revision| self.publish(change(revision, keys))).collect()
     }
 
@@ -63,7 +71,8 @@ impl HubTest {
     fn publish_large(&mut self, change: &RevisionEvents) -> Vec<WatcherId> {
         self.hub.begin_large();
         for some in change.events.chunks(2) {
-            let keys: Vec<_> = some.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
+            let keys: Vec<_> =
+                some.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
             self.hub.note_large(change.revision, &keys);
         }
         self.hub.publish_large(change.revision)
@@ -110,12 +119,15 @@ fn changes_of(batch: &WatchBatch) -> &[RevisionEvents] {
     }
 }
 
-/// A hub at the revision `head`, a watcher that is behind its ring, and the history that it asks for.
+/// A hub at the revision `head`, a watcher that is behind its ring, and the history that it asks
+/// for.
 fn behind(head: Revision) -> (HubTest, WatcherId, HistoryRange) {
     let mut world = HubTest::new(300);
     let id = world.watch(KeyRange::key("a"), 0);
     world.fill(2..=head, "a");
-    let WatchPoll::Read(range) = world.hub.poll(id, EVERYTHING) else { panic!("it is behind the ring") };
+    let WatchPoll::Read(range) = world.hub.poll(id, EVERYTHING) else {
+        panic!("it is behind the ring")
+    };
     (world, id, range)
 }
 
@@ -149,11 +161,13 @@ fn only_matching_watchers_are_returned_once() {
 #[test]
 fn events_and_watchers_keep_no_message_in_memory() {
     let message = Bytes::from(b"key, new, old".to_vec());
-    let version = |value| KeyValue { key: message.slice(..3), value: message.slice(value), ..kv("", 2) };
+    let version =
+        |value| KeyValue { key: message.slice(..3), value: message.slice(value), ..kv("", 2) };
     let event = Event { kind: EventKind::Put, kv: version(5..8), prev: Some(version(10..13)) };
     let mut world = HubTest::new(1 << 20);
     let range = KeyRange::span(message.slice(..3), message.slice(5..8));
-    let id = world.hub.add(WatchRequest { range, prev_kv: true, ..WatchRequest::default() }).unwrap();
+    let id =
+        world.hub.add(WatchRequest { range, prev_kv: true, ..WatchRequest::default() }).unwrap();
     world.hub.publish(vec![RevisionEvents { revision: 2, events: vec![event] }]);
     assert!(message.is_unique());
     let batches = world.drain(id, EVERYTHING, 1);
@@ -189,14 +203,19 @@ fn filters_and_previous_values_are_as_asked() {
         prev_kv,
         ..WatchRequest::default()
     };
-    let [puts, deletes, prev] = [ask(false, true, false), ask(true, false, false), ask(false, false, true)]
-        .map(|request| world.hub.add(request).unwrap());
+    let [puts, deletes, prev] =
+        [ask(false, true, false), ask(true, false, false), ask(false, false, true)]
+            .map(|request| world.hub.add(request).unwrap());
     let both = RevisionEvents { revision: 2, events: vec![put("a", 2), delete("b", 2)] };
     world.publish(both.clone());
     assert!(world.publish(change(3, "c")).is_empty());
     let mut events = |id| {
         let batches = world.drain(id, EVERYTHING, 1);
-        batches.iter().flat_map(changes_of).flat_map(|change| change.events.clone()).collect::<Vec<_>>()
+        batches
+            .iter()
+            .flat_map(changes_of)
+            .flat_map(|change| change.events.clone())
+            .collect::<Vec<_>>()
     };
     let bare = |event: Event| Event { prev: None, ..event };
     assert_eq!(events(puts), [bare(put("a", 2)), bare(put("c", 3))]);
@@ -228,7 +247,8 @@ fn bad_requests_are_refused() {
     check_rejection(KeyRange::span("a", "a"), 0, &Rejection::EmptyRange);
     check_rejection(KeyRange::key("a"), -1, &Rejection::NegativeRevision { revision: -1 });
     let long = vec![b'x'; limits::MAX_KEY_BYTES + 1];
-    let rejection = Rejection::KeyTooLarge { len: long.len() as u64, max: limits::MAX_KEY_BYTES as u64 };
+    let rejection =
+        Rejection::KeyTooLarge { len: long.len() as u64, max: limits::MAX_KEY_BYTES as u64 };
     check_rejection(KeyRange::key(long.clone()), 0, &rejection);
     check_rejection(KeyRange::span("a", long), 0, &rejection);
 }
@@ -280,7 +300,9 @@ fn etcd_17529_a_starved_watcher_loses_nothing() {
         // In each round, the watcher gets one small batch or one part of the history, while ten
         // revisions are added.
         match world.hub.poll(slow, 1) {
-            WatchPoll::Batch(batch) => got.extend(changes_of(&batch).iter().map(|change| change.revision)),
+            WatchPoll::Batch(batch) => {
+                got.extend(changes_of(&batch).iter().map(|change| change.revision))
+            }
             WatchPoll::Read(HistoryRange { from, .. }) => {
                 let batch = world.hub.supply(slow, &world.read(from, from));
                 got.extend(batch.iter().flat_map(changes_of).map(|change| change.revision));
@@ -389,7 +411,10 @@ fn a_repeated_read_result_is_ignored() {
     let (mut world, id, HistoryRange { from, .. }) = behind(30);
     assert!(world.hub.supply(id, &world.read(from, 10)).is_some());
     assert_eq!(world.hub.supply(id, &world.read(from, 10)), None);
-    assert!(matches!(world.hub.poll(id, EVERYTHING), WatchPoll::Read(HistoryRange { from: 11, .. })));
+    assert!(matches!(
+        world.hub.poll(id, EVERYTHING),
+        WatchPoll::Read(HistoryRange { from: 11, .. })
+    ));
     assert_eq!(world.hub.supply(id, &world.read(from, 10)), None);
     assert_eq!(world.revisions(id), (11..=30).collect::<Vec<_>>());
     world.hub.remove(id);
@@ -403,7 +428,8 @@ mod guarantees;
 fn in_parts(range: KeyRange, size: usize) -> Vec<String> {
     let received = batches_in_parts(range, size);
     let keys = |change: &RevisionEvents| {
-        let keys = change.events.iter().map(|event| String::from_utf8_lossy(&event.kv.key).into_owned());
+        let keys =
+            change.events.iter().map(|event| String::from_utf8_lossy(&event.kv.key).into_owned());
         format!("{}:{}", change.revision, keys.collect::<String>())
     };
     received
@@ -437,7 +463,9 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
                 received.push(batch);
                 continue;
             }
-            WatchPoll::Read(range @ HistoryRange { from: 2, .. }) => HistoryRange { to: 2, ..range },
+            WatchPoll::Read(range @ HistoryRange { from: 2, .. }) => {
+                HistoryRange { to: 2, ..range }
+            }
             other => panic!("{other:?}"),
         };
         let part = range.part as usize;
@@ -486,7 +514,10 @@ fn a_large_revision_notifies_only_matching_watchers() {
     let deletes = world.hub.add(deletes).unwrap();
     assert_eq!(world.publish_large(&change(2, "a b c d")), [one]);
     assert_eq!(world.hub.poll(other, EVERYTHING), WatchPoll::Idle);
-    assert_eq!(world.hub.poll(one, EVERYTHING), WatchPoll::Read(HistoryRange { from: 2, part: 0, to: 2 }));
+    assert_eq!(
+        world.hub.poll(one, EVERYTHING),
+        WatchPoll::Read(HistoryRange { from: 2, part: 0, to: 2 })
+    );
     assert_eq!((world.hub.head(), world.hub.progress(deletes)), (2, Some(2)));
     assert_eq!(world.publish(change(3, "x")).len(), 2);
     // One watcher is added and one is removed while the revision is being published.

@@ -95,14 +95,16 @@ fn run(steps: &[Step]) -> Result<(), String> {
 
 fn search(cases: u32) -> Result<(), String> {
     let config = Config { cases, failure_persistence: None, ..Config::default() };
-    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    let keys = prop::collection::btree_set(0u8..8, 1..4).prop_map(|keys| keys.into_iter().collect());
+    let mut runner =
+        TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let keys =
+        prop::collection::btree_set(0u8..8, 1..4).prop_map(|keys| keys.into_iter().collect());
     let step = prop_oneof![
         keys.prop_map(Step::Publish),
         (0usize..3, 1usize..6).prop_map(|(stream, turns)| Step::Turns(stream, turns)),
     ];
-    let outcome =
-        runner.run(&prop::collection::vec(step, 1..60), |steps| run(&steps).map_err(TestCaseError::fail));
+    let outcome = runner
+        .run(&prop::collection::vec(step, 1..60), |steps| run(&steps).map_err(TestCaseError::fail));
     outcome.map_err(|failure| failure.to_string())
 }
 
@@ -121,6 +123,9 @@ fn watchers_are_served_in_order() {
     ready.wake(3);
     ready.forget(2);
     ready.forget(9);
-    assert_eq!((ready.len(), ready.take(), ready.take(), ready.take()), (2, Some(1), Some(3), None));
+    assert_eq!(
+        (ready.len(), ready.take(), ready.take(), ready.take()),
+        (2, Some(1), Some(3), None)
+    );
     assert!(ready.is_empty());
 }

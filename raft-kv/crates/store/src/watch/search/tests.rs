@@ -35,8 +35,10 @@ fn deliver(view: &dyn StateView, queries: &[Query]) -> Vec<Result<Vec<RevisionEv
 
 fn is_complete(bench: &Bench, queries: &[Query]) -> bool {
     let expect = |query: &Query| {
-        let mut all = bench.history(query.wanted.from).map_err(|_| bench.view(read::compacted).unwrap())?;
-        all.iter_mut().for_each(|change| change.events.retain(|event| query.keys.contains(&event.kv.key)));
+        let mut all =
+            bench.history(query.wanted.from).map_err(|_| bench.view(read::compacted).unwrap())?;
+        all.iter_mut()
+            .for_each(|change| change.events.retain(|event| query.keys.contains(&event.kv.key)));
         all.retain(|change| !change.events.is_empty() && change.revision <= query.wanted.to);
         Ok(all)
     };
@@ -44,7 +46,11 @@ fn is_complete(bench: &Bench, queries: &[Query]) -> bool {
 }
 
 fn keys() -> impl Strategy<Value = KeyRange> {
-    prop_oneof!["[ab][0-3]".prop_map(KeyRange::key), "[ab]".prop_map(KeyRange::prefix), Just(KeyRange::all())]
+    prop_oneof![
+        "[ab][0-3]".prop_map(KeyRange::key),
+        "[ab]".prop_map(KeyRange::prefix),
+        Just(KeyRange::all())
+    ]
 }
 
 fn write() -> impl Strategy<Value = Command> {
@@ -74,7 +80,9 @@ proptest! {
 /// A store in which the keys `k2` to `k1001` were written at these revisions.
 fn thousand_puts() -> Bench {
     let mut bench = Bench::new();
-    bench.entries(&Vec::from_iter((2..=1001).map(|number| vec![put(&format!("k{number}"), "value")])));
+    bench.entries(&Vec::from_iter(
+        (2..=1001).map(|number| vec![put(&format!("k{number}"), "value")]),
+    ));
     bench
 }
 
@@ -89,10 +97,13 @@ fn a_search_does_not_skip_to_one_that_is_ahead() {
 fn many_searches_cost_about_as_much_as_one() {
     let bench = thousand_puts();
     let records_read = |keys: KeyRange, count: i64| {
-        let queries = Vec::from_iter((0..count).map(|number| query(keys.clone(), 3 + number, 1001)));
+        let queries =
+            Vec::from_iter((0..count).map(|number| query(keys.clone(), 3 + number, 1001)));
         let mut left = u64::MAX;
         bench
-            .view(|view| read::read_limited(view, &mut left, |view| Ok::<_, ()>(deliver(view, &queries))))
+            .view(|view| {
+                read::read_limited(view, &mut left, |view| Ok::<_, ()>(deliver(view, &queries)))
+            })
             .unwrap();
         u64::MAX - left
     };

@@ -34,7 +34,8 @@ enum Step {
 }
 
 fn keys() -> impl Strategy<Value = Vec<(u8, bool)>> {
-    prop::collection::btree_map(0u8..8, any::<bool>(), 1..4).prop_map(|keys| keys.into_iter().collect())
+    prop::collection::btree_map(0u8..8, any::<bool>(), 1..4)
+        .prop_map(|keys| keys.into_iter().collect())
 }
 
 fn range() -> impl Strategy<Value = KeyRange> {
@@ -49,7 +50,8 @@ fn range() -> impl Strategy<Value = KeyRange> {
 
 fn step() -> impl Strategy<Value = Step> {
     let watch = (range(), -12i64..8, any::<[bool; 3]>());
-    let poll = (any::<usize>(), prop_oneof![Just(1usize), Just(600), Just(usize::MAX)], 1i64..6, 0u8..8);
+    let poll =
+        (any::<usize>(), prop_oneof![Just(1usize), Just(600), Just(usize::MAX)], 1i64..6, 0u8..8);
     prop_oneof![
         8 => keys().prop_map(Step::Publish),
         1 => prop::collection::vec(keys(), 1..5).prop_map(Step::Jump),
@@ -80,11 +82,16 @@ impl WatcherLog {
     /// difference.
     fn check(&self, log: &BTreeMap<Revision, RevisionEvents>, to: Revision) -> Result<(), String> {
         let mut owed = Vec::new();
-        for change in log.values().filter(|change| change.revision >= self.start && change.revision <= to) {
+        for change in
+            log.values().filter(|change| change.revision >= self.start && change.revision <= to)
+        {
             let mut events = change.events.clone();
             events.retain(|event| {
-                let kind =
-                    if event.kind == EventKind::Put { !self.request.no_put } else { !self.request.no_delete };
+                let kind = if event.kind == EventKind::Put {
+                    !self.request.no_put
+                } else {
+                    !self.request.no_delete
+                };
                 kind && self.request.range.contains(&event.kv.key)
             });
             if !self.request.prev_kv {
@@ -98,8 +105,9 @@ impl WatcherLog {
         if owed == self.got {
             return Ok(());
         }
-        let revisions =
-            |changes: &[RevisionEvents]| changes.iter().map(|change| change.revision).collect::<Vec<_>>();
+        let revisions = |changes: &[RevisionEvents]| {
+            changes.iter().map(|change| change.revision).collect::<Vec<_>>()
+        };
         Err(format!(
             "watcher {} up to {to}: owed {:?}, got {:?}",
             self.id,
@@ -131,12 +139,16 @@ impl WatcherLog {
                 self.compacted = true;
                 // The hub may not know about the newest compaction of the store yet.
                 if at > compacted || self.last() + 1 >= at {
-                    return Err(format!("watcher {} got {at}, the store says {compacted}", self.id));
+                    return Err(format!(
+                        "watcher {} got {at}, the store says {compacted}",
+                        self.id
+                    ));
                 }
                 Ok(())
             }
             WatchBatch::Progress(_) | WatchBatch::Part(_) => {
-                Err("a poll never makes progress notes, nor parts of what was supplied whole".into())
+                Err("a poll never makes progress notes, nor parts of what was supplied whole"
+                    .into())
             }
         }
     }
@@ -192,8 +204,14 @@ impl HistoryTest {
         let head = self.world.hub.head();
         let start = if request.start_revision == 0 { head + 1 } else { request.start_revision };
         let id = self.world.hub.add(request.clone()).unwrap();
-        let watcher =
-            WatcherLog { id, request, start, future: start > head + 1, got: Vec::new(), compacted: false };
+        let watcher = WatcherLog {
+            id,
+            request,
+            start,
+            future: start > head + 1,
+            got: Vec::new(),
+            compacted: false,
+        };
         self.watchers.push(watcher);
     }
 
@@ -209,7 +227,8 @@ impl HistoryTest {
     }
 
     fn step(&mut self, step: &Step) -> Result<(), String> {
-        let watcher_index = |number: usize, of: &[WatcherLog]| (!of.is_empty()).then(|| number % of.len());
+        let watcher_index =
+            |number: usize, of: &[WatcherLog]| (!of.is_empty()).then(|| number % of.len());
         match step {
             Step::Publish(keys) => {
                 let change = self.change(self.world.hub.head() + 1, keys);
@@ -223,8 +242,10 @@ impl HistoryTest {
                 self.world.hub.advance(*self.world.log.last_key_value().unwrap().0);
             }
             Step::Watch { range, start, no_put, no_delete, prev_kv } => {
-                let start_revision = if *start == 0 { 0 } else { (self.world.hub.head() + start).max(1) };
-                let (range, no_put, no_delete, prev_kv) = (range.clone(), *no_put, *no_delete, *prev_kv);
+                let start_revision =
+                    if *start == 0 { 0 } else { (self.world.hub.head() + start).max(1) };
+                let (range, no_put, no_delete, prev_kv) =
+                    (range.clone(), *no_put, *no_delete, *prev_kv);
                 self.watch(WatchRequest {
                     range,
                     start_revision,
@@ -274,7 +295,8 @@ impl HistoryTest {
 }
 
 fn run(steps: &[Step], recent_bytes: usize) -> Result<[usize; 4], String> {
-    let mut run = HistoryTest { world: HubTest::new(recent_bytes), watchers: Vec::new(), counts: [0; 4] };
+    let mut run =
+        HistoryTest { world: HubTest::new(recent_bytes), watchers: Vec::new(), counts: [0; 4] };
     for step in steps {
         run.step(step)?;
     }
@@ -284,8 +306,10 @@ fn run(steps: &[Step], recent_bytes: usize) -> Result<[usize; 4], String> {
 
 /// Runs `cases` random histories from a fixed seed. Returns the first error or the total counts.
 fn search(cases: u32) -> Result<[usize; 4], String> {
-    let config = Config { cases, failure_persistence: None, max_shrink_iters: 2000, ..Config::default() };
-    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let config =
+        Config { cases, failure_persistence: None, max_shrink_iters: 2000, ..Config::default() };
+    let mut runner =
+        TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let total = std::cell::Cell::new([0; 4]);
     let steps = (
         prop::collection::vec(step(), 1..120),

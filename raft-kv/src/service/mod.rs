@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod connection;
 pub(crate) mod context;
 pub(crate) mod dispatch;
+mod exit_guard;
 pub(crate) mod handlers;
 pub(crate) mod node;
 pub(crate) mod server;

@@ -19,6 +19,7 @@ use raft_kv_types::{ClusterId, Leadership, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::context::Service;
+use super::exit_guard::ExitGuard;
 use crate::limits;
 use crate::member::config::{Tuning, state_options};
 use crate::member::disk::data_dir::{DataDir, read_config_from};
@@ -42,6 +43,8 @@ pub struct Node {
     pub(super) served: Arc<FairQueue<Option<NodeId>>>,
     pub(super) dir: DataDir,
     pub(super) client_listener: Mutex<Option<TcpListener>>,
+    /// The last field, so that the others have released the state when it is dropped.
+    pub(super) _exit_guard: ExitGuard,
 }
 
 impl Node {

@@ -632,10 +632,19 @@ async fn open_watch_keeps_the_data_directory_locked() {
 #[test]
 fn a_dropped_member_leaves_no_open_database() {
     let dir = tempfile::tempdir().unwrap();
-    for name in ["a", "b", "c"] {
+    for (name, held_for) in [("a", None), ("b", Some(0)), ("c", Some(500))] {
         block_on(async {
             let node = Node::create(config(dir.path(), name)).await.unwrap();
             node.client().put("key", "value").await.unwrap();
+
+            // Like a controller in the middle of a request: nothing joins this thread.
+            if let Some(milliseconds) = held_for {
+                let service = node.service().clone();
+                std::thread::spawn(move || {
+                    std::thread::sleep(Duration::from_millis(milliseconds));
+                    drop(service);
+                });
+            }
         });
         let taken = DataDir::open(&dir.path().join(name), false);
         assert!(taken.is_ok(), "{taken:?}");

@@ -61,6 +61,7 @@ use crate::service::access::auth::AccessControl;
 use crate::service::access::costly_writes::CostlyWrites;
 use crate::service::access::request_queue::RequestQueue;
 use crate::service::context::Service;
+use crate::service::exit_guard::ExitGuard;
 use crate::service::handlers::point_space::PointSpaceTask;
 use crate::service::handlers::quota;
 use crate::service::handlers::retention::RetentionTask;
@@ -478,7 +479,8 @@ impl Node {
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
         let client_listener = Mutex::new(client_endpoint.listener);
-        let mut node = Self { service, endpoint, served, tasks, dir, client_listener };
+        let _exit_guard = ExitGuard::new(&dir.lock());
+        let mut node = Self { service, endpoint, served, tasks, dir, client_listener, _exit_guard };
         wait_for_replay(&node.service.member).await;
         gate.pass(&mut node).await?;
         Ok(node)

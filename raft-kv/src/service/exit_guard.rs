@@ -1,0 +1,53 @@
+//! Keeps a process from exiting while the state of a dropped member is still being closed.
+//!
+//! The thread that drops the last reference closes the state. That can be one that nothing joins,
+//! such as a controller's. If the process exits in the meantime, the C++ runtime destroys RocksDB's
+//! globals under that thread, and the process ends with a segmentation fault.
+
+use std::fs::File;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::runtime::Handle;
+
+/// The longest wait. A program can keep the state open for ever, for example with a watch.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Once this is dropped, dropping the tokio runtime waits until the state is closed.
+pub(super) struct ExitGuard {
+    runtime: Handle,
+    /// The lock of the data directory, which the state releases after it is closed.
+    lock: Weak<File>,
+}
+
+impl ExitGuard {
+    /// Must be called within a tokio runtime.
+    pub(super) fn new(lock: &Arc<File>) -> Self {
+        Self { runtime: Handle::current(), lock: Arc::downgrade(lock) }
+    }
+}
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        if self.lock.strong_count() == 0 {
+            return;
+        }
+
+        // A runtime joins its blocking threads, but drops the work that they have not begun. So the
+        // wait is in a destructor, which runs in both cases.
+        let wait = WaitOnDrop(self.lock.clone());
+        self.runtime.spawn_blocking(move || drop(wait));
+    }
+}
+
+struct WaitOnDrop(Weak<File>);
+
+impl Drop for WaitOnDrop {
+    fn drop(&mut self) {
+        let deadline = Instant::now() + MAX_WAIT;
+        while self.0.strong_count() > 0 && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

@@ -94,7 +94,7 @@ impl Server {
 
     /// A channel to one endpoint. It connects when it is first used.
     pub fn channel(&self, endpoint: &EtcdEndpoint) -> Channel {
-        channel(std::slice::from_ref(endpoint), 0, Some(self.tls.clone()))
+        channel(std::slice::from_ref(endpoint), Some(self.tls.clone()))
     }
 
     /// The process IDs of the running members.
@@ -181,7 +181,7 @@ impl Server {
                 cluster.members()[joined].etcd_addr.clone()
             }
             Processes::Etcd(etcd) => {
-                etcd.join(channel(&self.endpoints, 0, Some(self.tls.clone()))).await?
+                etcd.join(channel(&self.endpoints, Some(self.tls.clone()))).await?
             }
             Processes::Noop(_) => return Err(NO_MEMBERS.into()),
         };

@@ -123,7 +123,7 @@ pub(crate) async fn failover(cluster: &mut Server) -> Result<Duration> {
 pub async fn catch_up(cluster: &mut Server) -> Result<Duration> {
     let began = Instant::now();
     let new = cluster.join().await?;
-    caught_up(channel(&cluster.endpoints, 0, Some(cluster.tls.clone())), new).await?;
+    caught_up(channel(&cluster.endpoints, Some(cluster.tls.clone())), new).await?;
     Ok(began.elapsed())
 }
 

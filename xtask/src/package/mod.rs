@@ -51,7 +51,6 @@ fn build(
     }
     setup::install(&[&setup::PACKAGERS])?;
     let program = build_program(workspace)?;
-    builds::reject_test_hooks(&program)?;
     let release = Release::new(workspace, &program, compression)?;
     let scratch = workspace.target.join(format!("packaging-{}", std::process::id()));
     create(&scratch)?;

@@ -158,16 +158,12 @@ pub fn tls_config(
     Ok(Arc::new(config))
 }
 
-/// A channel to the first of `endpoints` that accepts a connection, beginning with `first`. It
+/// A channel to the first of `endpoints` that accepts a connection. It
 /// reconnects automatically and tries all of them. One that does not respond soon delays the others
 /// only for a moment.
-pub fn channel(
-    endpoints: &[EtcdEndpoint],
-    first: usize,
-    tls: Option<Arc<ClientConfig>>,
-) -> Channel {
+pub fn channel(endpoints: &[EtcdEndpoint], tls: Option<Arc<ClientConfig>>) -> Channel {
     let endpoints: Arc<[EtcdEndpoint]> = endpoints.into();
-    let shown = endpoints[first % endpoints.len()].to_string();
+    let shown = endpoints[0].to_string();
     // The connector performs the TLS handshake. For the rest of the stack, the connection is a
     // plain one.
     let endpoint = Endpoint::from_shared(shown.replacen("https://", "http://", 1))
@@ -186,7 +182,7 @@ pub fn channel(
             let endpoints = &endpoints;
             let tls = tls.as_ref();
             let connect = |index: usize| async move {
-                let endpoint = &endpoints[(first + index) % endpoints.len()];
+                let endpoint = &endpoints[index];
                 match tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(tls)).await {
                     Ok(connected) => connected.map_err(|error| format!("{endpoint}: {error}")),
                     Err(_) => Err(format!("{endpoint}: no connection within {CONNECT_TIMEOUT:?}")),
@@ -214,7 +210,7 @@ pub fn manager_channel(urls: &[&str], credentials: &Credentials) -> Result<Chann
             .push(EtcdEndpoint { server_name: Some(TLS_NAME.into()), ..EtcdEndpoint::parse(url)? });
     }
     let tls = manager_tls_config(credentials).map_err(|error| error.to_string())?;
-    Ok(channel(&endpoints, 0, Some(tls)))
+    Ok(channel(&endpoints, Some(tls)))
 }
 
 #[cfg(test)]

@@ -25,11 +25,6 @@ pub fn key(family: KeyFamily, parts: &[&str]) -> Bytes {
     out.into()
 }
 
-/// Whether a key is below the reserved prefix.
-pub fn is_reserved(key: &[u8]) -> bool {
-    key.starts_with(ORCHESTRATION_PREFIX.as_bytes())
-}
-
 /// The range of all keys that start with these parts and have more.
 pub fn below(family: KeyFamily, parts: &[&str]) -> KeyRange {
     let mut start = key(family, parts).to_vec();

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{KeyRange, KeyValue, NodeId};
+use raft_kv_types::{KeyRange, KeyValue, NodeId, is_user_key};
 
 use crate::commit_state::OnUnknown;
 use crate::index::{Index, IndexState, StoredIndex};
@@ -111,7 +111,7 @@ impl<S: KeyValueStore, C: Clock> Transaction<'_, S, C> {
     }
 
     fn plain_key(&mut self, key: &[u8]) -> Result<Bytes, Error> {
-        if layout::is_reserved(key) {
+        if !is_user_key(key) {
             return self.record(Err(Rejection::ReservedPrefix.into()));
         }
         Ok(Bytes::copy_from_slice(key))

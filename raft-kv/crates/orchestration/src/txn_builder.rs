@@ -10,10 +10,9 @@ use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest, RangeRequest,
-    Revision, Txn, TxnOp, TxnOpResponse,
+    Revision, Txn, TxnOp, TxnOpResponse, is_user_key,
 };
 
-use crate::layout;
 use crate::limits::{
     MAX_BATCH_COMPARES, MAX_BATCH_WRITES, MAX_ORCHESTRATION_READ_KEYS, MAX_TXN_OPS,
     ORCHESTRATION_NESTED_OPS,
@@ -201,7 +200,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     pub fn changes_reserved_keys(&self) -> bool {
         self.writes.iter().any(|(key, value)| {
             let exists = self.read.get(key).is_some_and(Option::is_some);
-            layout::is_reserved(key) && (value.is_some() || exists)
+            !is_user_key(key) && (value.is_some() || exists)
         })
     }
 

@@ -375,14 +375,9 @@ impl RemoteConnection {
         }
     }
 
-    /// The witness is asked only for its status. It would reject the rest, but a hostile one would
-    /// have read it. Nor are its root certificates used: an operator would install them.
+    /// Fails, and gives up the connection, if it leads to a witness that must not get this request.
     fn check_server(&self, dialer: &Arc<MemberConnection>, call: &Request) -> Result<(), Error> {
-        let needs_manager = || {
-            call.policy().needs_keys
-                || matches!(call, Request::Range(_) | Request::ReadTxn(_) | Request::Trust(_))
-        };
-        if dialer.is_witness() && needs_manager() {
+        if dialer.is_witness() && !call.policy().to_witness {
             self.discard(dialer);
             return Err(Error::NotDone(NotDone::Witness));
         }

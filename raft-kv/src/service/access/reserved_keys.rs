@@ -8,14 +8,14 @@
 
 use raft_kv_store::Command;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{KeyRange, Txn, TxnOp};
+use raft_kv_types::{KeyRange, Txn, TxnOp, is_user_key};
 
 use crate::limits::ORCHESTRATION_PREFIX;
 
 /// Rejects a command that could write some of the reserved keys, or grants the lease of one.
 pub fn check(command: &Command) -> Result<(), Rejection> {
     let writes = match command {
-        Command::Put(put) => is_reserved(&put.key),
+        Command::Put(put) => !is_user_key(&put.key),
         Command::Delete(delete) => covers_partially(&delete.range),
         Command::Txn(txn) => txn_writes(txn),
         Command::SessionLeaseGrant { .. } => true,
@@ -24,16 +24,12 @@ pub fn check(command: &Command) -> Result<(), Rejection> {
     if writes { Err(Rejection::ReservedPrefix) } else { Ok(()) }
 }
 
-fn is_reserved(key: &[u8]) -> bool {
-    key.starts_with(ORCHESTRATION_PREFIX.as_bytes())
-}
-
 /// Checks both branches, because the state decides which one runs. The nesting depth was checked
 /// before.
 fn txn_writes(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         TxnOp::Range(_) => false,
-        TxnOp::Put(put) => is_reserved(&put.key),
+        TxnOp::Put(put) => !is_user_key(&put.key),
         TxnOp::Delete(delete) => covers_partially(&delete.range),
         TxnOp::Txn(nested) => txn_writes(nested),
     })
@@ -42,7 +38,7 @@ fn txn_writes(txn: &Txn) -> bool {
 /// Whether a range contains some of the reserved keys but not all.
 fn covers_partially(range: &KeyRange) -> bool {
     if range.is_single() {
-        return is_reserved(&range.key);
+        return !is_user_key(&range.key);
     }
     let whole = KeyRange::prefix(ORCHESTRATION_PREFIX);
     let start = whole.key;

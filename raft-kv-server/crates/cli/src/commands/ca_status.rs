@@ -269,9 +269,7 @@ impl<'a> RotationFollower<'a> {
             if (status.rotation.is_none() && !status.rotation_requested) || !wait {
                 return Ok(());
             }
-            if !output.json() {
-                bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
-            }
+            bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
             self.shown = Some(progress);
             tokio::time::sleep(POLL_INTERVAL).await;
         }

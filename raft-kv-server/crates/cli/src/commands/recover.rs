@@ -251,6 +251,10 @@ fn known_state(recovery: &Recovery) -> String {
              acknowledged writes\n",
         ),
         0 => text.push_str("  every entry here is known to be committed\n"),
+        1 => text.push_str(
+            "  1 entry is not known to be committed; it is kept, because it may \
+                            have been acknowledged\n",
+        ),
         entries => text.push_str(&format!(
             "  {entries} entries are not known to be committed; they are kept, because they may \
              have been acknowledged\n",

@@ -50,6 +50,6 @@ impl ClientFiles {
             ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.0.join(name));
         let endpoint = |member: &&Member| EtcdEndpoint::parse(&member.etcd_url).unwrap();
         let endpoints: Vec<_> = members.iter().map(endpoint).collect();
-        channel(&endpoints, 0, Some(tls_config(&cacert, Some((&cert, &key))).unwrap()))
+        channel(&endpoints, Some(tls_config(&cacert, Some((&cert, &key))).unwrap()))
     }
 }

@@ -62,6 +62,9 @@ pub struct RequestPolicy<'a> {
     pub from_witness: bool,
     /// Whether it needs what a witness does not have: keys, secrets, or the right to propose.
     pub needs_keys: bool,
+    /// Whether a client may send it to the witness. A hostile witness would read the request, and
+    /// could forge the response.
+    pub to_witness: bool,
     /// Whether a new cluster serves it only when enough members vote: it changes something, but not
     /// the members or the tokens that admit them.
     pub needs_voters: bool,
@@ -98,12 +101,18 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
         served_by: ServedBy::Dispatch,
         from_witness: false,
         needs_keys: true,
+        to_witness: false,
         needs_voters: true,
     }
 }
 
 impl RequestPolicy<'_> {
     pub(super) fn on_witness(self) -> Self {
+        Self { needs_keys: false, to_witness: true, ..self }
+    }
+
+    /// The witness has a handler for the request, but clients do not ask it.
+    pub(super) fn handled_by_witness(self) -> Self {
         Self { needs_keys: false, ..self }
     }
 

@@ -91,13 +91,14 @@ requests! {
     /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness
     /// themselves.
     1 => Range(request: RangeRequest) -> RangeResponse =
-        read(AccessRequest::Range(&request.range), Served).on_witness();
+        read(AccessRequest::Range(&request.range), Served).handled_by_witness();
     /// Changes the store. A repeat with the same key gets the first response and is not applied
     /// again. The reason is recorded with the author, which the member identifies.
     2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
         -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.
-    3 => ReadTxn(txn: Txn) -> TxnResponse = read(AccessRequest::ReadTxn(txn), Served).on_witness();
+    3 => ReadTxn(txn: Txn) -> TxnResponse =
+        read(AccessRequest::ReadTxn(txn), Served).handled_by_witness();
     /// Removes the versions of keys that were replaced before `revision`. With `physical`, the
     /// member responds only after it has removed them from its store.
     4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
@@ -228,14 +229,17 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
-        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).on_witness().for_witness(),
+        // An operator would install the root certificates that the witness names.
+        CaRequest::Status => {
+            read(Admin, UpToDate).role(Role::Worker).handled_by_witness().for_witness()
+        }
         CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan { .. } => {
             read(Admin, UpToDate)
         }
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
         CaRequest::FindMember(_) => {
-            read(Admin, UpToDate).role(Role::Manager).on_witness().for_witness()
+            read(Admin, UpToDate).role(Role::Manager).handled_by_witness().for_witness()
         }
         CaRequest::Rotate { .. }
         | CaRequest::Abort

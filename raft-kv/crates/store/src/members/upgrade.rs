@@ -5,6 +5,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
 
 use super::cluster_version::{OLDEST, check_supported};
+use super::records::ids;
 use super::runs::runs;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
@@ -44,7 +45,7 @@ pub fn raise(
         |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
     let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
     let conf = &batch.state.applied.conf;
-    let other = conf.voters.iter().chain(&conf.learners).copied().find(|id| !counts(*id));
+    let other = ids(conf).into_iter().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
         return Err(Rejection::InvalidMemberChange {
             id,

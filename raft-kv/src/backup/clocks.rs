@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 
 use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 
 use super::incremental::time_text;
 use crate::limits::MAX_BACKUP_CLOCK_SKEW;
@@ -61,7 +60,12 @@ pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<S
 }
 
 fn wrong_clock(why: String, next: &str) -> StorageFailure {
-    report!(StorageFailure { file: "the clock of this machine".into(), why, next: next.into() })
+    StorageFailure {
+        file: "the clock of this machine".into(),
+        why,
+        next: next.into(),
+        is_damage: false,
+    }
 }
 
 #[cfg(test)]

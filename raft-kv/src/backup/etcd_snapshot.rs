@@ -21,7 +21,6 @@ use crate::member::start_error::StartError;
 /// What a snapshot in etcd's format contains.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "format", rename = "etcd")]
-#[non_exhaustive]
 pub struct EtcdSummary {
     /// Its current revision.
     pub revision: Revision,

@@ -14,8 +14,7 @@ use raft_kv_store::{StateBatch, StateStore, StateView, Table, auth, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, report,
-    wire_struct,
+    EventKind, KeyFamily, KeyRange, KeyValue, RangeRequest, Revision, is_user_key, wire_struct,
 };
 use serde::Serialize;
 
@@ -38,7 +37,6 @@ const MAX_SORTED_VALUE: usize = 256;
 
 /// The result of an export.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct ExportSummary {
     /// The revision of the backup and of the snapshot.
     pub revision: Revision,
@@ -110,11 +108,12 @@ fn write_snapshot(
 }
 
 fn write_failed(error: io::Error) -> StorageFailure {
-    report!(StorageFailure {
+    StorageFailure {
         file: "the snapshot".into(),
         why: format!("writing it failed: {error}"),
         next: "check the free disk space, then try again".into(),
-    })
+        is_damage: false,
+    }
 }
 
 /// Whether a key makes sense in another cluster of raft-kv. That has another root, so no session

@@ -7,7 +7,6 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::report;
 
 #[cfg(feature = "cloud-storage")]
 use super::object::ObjectLocation;
@@ -157,6 +156,7 @@ fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> StartE
     let file = path.display().to_string();
     move |error| {
         let next = "check the disk and the permissions of the directory".into();
-        report!(StorageFailure { file, why: format!("{action} failed: {error}"), next }).into()
+        StorageFailure { file, why: format!("{action} failed: {error}"), next, is_damage: false }
+            .into()
     }
 }

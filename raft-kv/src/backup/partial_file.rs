@@ -12,7 +12,6 @@ use raft_kv_formats::backup::BackupWriter;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
-use raft_kv_types::report;
 
 use super::location::{Location, sync_parent};
 #[cfg(feature = "cloud-storage")]
@@ -32,12 +31,11 @@ fn failed(
     action: &'static str,
 ) -> impl FnOnce(io::Error) -> StorageFailure {
     let file = file.into().to_string();
-    move |error| {
-        report!(StorageFailure {
-            file,
-            why: format!("{action} failed: {error}"),
-            next: "check the free disk space, then make the backup again".into(),
-        })
+    move |error| StorageFailure {
+        file,
+        why: format!("{action} failed: {error}"),
+        next: "check the free disk space, then make the backup again".into(),
+        is_damage: false,
     }
 }
 

@@ -28,7 +28,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys,
-    SealingState, Term, TrustState, report, setters,
+    SealingState, Term, TrustState, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -57,7 +57,6 @@ use crate::member::start_error::StartError;
 
 /// Options of a restore.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RestorePlan {
     /// The key that the backup is encrypted with, if any.
     pub key: Option<BackupKey>,
@@ -128,7 +127,6 @@ impl Default for RestorePlan {
 
 /// The result of a restore.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct RestoredCluster {
     /// The backup it was made from.
     pub backup: BackupSummary,
@@ -391,7 +389,7 @@ pub(super) fn rebuild(
             {
                 let next = "use another copy of the file; or, if the archive has an earlier full \
                         backup, move this one out of the archive and restore again";
-                StartError::Storage(report!(StorageFailure { next: next.into(), ..failed }))
+                StartError::Storage(StorageFailure { next: next.into(), ..failed })
             }
             other => other,
         })?;

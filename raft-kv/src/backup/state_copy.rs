@@ -18,7 +18,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{ClusterId, NodeId, SealingKeys, report};
+use raft_kv_types::{ClusterId, NodeId, SealingKeys};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
@@ -158,7 +158,7 @@ fn make(
     let bytes = size + TAR_END;
     let count = files.len() as u64;
     let made = from_millis(now_millis());
-    let info = report!(BackupInfo {
+    let info = BackupInfo {
         cluster,
         member,
         revision,
@@ -168,8 +168,13 @@ fn make(
         version,
         bytes,
         files: count,
-        needs_key
-    });
+        needs_key,
+        since: 0,
+        since_index: 0,
+        is_approximate: false,
+        keys: false,
+        follows: bytes::Bytes::new(),
+    };
     Ok(Some(StateCopy { info, folder, keys: None, files }))
 }
 

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::report;
 use serde::Serialize;
 
 use super::location::{Location, invalid_backup};
@@ -12,7 +11,6 @@ use crate::member::start_error::StartError;
 
 /// Summary of an undamaged backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct BackupSummary {
     /// Its description.
     #[serde(flatten)]
@@ -35,19 +33,21 @@ pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
         }
         BackupError::NotABackup(why) => invalid_backup(file, why),
         BackupError::Rejected(rejection) => StartError::Rejected(rejection),
-        BackupError::Damaged { offset, why } => StartError::Storage(report!(StorageFailure {
+        BackupError::Damaged { offset, why } => StartError::Storage(StorageFailure {
             file: file.to_string(),
             why: format!("the backup is damaged at byte {offset}: {why}"),
             next: "nothing was restored from it; use another copy of the file, or another backup"
                 .into(),
-        })),
+            is_damage: false,
+        }),
         BackupError::Io(why) if file.is_in_object_storage() => {
             Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
         }
-        BackupError::Io(why) => StartError::Storage(report!(StorageFailure {
+        BackupError::Io(why) => StartError::Storage(StorageFailure {
             file: file.to_string(),
             why,
             next: "nothing was restored from it; check the disk and try again".into(),
-        })),
+            is_damage: false,
+        }),
     }
 }

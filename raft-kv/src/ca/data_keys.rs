@@ -14,7 +14,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId,
     PendingDataKey, ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString,
-    TrustChange, report, witness_in,
+    TrustChange, witness_in,
 };
 use zeroize::Zeroizing;
 
@@ -344,14 +344,14 @@ impl Ca {
         })?;
         let key = if with_key { self.unlock_key(&sealing)? } else { None };
         let pending = if let DataKeyAction::Wait { pending } = step { pending } else { Vec::new() };
-        let status = report!(AutolockStatus {
+        let status = AutolockStatus {
             locked: sealing.unlock.is_some(),
             version: sealing.version,
             active: sealing.active,
             settled: sealing.is_settled(),
             pending,
             key: key.map(|key| key.to_text().into()),
-        });
+        };
         Ok(CaResponse::Lock(status))
     }
 }

@@ -347,7 +347,6 @@ impl Ca {
 mod tests {
     use raft_kv_formats::messages::Request;
     use raft_kv_types::AutolockStatus;
-    use raft_kv_types::report;
     use raft_kv_types::time::from_seconds;
 
     use super::*;
@@ -391,7 +390,7 @@ mod tests {
         let hidden = SecretString::from(text.clone());
         let reply = CaResponse::Token { id: "t".into(), text: hidden.clone() };
         let login = Request::Authenticate { name: "n".into(), password: hidden.clone() };
-        let status = report!(AutolockStatus { key: Some(hidden.clone()) });
+        let status = AutolockStatus { key: Some(hidden.clone()), ..Default::default() };
         let config =
             Config::new("d", "n", "127.0.0.1:1".parse().unwrap()).join(text.clone(), ["h:1"]);
         let readmission = Readmission::new(text.clone());

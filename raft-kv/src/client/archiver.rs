@@ -17,7 +17,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis};
-use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest, report};
+use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::backup::write_full;
@@ -521,10 +521,10 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             let info = target.info(since, target.position, target.time);
             self.archive.close(self.tail, (info, blocks), key, self.on_event).await?;
         } else {
-            let last = report!(BackupInfo {
+            let last = BackupInfo {
                 follows: self.tail.digest.clone(),
                 ..target.info(since, since, target.time)
-            });
+            };
             self.archive.record_alive(last, key).await?;
         }
         self.progress.complete_at = target.requested;

@@ -10,7 +10,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys, report};
+use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
 use tokio::time::Instant;
 
 use super::client::Client;
@@ -120,7 +120,7 @@ impl Target {
     /// The description of a file with the changes from `since` to `to`, which was current at
     /// `time`.
     pub(super) fn info(&self, since: Position, to: Position, time: i64) -> BackupInfo {
-        report!(BackupInfo {
+        BackupInfo {
             cluster: self.header.cluster,
             member: self.header.member,
             term: self.header.term,
@@ -132,8 +132,11 @@ impl Target {
             version: env!("CARGO_PKG_VERSION").into(),
             keys: self.keys.is_some(),
             needs_key: self.needs_key,
-            is_approximate: self.is_approximate
-        })
+            is_approximate: self.is_approximate,
+            bytes: 0,
+            files: 0,
+            follows: Bytes::new(),
+        }
     }
 
     /// The block with which each file begins.

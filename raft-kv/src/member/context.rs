@@ -15,7 +15,7 @@ use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
     Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
-    Role, TransferCounts, report,
+    Role, TransferCounts,
 };
 use rand::RngCore;
 use tokio::sync::watch;
@@ -90,7 +90,7 @@ pub(crate) struct MemberContext {
 impl MemberContext {
     /// The snapshots that it has made, sent and received.
     pub(crate) fn snapshots(&self) -> TransferCounts {
-        report!(TransferCounts { made: self.runtime.checkpoints_made(), ..self.transfers.counts() })
+        TransferCounts { made: self.runtime.checkpoints_made(), ..self.transfers.counts() }
     }
 
     pub(crate) fn header(&self, revision: Revision) -> Header {

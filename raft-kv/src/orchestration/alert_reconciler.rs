@@ -12,7 +12,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
 use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Page, WorkerState};
-use raft_kv_types::report;
 
 use super::SystemClock;
 use super::crash_loops::CrashLoops;
@@ -179,11 +178,7 @@ impl AlertReconciler {
                 Err(error) if responded.elapsed() >= TASK_ROUND_TIMEOUT => {
                     let why = format!("it does not respond to the requests of the leader: {error}");
                     let since = SystemTime::now() - responded.elapsed();
-                    *known = vec![report!(BackgroundFailure {
-                        task: "member-listener".into(),
-                        why,
-                        since
-                    })];
+                    *known = vec![BackgroundFailure { task: "member-listener".into(), why, since }];
                 }
                 Err(_) => {}
             }
@@ -397,7 +392,8 @@ mod tests {
         let check = |role, now, expect: bool| {
             let mut node = CertifiedNode::new(NodeId(1), role, "one", RootDigest([0; 32]));
             node.expires = Some(from_seconds(1000));
-            let status = report!(CaStatus { nodes: vec![node], now: from_seconds(now) });
+            let status =
+                CaStatus { nodes: vec![node], now: from_seconds(now), ..Default::default() };
             assert_eq!(
                 expiring_certificates(&status).len(),
                 usize::from(expect),
@@ -414,7 +410,7 @@ mod tests {
     fn alert_for_the_ca_begins_30_days_before_it_expires() {
         let alert = |days: i64| {
             let (now, expires) = (from_seconds(0), from_seconds(days * 24 * 3600));
-            expiring_ca(&report!(CaStatus { now, expires })).map(|(_, text)| text)
+            expiring_ca(&CaStatus { now, expires, ..Default::default() }).map(|(_, text)| text)
         };
         assert_eq!(alert(30), None);
         assert!(
@@ -424,7 +420,7 @@ mod tests {
 
     #[test]
     fn alert_for_the_quota_begins_at_80_percent() {
-        let alerts = |bytes, quota| quota_alert(report!(Usage { bytes, keys: 1, quota })).len();
+        let alerts = |bytes, quota| quota_alert(Usage { bytes, keys: 1, quota }).len();
         assert_eq!(
             [alerts(800, Some(1000)), alerts(801, Some(1000)), alerts(u64::MAX, None)],
             [0, 1, 0]

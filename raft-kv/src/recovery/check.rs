@@ -47,7 +47,6 @@ const TEMPORARY_FOLDERS: [&str; 3] = ["checkpoints", "incoming", "copies"];
 
 /// The result of [`check_data_dir`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct CheckReport {
     /// All problems, the most severe first.
     pub problems: Vec<Problem>,

@@ -15,7 +15,6 @@ use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::{check_files, check_log, locate};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::report;
 
 use crate::member::context::MemberContext;
 use crate::member::disk::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
@@ -91,7 +90,7 @@ pub(crate) fn no_other_member(damage: StorageFailure) -> StartError {
     let next = "nothing was changed, because this member knows no other member of its cluster; \
                 restore the file from a copy, or restore a backup into a new data directory; \
                 `raft-kv check --data-dir DIR` lists the damage";
-    StartError::Storage(report!(StorageFailure { next: next.into(), ..damage }))
+    StartError::Storage(StorageFailure { next: next.into(), ..damage })
 }
 
 /// Repeats `ask` until the cluster accepts this member. Returns errors that a retry can't solve.

@@ -26,7 +26,7 @@ use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
     CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
-    SnapshotMeta, report, witness_in,
+    SnapshotMeta, witness_in,
 };
 
 use super::replace_directory;
@@ -264,9 +264,7 @@ fn look_at_log(
             Err(Rejection::invalid("without-log", why).into())
         }
         Err(_) if options.without_log => Ok(LogInspection::given_up(state)),
-        whole => {
-            Ok(whole.map_err(|failed| report!(StorageFailure { next: NEXT.into(), ..failed }))?)
-        }
+        whole => Ok(whole.map_err(|failed| StorageFailure { next: NEXT.into(), ..failed })?),
     }
 }
 

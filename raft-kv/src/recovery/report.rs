@@ -45,7 +45,6 @@ setters!(RecoverOptions {
 
 /// What a recovery found, keeps and may lose.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Recovery {
     /// The cluster's ID, which does not change.
     pub cluster: ClusterId,

@@ -9,7 +9,6 @@ use raft_kv_types::{EventKind, Index, RevisionEvents};
 
 /// The durations that the threads of a node measure. Clones record into the same histograms.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct StageDurations {
     /// From the arrival of a request until the Raft thread handles it.
     pub queue: Histogram,
@@ -25,7 +24,6 @@ pub struct StageDurations {
 
 /// What the threads of a node have counted since its start.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct EventCounts {
     /// Keys that were written, except by large rollbacks.
     pub puts: AtomicU64,

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raft_kv_types::report;
-
 use super::support::{
     cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,
 };
@@ -26,10 +24,10 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
-    assert_eq!(usage(&one).await, report!(Usage { bytes: 0, keys: 0, quota: Some(8 << 30) }));
+    assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
     one.put("key", "12345").await.unwrap();
     let set = two.quota_set(Some(10)).await.unwrap().1;
-    assert_eq!(set, report!(Usage { bytes: 8, keys: 1, quota: Some(10) }));
+    assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
     // Wait until this member has applied the change, so that nothing else is in progress when
     // entries are counted.
     assert_eq!(usage(&one).await, set);
@@ -58,7 +56,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     }
     two.quota_set(None).await.unwrap();
     one.put("key", "x".repeat(100)).await.unwrap();
-    assert_eq!(usage(&two).await, report!(Usage { bytes: 103, keys: 1, quota: None }));
+    assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
     let (_, info) = two.info().await.unwrap();
     assert_eq!((info.usage.bytes, info.usage.quota, info.disk_low), (103, None, vec![]));
     let refused = one.quota_set(Some(0)).await.unwrap_err();
@@ -85,7 +83,7 @@ async fn concurrent_writes_never_exceed_the_quota() {
         }
     }
     let used = usage(&nodes[1].client()).await;
-    assert_eq!((taken, used), (50, report!(Usage { bytes: 500, keys: 50, quota: Some(500) })));
+    assert_eq!((taken, used), (50, Usage { bytes: 500, keys: 50, quota: Some(500) }));
     // A repeated request is not checked against the quota again.
     nodes[1].client().quota_set(Some(510)).await.unwrap();
     let once = IdempotencyKey { client: 7, seq: 1 };

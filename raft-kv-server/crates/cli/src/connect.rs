@@ -431,8 +431,6 @@ pub fn given_endpoints(
 mod tests {
     use std::cell::Cell;
 
-    use raft_kv_types::report;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -440,7 +438,10 @@ mod tests {
         let asked = Cell::new(0);
         let ask = async || {
             asked.set(asked.get() + 1);
-            Ok::<_, Error>(report!(Info { leader: (asked.get() > 3).then_some(NodeId(1)) }))
+            Ok::<_, Error>(Info {
+                leader: (asked.get() > 3).then_some(NodeId(1)),
+                ..Default::default()
+            })
         };
         let timeout = Some(Duration::from_secs(1));
         assert_eq!(info_after_election(timeout, &ask).await.unwrap().leader, None);

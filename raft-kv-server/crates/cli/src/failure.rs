@@ -185,7 +185,6 @@ pub(crate) fn clap_reason(error: &clap::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
 
     use super::*;
 
@@ -230,7 +229,13 @@ mod tests {
             r#"{"error":{"kind":"not_done","message":"not done: the cluster has no leader; try again in a second, or run `raft-kv member ls` to see which members do not respond","retry":true}}"#,
         );
         check(
-            report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() }).into(),
+            StorageFailure {
+                file: "f".into(),
+                why: "w".into(),
+                next: "n".into(),
+                is_damage: false,
+            }
+            .into(),
             5,
             "raft-kv: stopped: f: w; n",
             r#"{"error":{"kind":"stopped","message":"stopped: f: w; n","retry":false}}"#,
@@ -251,8 +256,12 @@ mod tests {
 
     #[test]
     fn startup_errors_are_distinguished() {
-        let storage =
-            report!(StorageFailure { file: "f".into(), why: "w".into(), next: "n".into() });
+        let storage = StorageFailure {
+            file: "f".into(),
+            why: "w".into(),
+            next: "n".into(),
+            is_damage: false,
+        };
         check(
             StartError::DataDir { dir: "d".into(), why: "another process uses it".into() }.into(),
             1,

@@ -190,7 +190,7 @@ pub fn task(task: Task) -> TaskRecord {
 pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
     let task = needed(task, "task")?;
     let node = Some(task.node).filter(|node| !node.is_empty());
-    Ok(raft_kv_types::report!(Task {
+    Ok(Task {
         id: task.id,
         node: node.as_deref().map(to_node).transpose()?,
         labels: to_labels(task.labels),
@@ -201,7 +201,7 @@ pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
         created: to_time(task.created),
         updated: to_time(task.updated),
         ..Task::new(task.service, task.slot, task.spec)
-    }))
+    })
 }
 
 /// A node as a message.

@@ -95,7 +95,6 @@ pub struct WorkerClient {
 
 /// The changes that [`next`](WorkerClient::next) returns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Changes {
     /// Whether everything was sent again, so that the previous state is obsolete.
     pub complete: bool,

@@ -60,14 +60,14 @@ fn task(task: AssignedTask) -> WorkerTask {
 fn to_task(task: WorkerTask) -> Option<AssignedTask> {
     let mut labels: Vec<_> = task.labels.into_iter().collect();
     labels.sort_unstable();
-    Some(raft_kv_types::report!(AssignedTask {
+    Some(AssignedTask {
         id: task.id,
         labels,
         desired: messages::to_state(task.desired).ok()?,
         reported: messages::to_state(task.reported).ok()?,
         refs: task.refs.into_iter().map(to_reference).collect(),
         ..raft_kv_orchestration::Task::new(task.service, task.slot, task.spec).into()
-    }))
+    })
 }
 
 fn object(object: RequiredObject) -> WorkerObject {

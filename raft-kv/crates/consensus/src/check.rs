@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 
 /// Called before each read with its length. If it returns false, the whole check ends: nothing more
 /// is read, and nothing is reported about files that were not read completely.
@@ -40,7 +39,6 @@ pub enum Severity {
 
 /// A difference between a file and what was written.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Problem {
     /// The file or directory.
     pub file: String,
@@ -100,13 +98,14 @@ impl From<Problem> for StorageFailure {
             None => problem.description,
         };
         match problem.severity {
-            Severity::Unseen => report!(Self {
+            Severity::Unseen => Self {
                 file: problem.file,
                 why: description,
                 next: "give this process access to its files (check owner, mode and `ulimit -n`), \
                      then restart it"
                     .into(),
-            }),
+                is_damage: false,
+            },
             _ => Self::damaged(problem.file, description),
         }
     }

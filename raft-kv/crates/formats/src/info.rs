@@ -11,7 +11,6 @@ use serde::Serialize;
 
 /// A member and its view of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Info {
     /// The cluster.
     pub cluster: ClusterId,
@@ -120,7 +119,6 @@ wire_report!(Info + Default {
 
 /// A background task of a member that fails again and again, or makes no progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct BackgroundFailure {
     /// The name of the task.
     pub task: String,
@@ -134,7 +132,6 @@ wire_report!(BackgroundFailure + Default { task, why, since as seconds });
 
 /// The progress of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct Follower {
     /// The member.
     pub member: NodeId,
@@ -147,7 +144,6 @@ wire_report!(Follower { member, lag, active });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct ScrubStatus {
     /// Completed rounds since the member started.
     pub rounds: u64,

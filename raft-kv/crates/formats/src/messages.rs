@@ -22,7 +22,6 @@ mod tests {
     use raft_kv_store::CommandResponse;
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-    use raft_kv_types::report;
     use raft_kv_types::{
         Alert, AlertKind, ClusterId, Header, LeaseStatus, Member, MemberRecord, MemberRole, NodeId,
         RangeResponse, TxnResponse, WatchBatch,
@@ -58,7 +57,7 @@ mod tests {
             Response::Command(CommandResponse::Members(members.clone())),
             Response::Command(CommandResponse::Txn(TxnResponse::default())),
             Response::Done,
-            Response::Lease(report!(LeaseStatus { id: 1, keys: vec!["k".into()] })),
+            Response::Lease(LeaseStatus { id: 1, keys: vec!["k".into()], ..Default::default() }),
             Response::Leases(vec![(1, 2)]),
             Response::Members(members),
             Response::Info(Box::new(Info {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_kv_types::rate_limiter::RateLimiter;
-use raft_kv_types::{NodeId, TransferCounts, TransferStatus, report};
+use raft_kv_types::{NodeId, TransferCounts, TransferStatus};
 use tokio::time::Instant;
 
 use crate::limits::{BULK_CHUNK_BYTES, MIN_BULK_CHUNK_BYTES};
@@ -102,14 +102,14 @@ impl SnapshotTransfers {
             let of = in_progress.values().filter(|(direction, _)| *direction == wanted);
             of.map(|(_, counts)| counts.status()).collect()
         };
-        report!(TransferCounts {
+        TransferCounts {
             made: 0,
             sent: self.sent.load(Relaxed),
             received: self.received.load(Relaxed),
             reused: self.reused.load(Relaxed),
             sending: list(Direction::Out),
             receiving: list(Direction::In),
-        })
+        }
     }
 }
 
@@ -126,12 +126,12 @@ impl TransferCounters {
     fn status(&self) -> TransferStatus {
         let transferred = self.transferred.load(Relaxed);
         let seconds = self.begun.elapsed().as_secs_f64();
-        report!(TransferStatus {
+        TransferStatus {
             member: self.member,
             bytes: self.bytes.load(Relaxed),
             done: transferred + self.reused.load(Relaxed),
             rate: (transferred as f64 / seconds.max(0.001)) as u64,
-        })
+        }
     }
 }
 

@@ -10,9 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{
-    Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse, report,
-};
+use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse};
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
@@ -57,11 +55,11 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         let text = text.to_owned();
         self.change(kind, &subject.clone(), move |old| {
             let active = old.filter(|alert| alert.ended.is_none());
-            Some(report!(Alert {
+            Some(Alert {
                 first: active.map_or(now, |alert| alert.first),
                 count: active.map_or(0, |alert| alert.count).saturating_add(1),
                 ..Alert::new(kind, &subject, &text, now)
-            }))
+            })
         })
         .await
     }
@@ -93,7 +91,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         let now = self.clock.now();
         self.change(kind, subject, |old| {
             let alert = old.filter(|alert| alert.ended.is_none())?;
-            Some(report!(Alert { ended: Some(now), ..alert.clone() }))
+            Some(Alert { ended: Some(now), ..alert.clone() })
         })
         .await
     }

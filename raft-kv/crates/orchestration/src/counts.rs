@@ -19,7 +19,6 @@ use crate::{layout, page};
 
 /// The result of [`Orchestrator::counts`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct ObjectCounts {
     /// The revision of all counts.
     pub revision: Revision,

@@ -43,7 +43,6 @@ pub trait Kind: Serialize + DeserializeOwned + Send + Sync {
 
 /// A stored [`Object`] with its spec decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Typed<K> {
     /// Generated when the object is created, and never reused. Tasks name their service by it.
     pub id: String,
@@ -90,7 +89,6 @@ impl<K: Kind> Typed<K> {
 
 /// The objects of a list, ordered by ID. It dereferences to those whose specs can be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Listing<K> {
     /// Those objects.
     pub valid: Vec<Typed<K>>,

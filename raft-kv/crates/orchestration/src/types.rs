@@ -276,7 +276,6 @@ impl TaskStatus {
 
 /// A unit of work on one node. It is created once and runs at most once.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Task {
     /// Unique and never reused.
     pub id: String,

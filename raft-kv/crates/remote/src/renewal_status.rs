@@ -17,7 +17,6 @@ pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a toke
 
 /// The status of a certificate that is renewed automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct RenewalStatus {
     /// Number of renewals since the client was created.
     pub renewed: u64,

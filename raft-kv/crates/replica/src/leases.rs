@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raft_kv_store::{Command, LeaseChange};
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{Index, LeaseId, LeaseStatus, NodeId, report};
+use raft_kv_types::{Index, LeaseId, LeaseStatus, NodeId};
 
 use crate::{limits, mutation};
 
@@ -220,7 +220,7 @@ impl LeaseTimers {
         let left = due.saturating_sub(now).as_secs_f64().ceil() as u64;
         let remaining = Some(Duration::from_secs(left));
         let granted = time_of(ttl);
-        LeaseLookup::Status(report!(LeaseStatus { id, remaining, granted, keys: Vec::new() }))
+        LeaseLookup::Status(LeaseStatus { id, remaining, granted, keys: Vec::new() })
     }
 
     /// The leases in the order in which they expire; empty if this member does not lead.

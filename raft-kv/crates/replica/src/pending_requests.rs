@@ -47,7 +47,6 @@ pub enum Attempt {
 
 /// The number of client requests that wait for a log entry, and of those that failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct ProposalCounts {
     /// Requests that wait for their result.
     pub pending: u64,

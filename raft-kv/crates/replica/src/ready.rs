@@ -7,7 +7,7 @@ use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use raft_kv_types::{
-    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, report, witness_in,
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
@@ -373,7 +373,12 @@ impl<L: LogView> Replica<L> {
                 LeaseLookup::NotFound if renew => {
                     Err(Error::Rejected(Rejection::LeaseNotFound { id }))
                 }
-                LeaseLookup::NotFound => Ok(report!(LeaseStatus { id })),
+                LeaseLookup::NotFound => Ok(LeaseStatus {
+                    id,
+                    remaining: None,
+                    granted: Duration::ZERO,
+                    keys: Vec::new(),
+                }),
                 LeaseLookup::Expiring => {
                     self.deferred_renewals.push(IndexWaiter::Lease { to, id, renew });
                     return;

@@ -215,7 +215,6 @@ mod tests {
     use raft_kv_store::Command;
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::{NotDone, Rejection, Unknown};
-    use raft_kv_types::report;
     use raft_kv_types::{ConfChange, IdempotencyKey, MemberRecord, PutRequest, SnapshotMeta};
 
     use super::*;
@@ -242,7 +241,7 @@ mod tests {
             MemberRecord { id: two, name: "m2".into(), addr: "h:1".into(), ..Default::default() };
         let context = ReadContext { node: one, boot: 2, counter: 3 };
         let conf = ConfState { voters: vec![one], learners: vec![two] };
-        let status = report!(LeaseStatus { id: 1, keys: vec!["k".into()] });
+        let status = LeaseStatus { id: 1, keys: vec!["k".into()], ..Default::default() };
         let conf_of = |change| ConfProposal { change, request: Some(request) };
         let declined = |why| PeerFrame::Declined { requests: vec![request; 2], why };
         vec![

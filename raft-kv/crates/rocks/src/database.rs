@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DB,
     DBCompressionType, Error as RocksError, ErrorKind, LogLevel, Options,
@@ -233,11 +232,12 @@ fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), Storage
         |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
     match names.iter().find(|name| !known(name)) {
         None => Ok(()),
-        Some(name) => Err(report!(StorageFailure {
+        Some(name) => Err(StorageFailure {
             file: folder.display().to_string(),
             why: format!("it holds a table {name:?} that this version does not know"),
             next: "it was written by a newer version: start that version, or a later one".into(),
-        })),
+            is_damage: false,
+        }),
     }
 }
 
@@ -276,11 +276,12 @@ fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
         && text.contains("LOCK")
         && !text.contains("ermission denied")
     {
-        return report!(StorageFailure {
+        return StorageFailure {
             file: folder.join("LOCK").display().to_string(),
             why: "the data directory is in use: another process holds this lock".into(),
             next: "stop the other process, or give this one a data directory of its own".into(),
-        });
+            is_damage: false,
+        };
     }
     let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
     if missing_part {

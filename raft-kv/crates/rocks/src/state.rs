@@ -20,11 +20,10 @@ use std::{fs, io, thread};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_store::tables::{
-    Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
+    Pairs, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
 };
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
-use raft_kv_types::report;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind,
     FlushOptions, IteratorMode, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot,
@@ -505,12 +504,7 @@ impl<'v> StateDbView<'v> {
         match self.is_too_long {
             Some(is_too_long) if error.kind() == ErrorKind::Incomplete => {
                 is_too_long.set(true);
-                // `view_briefly` never returns this error.
-                report!(StorageFailure {
-                    file: STORE.into(),
-                    why: "the read takes too long".into(),
-                    next: String::new(),
-                })
+                StorageFailure::read_abandoned()
             }
             _ => (self.report)(error),
         }

@@ -337,11 +337,11 @@ fn run_checked(seed: u64, options: &RunOptions, arguments: &Arguments) -> RunRep
         let hash = run(seed, options).trace_hash;
         *report.counts.entry("run twice".to_owned()).or_default() += 1;
         if hash != report.trace_hash {
-            report.failure = Some(raft_kv_types::report!(raft_kv_sim::RunFailure {
+            report.failure = Some(raft_kv_sim::RunFailure {
                 check: "one seed, one trace".to_owned(),
                 detail: format!("{:016x}, then {hash:016x}", report.trace_hash),
                 at: report.simulated,
-            }));
+            });
         }
     }
     if arguments.verbose {

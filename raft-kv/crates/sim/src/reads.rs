@@ -7,7 +7,6 @@ use raft_kv_store::read;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     DiffRequest, KeyRange, KeyValue, Moment, PointList, RangeRequest, RangeResponse, Revision,
-    report,
 };
 
 use crate::checks::history::{OperationInput, OperationOutcome};
@@ -42,7 +41,7 @@ impl Workload {
             let schedules = read::schedules(view)?;
             let applied = read::applied(view)?;
             let revision = read::current_revision(view)?;
-            Ok((revision, applied.index, report!(PointList { points, schedules })))
+            Ok((revision, applied.index, PointList { points, schedules }))
         });
         let Ok((revision, index, list)) = found else { return OperationOutcome::NotDone };
         self.point_clients.record_list(&list);

@@ -69,7 +69,6 @@ impl Default for RunOptions {
 
 /// Why a run failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct RunFailure {
     /// The check that failed.
     pub check: String,
@@ -81,7 +80,6 @@ pub struct RunFailure {
 
 /// The result of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct RunReport {
     /// The seed.
     pub seed: u64,

@@ -8,7 +8,7 @@ use raft_kv_types::{
     ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest,
     Index, KeyCollector, KeyRange, KeyValue, Member, MemberRecord, NodeId, RangeRequest,
     RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage,
-    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, report,
+    TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use crate::apply::cost_check::{check_cost, depends_on_keys};
@@ -174,11 +174,11 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
         }
         check_revision(view, &KeyRange::all(), revision, current, compacted)?;
         let revision = if revision > 0 { revision } else { current };
-        Ok(report!(StateHash {
+        Ok(StateHash {
             hash: crate::kv::hash::keys(view, revision, compacted)?,
             revision,
-            compacted
-        }))
+            compacted,
+        })
     })())
 }
 

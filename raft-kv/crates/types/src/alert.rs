@@ -81,7 +81,6 @@ impl AlertKind {
 
 /// An alert.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,

@@ -236,7 +236,6 @@ wire_enum!(AlarmRequest {
 
 /// A checksum over the keys of one member. Members with the same revision have the same checksum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct StateHash {
     /// The CRC-32C checksum.
     pub hash: u32,

@@ -927,7 +927,6 @@ impl From<AuthRejection> for Error {
 /// unknown.
 #[derive(Debug, Default, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}: {why}; {next}")]
-#[non_exhaustive]
 pub struct StorageFailure {
     /// The affected file or directory.
     pub file: String,
@@ -966,6 +965,13 @@ impl StorageFailure {
             next: next.into(),
             is_damage: false,
         }
+    }
+
+    /// Ends a read that has exceeded its limit. The view that set the limit recognizes that by
+    /// itself, so this error reaches no user.
+    pub fn read_abandoned() -> Self {
+        let why = "the read has exceeded its limit".into();
+        Self { file: String::new(), why, next: String::new(), is_damage: false }
     }
 
     /// Creates an error for a `file` whose content is damaged.

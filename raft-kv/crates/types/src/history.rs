@@ -107,7 +107,6 @@ wire_struct!(Annotation { reason, common_name, user, node, on_behalf_of });
 
 /// A change of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct KeyChange {
     /// The key.
     pub key: Bytes,
@@ -167,7 +166,6 @@ impl HistoryRequest {
 
 /// One page of changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct HistoryPage {
     /// The changes, the newest revision first. The list may be empty although more pages follow.
     pub changes: Vec<KeyChange>,
@@ -240,7 +238,6 @@ impl DiffRequest {
 
 /// One page of the differences between two states.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct DiffPage {
     /// The revision with the old values.
     pub from: Revision,
@@ -261,7 +258,6 @@ wire_report!(DiffPage { from, to, changes, kept, counts, next });
 
 /// How many keys differ between two states, by kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct DiffCounts {
     /// Keys that only the new state has.
     pub created: u64,
@@ -322,7 +318,6 @@ impl UndoRequest {
 /// What an undo would do. Each list ends after about
 /// `MAX_DIFF_PAGE_BYTES`; the counts are complete.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct UndoPreview {
     /// The current revision, which the preview is based on.
     pub revision: Revision,

@@ -475,7 +475,6 @@ wire_struct!(TxnResponse { succeeded, responses });
 
 /// The state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct LeaseStatus {
     /// The lease.
     pub id: LeaseId,

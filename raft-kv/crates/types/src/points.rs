@@ -130,7 +130,6 @@ pub fn point_range(prefix: Option<&Bytes>) -> KeyRange {
 /// A named revision. As long as the point exists, its revision can be read, even if later revisions
 /// were compacted.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct RollbackPoint {
     /// The name; unique among points.
     pub name: String,
@@ -232,7 +231,6 @@ wire_struct!(PointSchedule { name, every as whole_seconds, keep });
 
 /// A schedule and the time of its last point.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct ScheduleStatus {
     /// The schedule.
     pub schedule: PointSchedule,
@@ -262,7 +260,6 @@ wire_enum!(PointChangeResponse {
 
 /// The result of a rollback.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct RollbackResult {
     /// The revision whose keys were restored.
     pub to: Revision,
@@ -282,7 +279,6 @@ wire_struct!(RollbackResult { to, revision, compared, events, kept, undo });
 
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct PointList {
     /// The points, ordered by name.
     pub points: Vec<RollbackPoint>,

@@ -45,7 +45,6 @@ setters!(Purge {
 
 /// A node in a [`PurgeReport`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct ReportedNode {
     /// Its ID.
     pub id: NodeId,
@@ -67,7 +66,6 @@ impl ReportedNode {
 
 /// What a purge does, or has done.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct PurgeReport {
     /// The nodes that are removed.
     pub removed: Vec<ReportedNode>,

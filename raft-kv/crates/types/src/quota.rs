@@ -7,7 +7,6 @@ use crate::{wire_enum, wire_report};
 /// The size of the live keys and the quota. Only the current version of each key counts. All
 /// members have the same values at the same revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct Usage {
     /// The size of all live keys and values, in bytes.
     #[serde(rename = "live_bytes")]

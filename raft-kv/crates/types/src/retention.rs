@@ -80,7 +80,6 @@ impl Retention {
 
 /// The size of the history, its limits, and what keeps more than they allow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct HistoryUsage {
     /// The size of the readable history in bytes: replaced and deleted values, and a record of each
     /// change.

@@ -231,7 +231,6 @@ impl fmt::Debug for PasswordHash {
 
 /// The state of autolock and of the rotation of data keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct AutolockStatus {
     /// Whether autolock is enabled.
     pub locked: bool,

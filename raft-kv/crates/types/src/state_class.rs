@@ -298,7 +298,6 @@ wire_struct!(KeptKey { key, class });
 
 /// How many keys differ that a rollback or an undo leaves as they are, by class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-#[non_exhaustive]
 pub struct KeptCounts {
     /// See [`StateClass::Leased`].
     pub leased: u64,

@@ -4,7 +4,6 @@ use crate::{NodeId, wire_report};
 
 /// The progress of one snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct TransferStatus {
     /// The other member.
     pub member: NodeId,
@@ -26,7 +25,6 @@ impl TransferStatus {
 
 /// Statistics about the snapshots that a member has sent and received.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct TransferCounts {
     /// Checkpoints created for transfers since the start.
     pub made: u64,

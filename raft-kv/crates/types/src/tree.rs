@@ -20,7 +20,6 @@ setters!(TreeRequest { prefix: impl Into<Bytes>, search: impl Into<Bytes>, page:
 
 /// A key, or a folder of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct TreeEntry {
     /// The key, or the prefix of the folder's keys.
     pub path: Bytes,
@@ -38,7 +37,6 @@ wire_report!(TreeEntry { path, is_folder, keys, bytes, has_more });
 
 /// One page of keys and folders.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct TreePage {
     /// In ascending order. A page of a search may be empty although more pages follow.
     pub entries: Vec<TreeEntry>,

@@ -881,7 +881,6 @@ wire_struct!(ManagerAddress { member_addr, client_addr });
 
 /// The state of the certificate authority, as shown by `ca status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct CaStatus {
     /// The trust revision, which increases with every change of the trusted roots.
     pub trust_revision: u64,

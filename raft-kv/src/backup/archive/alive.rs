@@ -7,10 +7,9 @@
 //! position that no file has reached.
 
 use bytes::Bytes;
-use raft_kv_formats::messages::BackupInfo;
+use raft_kv_formats::messages::{BackupInfo, KeyedContent};
 use raft_kv_net::pki::BackupKey;
-use raft_kv_types::ClusterId;
-use raft_kv_types::report;
+use raft_kv_types::{ClusterId, NodeId};
 
 use super::catalog::Catalog;
 use crate::backup::incremental::{ArchiveEnd, ChangesReader, StoredChange, open_backup};
@@ -28,7 +27,7 @@ pub(crate) fn write(
     let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
     let since = revision;
     let since_index = index;
-    let info = report!(BackupInfo {
+    let info = BackupInfo {
         cluster,
         revision,
         index,
@@ -36,8 +35,15 @@ pub(crate) fn write(
         since_index,
         made,
         version,
-        follows
-    });
+        follows,
+        member: NodeId(0),
+        term: 0,
+        bytes: 0,
+        files: 0,
+        is_approximate: false,
+        keys: false,
+        needs_key: KeyedContent::default(),
+    };
     let ended = ended.map(|why| StoredChange::Ended(why).block());
     part.write(info, key, ended.into_iter().chain([Bytes::new()]))?.0.finish()
 }

@@ -20,7 +20,6 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::ClusterId;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::report;
 use raft_kv_types::time::{from_millis, to_millis};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -193,7 +192,7 @@ impl ArchiveFolder {
                 "find out what removes them; the archiver writes them again, or makes a full \
                  backup"
                     .into();
-            Err(report!(StorageFailure { file: folder.to_string(), why, next }).into())
+            Err(StorageFailure { file: folder.to_string(), why, next, is_damage: false }.into())
         })
     }
 
@@ -293,17 +292,14 @@ impl ArchiveFolder {
         key: Option<&BackupKey>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
-        let info = report!(BackupInfo { follows: tail.digest.clone(), ..info });
+        let info = BackupInfo { follows: tail.digest.clone(), ..info };
         let owned = key.cloned();
         let (entry, backup) =
             self.change(move |folder| write_changes(folder, info, owned.as_ref(), blocks)).await?;
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
-        self.record_alive(
-            report!(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }),
-            key,
-        )
-        .await?;
+        self.record_alive(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }, key)
+            .await?;
         on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.folder, entry), backup });
         Ok(())
     }
@@ -374,16 +370,15 @@ impl ArchiveFolder {
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
         // Its time is rounded up, and the changes after it must not get that one.
-        let last = report!(BackupInfo {
+        let last = BackupInfo {
             made: from_millis(self.dated),
             follows: backup.digest.clone(),
             ..backup.info.clone()
-        });
+        };
         if reason == FullReason::First {
             // No crash may leave backups without this file, because that means that files were
             // removed.
-            self.record_alive(report!(BackupInfo { revision: 1, index: 0, ..last.clone() }), key)
-                .await?;
+            self.record_alive(BackupInfo { revision: 1, index: 0, ..last.clone() }, key).await?;
         }
         self.change(|_| part.finish()).await?;
         raft_kv_types::crash_point!(ArchiveFullNamed);
@@ -440,8 +435,13 @@ pub(crate) fn create_partial_file(
             let next =
                 "free some disk space, or check the directory; the archiver retries automatically"
                     .into();
-            report!(StorageFailure { file: folder.to_string(), why: rejection.to_string(), next })
-                .into()
+            StorageFailure {
+                file: folder.to_string(),
+                why: rejection.to_string(),
+                next,
+                is_damage: false,
+            }
+            .into()
         }
         other => other,
     })
@@ -474,7 +474,7 @@ mod tests {
     #[test]
     fn incomplete_files_have_no_final_name() {
         let folder = tempfile::tempdir().unwrap();
-        let info = report!(BackupInfo { since: 1, revision: 2 });
+        let info = BackupInfo { since: 1, revision: 2, ..Default::default() };
         let blocks = (0..2).map(|number| {
             assert!(number == 0, "the write is interrupted here");
             Bytes::from(vec![0; 1 << 20])
@@ -496,11 +496,13 @@ mod tests {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
             let mut archive = ArchiveFolder::open(folder.path().into()).unwrap();
-            let entry = ArchiveFile::of(&report!(BackupInfo { revision: 1 }), None);
+            let entry = ArchiveFile::of(&BackupInfo { revision: 1, ..Default::default() }, None);
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
             let mut on_event = |_: &ArchiveEvent| ();
-            let changes =
-                (report!(BackupInfo { since: 1, revision: 2 }), vec![Bytes::from("change")]);
+            let changes = (
+                BackupInfo { since: 1, revision: 2, ..Default::default() },
+                vec![Bytes::from("change")],
+            );
             tokio::select! {
                 biased;
                 _ = archive.close(&mut tail, changes, None, &mut on_event) => unreachable!(),
@@ -534,7 +536,7 @@ mod object_tests {
     fn equal_files_do_not_replace_each_other() -> bool {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let (bucket, key) = (bucket(&runtime), BackupKey::generate());
-        let info = report!(BackupInfo { since: 1, revision: 2 });
+        let info = BackupInfo { since: 1, revision: 2, ..Default::default() };
         for _ in 0..2 {
             write_changes(&bucket, info.clone(), Some(&key), []).unwrap();
         }
@@ -544,7 +546,7 @@ mod object_tests {
     fn nothing_is_uploaded_without_a_key() -> bool {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let bucket = bucket(&runtime);
-        let info = report!(BackupInfo { since: 1, revision: 2 });
+        let info = BackupInfo { since: 1, revision: 2, ..Default::default() };
         write_changes(&bucket, info, None, []).is_err() && bucket.list().unwrap().is_empty()
     }
 

@@ -10,7 +10,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, serialize_seconds};
-use raft_kv_types::{ClusterId, Revision, report};
+use raft_kv_types::{ClusterId, Revision};
 use serde::Serialize;
 
 use super::alive::Listing;
@@ -22,7 +22,6 @@ use crate::member::start_error::StartError;
 
 /// Summary of an undamaged archive.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct ArchiveSummary {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
@@ -57,7 +56,6 @@ pub struct ArchiveSummary {
 
 /// Revisions that are missing in an archive, because they were compacted before they were archived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct ArchiveGap {
     /// The last revision before the gap.
     pub after: Revision,
@@ -92,7 +90,7 @@ pub(crate) fn shortened(
     why: &str,
     (revision, time): (Revision, i64),
 ) -> StartError {
-    report!(StorageFailure {
+    StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
         next: format!(
@@ -100,19 +98,21 @@ pub(crate) fn shortened(
              use at most --to {revision} or --to {}, or a point from a later full backup on",
             time_text(time)
         ),
-    })
+        is_damage: false,
+    }
     .into()
 }
 
 fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
-    report!(StorageFailure {
+    StorageFailure {
         file: Catalog::file(folder, entry).to_string(),
         why: format!("the archive is damaged: {why}"),
         next:
             "revisions before this file and after the next full backup can still be restored; if \
                this is the last file, restart the archiver to make a full backup"
                 .into(),
-    })
+        is_damage: false,
+    }
     .into()
 }
 
@@ -142,7 +142,7 @@ fn interrupted(
         "get the files from another copy; or, when you no longer need to restore earlier times, \
          remove the full backups before {full}"
     );
-    report!(StorageFailure { file: folder.to_string(), why, next }).into()
+    StorageFailure { file: folder.to_string(), why, next, is_damage: false }.into()
 }
 
 /// Reads and verifies every file of the archive in `folder`, and checks that none is missing

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant, SystemTime};
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_types::error::{Error, NotDone, Unknown};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::report;
 
 use crate::limits::{MAX_TASK_ERROR_BYTES, TASK_FAILURE_TIMEOUT};
 use crate::text::shortened;
@@ -102,11 +101,8 @@ impl TaskHealth {
             return;
         }
         tracing::warn!(task = self.name, why, "a background task is failing");
-        self.failure = Some(report!(BackgroundFailure {
-            task: self.name.into(),
-            why,
-            since: SystemTime::now() - age
-        }));
+        self.failure =
+            Some(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age });
     }
 }
 

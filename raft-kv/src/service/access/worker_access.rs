@@ -12,7 +12,7 @@ use raft_kv_net::pki::Identity;
 use raft_kv_remote::managers::{MAX_NAMED_ENDPOINTS, with_resolved};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role, report,
+    CaResponse, CaStatus, Header, ManagerAddress, Member, MemberRole, NodeId, Role,
 };
 
 use crate::ca::issue::Ca;
@@ -104,8 +104,7 @@ pub(crate) async fn own_status(ca: &Ca, stream: &RequestStream) -> ServiceResult
     let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
     let nodes = Vec::from_iter(record);
     let pending = Vec::from_iter(pending.then_some(node));
-    let status =
-        report!(CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? });
+    let status = CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? };
     ca.response(CaResponse::Status(status))
 }
 
@@ -164,9 +163,9 @@ mod tests {
     fn leaks() -> bool {
         let record =
             |id| CertifiedNode::new(NodeId(id), Role::Manager, SECRET, RootDigest::default());
-        let status = report!(CaStatus { nodes: vec![record(5), record(6)] });
-        let pending = report!(CaStatus { pending: vec![NodeId(6)] });
-        let renewing = report!(CaStatus { renewing: vec![NodeId(6)] });
+        let status = CaStatus { nodes: vec![record(5), record(6)], ..Default::default() };
+        let pending = CaStatus { pending: vec![NodeId(6)], ..Default::default() };
+        let renewing = CaStatus { renewing: vec![NodeId(6)], ..Default::default() };
         let member = MemberRecord { addr: SECRET.into(), ..MemberRecord::default() };
         let member =
             raft_kv_types::Member { record: member, role: raft_kv_types::MemberRole::Voter };
@@ -186,7 +185,7 @@ mod tests {
     fn a_worker_gets_its_own_record_and_certificate() {
         assert!(!leaks());
         let own = CertifiedNode::new(NodeId(5), Role::Worker, "w", RootDigest::default());
-        let status = report!(CaStatus { nodes: vec![own], pending: vec![NodeId(5)] });
+        let status = CaStatus { nodes: vec![own], pending: vec![NodeId(5)], ..Default::default() };
         let issuing = RootDigest::default();
         for reply in [
             CaResponse::Status(status),

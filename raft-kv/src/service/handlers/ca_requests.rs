@@ -6,7 +6,7 @@ use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::pki;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState, report};
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
 
 use crate::ca::issue::roots_of;
 use crate::member::clock::now_seconds;
@@ -87,12 +87,12 @@ impl Service {
         let mut renewing = self.member.renewing.lock().clone();
         renewing.sort_unstable();
         renewing.dedup();
-        Ok(report!(CaStatus {
+        Ok(CaStatus {
             nodes,
             pending,
             renewing,
             ..status_without_nodes(trusted, from_seconds(now))?
-        }))
+        })
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn status_without_nodes(
     trusted: TrustState,
     now: SystemTime,
 ) -> Result<CaStatus, Error> {
-    Ok(report!(CaStatus {
+    Ok(CaStatus {
         trust_revision: trusted.trust_revision,
         roots: roots_of(&trusted),
         digests: trusted.roots.iter().map(|root| root.digest).collect(),
@@ -114,5 +114,5 @@ pub(crate) fn status_without_nodes(
         pending: Vec::new(),
         renewing: Vec::new(),
         now,
-    }))
+    })
 }

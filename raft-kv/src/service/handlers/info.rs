@@ -7,7 +7,7 @@ use raft_kv_formats::info::{Follower, Info, ScrubStatus};
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::pki;
 use raft_kv_store::read;
-use raft_kv_types::{AlarmKind, Member, NodeId, report};
+use raft_kv_types::{AlarmKind, Member, NodeId};
 
 use crate::member::context::MemberContext;
 
@@ -23,7 +23,7 @@ pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceR
     let (from, ends) = pki::certificate_validity(&leaf)?;
     let stats = member.runtime.log_stats();
     let disk = member.disk.last().unwrap_or_default();
-    let info = report!(Info {
+    let info = Info {
         cluster: member.cluster,
         member: member.me,
         name: member.name.clone(),
@@ -56,18 +56,16 @@ pub(crate) async fn info(member: &MemberContext, scrub: ScrubStatus) -> ServiceR
         kind: member.read(read::kinds)?.remove(&member.me),
         followers: followers(&status),
         background_failures: member.tasks.failures(),
-    });
+    };
     Ok((member.header(revision), Response::Info(Box::new(info))))
 }
 
 /// The progress of the other members, if this member leads.
 fn followers(status: &RaftStatus) -> Vec<Follower> {
-    let follower = |(member, progress): (&NodeId, &FollowerProgress)| {
-        report!(Follower {
-            member: *member,
-            lag: status.commit.saturating_sub(progress.matched),
-            active: progress.recent_active,
-        })
+    let follower = |(member, progress): (&NodeId, &FollowerProgress)| Follower {
+        member: *member,
+        lag: status.commit.saturating_sub(progress.matched),
+        active: progress.recent_active,
     };
     status.progress.iter().filter(|(member, _)| **member != status.id).map(follower).collect()
 }

@@ -27,7 +27,6 @@ use crate::service::context::Service;
 
 /// One part of a streamed range.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
 pub struct RangeChunk {
     /// The responding member, and the current revision when the stream began. All parts are read at
     /// this revision, unless the request names another one.

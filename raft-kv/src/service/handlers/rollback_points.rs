@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::Command;
 use raft_kv_store::read::{PointsDue, points_due};
-use raft_kv_types::{PointChange, PointList, report};
+use raft_kv_types::{PointChange, PointList};
 
 use crate::limits::MAX_POINTS;
 use crate::member::clock::now_millis;
@@ -44,7 +44,7 @@ pub(crate) async fn points(member: &MemberContext, timeout: Duration) -> Service
     let list = member.read(|view| {
         let points = raft_kv_store::read::points(view)?;
         let schedules = raft_kv_store::read::schedules(view)?;
-        Ok(report!(PointList { points, schedules }))
+        Ok(PointList { points, schedules })
     })?;
     Ok((member.now()?, Response::Points(list)))
 }

@@ -24,7 +24,6 @@ const READ_AHEAD: usize = 16;
 
 /// A part of a [`Snapshot`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct SnapshotBlock {
     /// At most [`Snapshot::BLOCK_BYTES`]. The last block is the SHA-256 of all others.
     pub bytes: Bytes,

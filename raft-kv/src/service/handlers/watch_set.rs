@@ -47,7 +47,6 @@ pub struct WatchSet {
 
 /// Some events of a large revision; see [`WatchSet::read_part`].
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct RevisionPart {
     /// The events that match the watch, in order. There may be none.
     pub events: Vec<Event>,

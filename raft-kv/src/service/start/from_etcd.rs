@@ -30,7 +30,6 @@ use crate::service::access::auth::check_hash;
 
 /// A cluster that was created from the data of etcd.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct ClusterFromEtcd {
     /// The file it was made from.
     pub backup: EtcdSummary,

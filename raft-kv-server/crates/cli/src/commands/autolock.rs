@@ -147,7 +147,6 @@ fn as_text(status: &AutolockStatus) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::NodeId;
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -155,19 +154,19 @@ mod tests {
 
     #[test]
     fn autolock_status_in_text_and_json() {
-        let off = report!(AutolockStatus { active: 1, settled: true });
+        let off = AutolockStatus { active: 1, settled: true, ..Default::default() };
         assert_eq!(as_text(&off), "autolock is off: members start without an unlock key\n");
         let expect = r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
         assert_eq!(to_json(as_json(&off)), serde_json::from_str::<Value>(expect).unwrap());
         let key = Some("RAFTKV-UNLOCK-1-x".into());
-        let on = report!(AutolockStatus {
+        let on = AutolockStatus {
             locked: true,
             version: 2,
             active: 3,
             settled: false,
             pending: vec![NodeId(10)],
             key,
-        });
+        };
         assert_eq!(
             as_text(&on),
             "\

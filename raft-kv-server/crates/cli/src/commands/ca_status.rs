@@ -447,7 +447,6 @@ mod tests {
     use bytes::Bytes;
     use raft_kv::Role;
     use raft_kv::certificates::{CaRotation, RotationPhase};
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -468,7 +467,7 @@ mod tests {
         moved.verified = Some(new);
         let mut pending = CertifiedNode::new(NodeId(2), Role::Client, "build", old);
         (pending.error, pending.expires) = ("no key".into(), Some(from_seconds(1_767_225_600)));
-        report!(CaStatus {
+        CaStatus {
             trust_revision: 4,
             roots: vec![Bytes::from_static(b"a"), Bytes::from_static(b"b")],
             digests: vec![old, new],
@@ -476,8 +475,9 @@ mod tests {
             rotation: Some(rotation),
             nodes: vec![moved, pending],
             pending: vec![NodeId(2)],
-            now: from_seconds(150)
-        })
+            now: from_seconds(150),
+            ..Default::default()
+        }
     }
 
     #[test]

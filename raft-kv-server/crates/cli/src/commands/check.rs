@@ -179,12 +179,14 @@ mod tests {
         let clean = CheckReport::default();
         assert_eq!(as_text(&clean), "no damage found\n");
         let file = Path::new("log/segment");
-        let mut report = CheckReport::default();
-        report.problems = vec![
-            Problem::damage(file, 64, "the record that begins here is damaged"),
-            Problem::note(Path::new("x"), "left over"),
-        ];
-        report.unseen = vec!["keyring: it is locked".into()];
+        let report = CheckReport {
+            problems: vec![
+                Problem::damage(file, 64, "the record that begins here is damaged"),
+                Problem::note(Path::new("x"), "left over"),
+            ],
+            unseen: vec!["keyring: it is locked".into()],
+            ..CheckReport::default()
+        };
         assert_eq!(
             as_text(&report),
             "\

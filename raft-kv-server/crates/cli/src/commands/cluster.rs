@@ -208,7 +208,6 @@ mod tests {
     use raft_kv::ClusterId;
     use raft_kv::monitoring::ScrubStatus;
     use raft_kv::unix_time::from_seconds;
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -216,7 +215,7 @@ mod tests {
 
     #[test]
     fn info_in_text_and_json() {
-        let info = report!(Info {
+        let info = Info {
             cluster: ClusterId(0xc),
             member: NodeId(0xa),
             name: "one".into(),
@@ -235,27 +234,24 @@ mod tests {
             watchers: 1,
             log_syncs: 5,
             proposals: 6,
-            usage: report!(Usage { bytes: 30, keys: 2, quota: Some(100) }),
+            usage: Usage { bytes: 30, keys: 2, quota: Some(100) },
             disk_free: 5000,
             log_first: 4,
             epoch: 2,
-            snapshots: report!(TransferCounts {
+            snapshots: TransferCounts {
                 made: 1,
                 sent: 9,
-                sending: vec![report!(TransferStatus {
-                    member: NodeId(0xb),
-                    bytes: 8,
-                    done: 2,
-                    rate: 1
-                })]
-            }),
-            scrub: report!(ScrubStatus {
+                sending: vec![TransferStatus { member: NodeId(0xb), bytes: 8, done: 2, rate: 1 }],
+                ..Default::default()
+            },
+            scrub: ScrubStatus {
                 rounds: 1,
                 ended: Some(from_seconds(1_767_225_600)),
                 bytes: 9,
-                problems: 0
-            })
-        });
+                problems: 0,
+            },
+            ..Default::default()
+        };
         let text = |info: &Info| fields(info_rows(info, "voter")).render(false);
         assert_eq!(
             text(&info),
@@ -283,7 +279,7 @@ mod tests {
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;
         assert_eq!(to_json(info_json(&info)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(to_json(info_json(&Info::default()))["leader"], Value::Null);
-        let short = report!(Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info });
+        let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));
         assert_eq!(

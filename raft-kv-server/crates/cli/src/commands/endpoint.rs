@@ -193,7 +193,6 @@ fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
 #[cfg(test)]
 mod tests {
     use raft_kv::NodeId;
-    use raft_kv_types::report;
     use serde_json::json;
 
     use super::*;
@@ -201,17 +200,17 @@ mod tests {
 
     #[test]
     fn members_without_leader_or_response_are_unhealthy() {
-        let leader = report!(Info {
+        let leader = Info {
             member: NodeId(1),
             leader: Some(NodeId(1)),
             version: "0.1.0".into(),
             state_bytes: 2048,
             term: 2,
             committed: 9,
-            applied: 8
-        });
-        let alone =
-            report!(Info { member: NodeId(2), leader: None, learner: true, ..leader.clone() });
+            applied: 8,
+            ..Default::default()
+        };
+        let alone = Info { member: NodeId(2), leader: None, learner: true, ..leader.clone() };
         let all = [
             ("a:1".to_owned(), Ok(leader)),
             ("b:1".into(), Ok(alone)),

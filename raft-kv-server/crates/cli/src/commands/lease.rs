@@ -131,7 +131,6 @@ fn status_text(status: &LeaseStatus) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv_types::report;
 
     use super::*;
 
@@ -144,14 +143,14 @@ mod tests {
 
     #[test]
     fn missing_lease_is_not_found() {
-        let status = report!(LeaseStatus { id: 31 });
+        let status = LeaseStatus { id: 31, ..Default::default() };
         assert_eq!(existing(status, 31).unwrap_err().kind, Kind::NotFound);
-        let status = report!(LeaseStatus {
+        let status = LeaseStatus {
             id: 31,
             remaining: Some(Duration::from_secs(1)),
             granted: Duration::from_secs(5),
             keys: vec![Bytes::from_static(b"\x01")],
-        });
+        };
         assert_eq!(
             status_text(&existing(status, 31).unwrap()),
             "lease 1f: 1s of 5s remaining\n  \\x01\n"

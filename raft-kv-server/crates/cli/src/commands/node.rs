@@ -288,7 +288,6 @@ mod tests {
     use raft_kv::certificates::RootDigest;
     use raft_kv::cluster::MemberRecord;
     use raft_kv::unix_time::from_seconds;
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -305,7 +304,7 @@ mod tests {
             ..record(0xb200, Role::Worker, "rack7")
         };
         let issued_for = IssuedFor::User { name: "alice".into(), created: 2 };
-        let status = report!(CaStatus {
+        let status = CaStatus {
             nodes: vec![
                 record(0xa100_0000_0000_0000, Role::Manager, "old name"),
                 CertifiedNode {
@@ -316,8 +315,9 @@ mod tests {
             ],
             pending: vec![NodeId(0xb200)],
             digests: vec![RootDigest([0xab; 32])],
-            now: from_seconds(1000)
-        });
+            now: from_seconds(1000),
+            ..Default::default()
+        };
         let record = MemberRecord {
             id: NodeId(0xa100_0000_0000_0000),
             name: "one".into(),

@@ -282,7 +282,6 @@ fn known_state(recovery: &Recovery) -> String {
 mod tests {
     use raft_kv::cluster::MemberRecord;
     use raft_kv::{ClusterId, NodeId};
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -295,7 +294,7 @@ mod tests {
             addr: "b:1".into(),
             ..MemberRecord::default()
         };
-        report!(Recovery {
+        Recovery {
             purged: None,
             cluster: ClusterId(7),
             name: "a".into(),
@@ -315,7 +314,7 @@ mod tests {
             new_revision: 0,
             closed_fences: 2,
             set_aside: String::new(),
-        })
+        }
     }
 
     #[test]
@@ -337,13 +336,13 @@ mod tests {
         let json = to_json(as_json(&status, Path::new("/d")));
         assert_eq!(json["new"], Value::Null);
         assert_eq!((&json["old"]["uncertain"], &json["status"]), (&json!(2), &json!("possible")));
-        let done = report!(Recovery {
+        let done = Recovery {
             new_id: NodeId(3),
             kept_revision: 12,
             new_revision: 112,
             set_aside: "epoch-1".into(),
             ..sample()
-        });
+        };
         let status = RecoverStatus::Done(done);
         let text = as_text(&status, Path::new("/d"), None);
         for part in
@@ -353,18 +352,15 @@ mod tests {
         }
         let new = &to_json(as_json(&status, Path::new("/d")))["new"];
         assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
-        let learner = RecoverStatus::Possible(report!(Recovery {
-            role: Some(MemberRole::Learner),
-            ..sample()
-        }));
+        let learner =
+            RecoverStatus::Possible(Recovery { role: Some(MemberRole::Learner), ..sample() });
         assert!(as_text(&learner, Path::new("/d"), None).contains("this learner"));
-        let damaged =
-            report!(Recovery { without_log: true, committed: 20, applied: 20, ..sample() });
+        let damaged = Recovery { without_log: true, committed: 20, applied: 20, ..sample() };
         assert!(
             as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), None)
                 .contains("log cannot be read")
         );
-        let gone = RecoverStatus::Possible(report!(Recovery { role: None, ..sample() }));
+        let gone = RecoverStatus::Possible(Recovery { role: None, ..sample() });
         assert!(as_text(&gone, Path::new("/d"), None).contains("REMOVED"));
     }
 }

@@ -462,7 +462,6 @@ fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Te
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::report;
     use serde_json::json;
 
     use super::*;
@@ -473,7 +472,7 @@ mod tests {
         let kv = |value: &'static str, mod_revision| {
             Some(KeyValue { value: value.into(), mod_revision, ..KeyValue::default() })
         };
-        let difference = |old, new| report!(KeyChange { key: "k".into(), old, new });
+        let difference = |old, new| KeyChange { key: "k".into(), old, new, ..Default::default() };
         for (difference, text, json) in [
             (
                 difference(kv("old", 2), kv("new", 5)),
@@ -510,8 +509,7 @@ mod tests {
         assert_eq!(schedules_text(&[], now), Text::default());
         let schedule =
             PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
-        let status =
-            report!(ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) });
+        let status = ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) };
         assert_eq!(
             schedules_text(&[status], now).render(false),
             "\nSCHEDULE  EVERY  KEEP  LAST\nhourly    1h     24    2 minutes ago\n"

@@ -418,7 +418,6 @@ mod tests {
     use bytes::Bytes;
     use raft_kv::cluster::MemberRecord;
     use raft_kv::monitoring::TransferCounts;
-    use raft_kv_types::report;
     use serde_json::{Value, json};
 
     use super::*;
@@ -492,15 +491,13 @@ mod tests {
         };
         let members =
             [member(1, "one", MemberRole::Voter), member(2, "second", MemberRole::Learner)];
-        let sending =
-            vec![report!(TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 })];
-        let info = |id| {
-            report!(Info {
-                member: NodeId(id),
-                leader: Some(NodeId(1)),
-                version: "0.1.0".into(),
-                snapshots: report!(TransferCounts { sending: sending.clone() })
-            })
+        let sending = vec![TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 }];
+        let info = |id| Info {
+            member: NodeId(id),
+            leader: Some(NodeId(1)),
+            version: "0.1.0".into(),
+            snapshots: TransferCounts { sending: sending.clone(), ..Default::default() },
+            ..Default::default()
         };
         let responses = Some(vec![info(1), info(2)]);
         let status =
@@ -518,7 +515,7 @@ mod tests {
              0000000000000001  one     h:1      leader                       0.1.0\n\
              0000000000000002  second  h:1      learner, 25 % of a snapshot  0.1.0\n",
         );
-        let responses = Some(vec![report!(Info { member: NodeId(2) })]);
+        let responses = Some(vec![Info { member: NodeId(2), ..Default::default() }]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = to_json(members_json(&members, &status));
         assert_eq!(
@@ -542,12 +539,12 @@ mod tests {
 
     #[test]
     fn lease_keys_are_optional() {
-        let status = report!(LeaseStatus {
+        let status = LeaseStatus {
             id: 31,
             remaining: Some(Duration::from_secs(5)),
             granted: Duration::from_secs(10),
             keys: vec![Bytes::from_static(b"\xff")],
-        });
+        };
         let expect = r#"{"id":"1f","ttl":5,"granted_ttl":10,"keys":[{"key_base64":"/w=="}]}"#;
         assert_eq!(
             to_json(lease_status_json(&status, true)),

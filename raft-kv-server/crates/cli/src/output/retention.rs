@@ -50,24 +50,17 @@ pub fn history_text(usage: &HistoryUsage) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::history::Retention;
-    use raft_kv_types::report;
 
     use super::*;
 
     #[test]
     fn limits_are_shown_with_what_exceeds_them() {
         let retention = Retention::UNLIMITED;
-        let usage =
-            report!(HistoryUsage { bytes: 30, retention, max_bytes: None, holding_points: 0 });
+        let usage = HistoryUsage { bytes: 30, retention, max_bytes: None, holding_points: 0 };
         assert_eq!(history_text(&usage), "30 B, no limit");
         let (retention, max_bytes) = (Retention::default(), Some(100));
         assert_eq!(
-            history_text(&report!(HistoryUsage {
-                retention,
-                max_bytes,
-                holding_points: 2,
-                ..usage
-            })),
+            history_text(&HistoryUsage { retention, max_bytes, holding_points: 2, ..usage }),
             "30 B, limited to 7d and 100 B (auto); older versions are kept for 2 rollback points"
         );
     }

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 
 use super::format::{BadHeader, LogIdentity, SegmentHeader, VERSION, salt};
 use super::sectors::SegmentAppender;
@@ -195,13 +194,14 @@ impl<F: Files> SegmentPool<F> {
 }
 
 pub fn other<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
-    report!(StorageFailure {
+    StorageFailure {
         file: path(files, name),
         why: format!(
             "it has format {version}, but this version of raft-kv supports only format {VERSION}"
         ),
         next: "start the version of raft-kv that wrote it".into(),
-    })
+        is_damage: false,
+    }
 }
 
 /// Fails unless the log belongs to `expected`.
@@ -214,14 +214,15 @@ pub fn check_identity<F: Files>(
     if found == expected {
         return Ok(());
     }
-    Err(report!(StorageFailure {
+    Err(StorageFailure {
         file: path(files, name),
         why: format!(
             "it belongs to node {} of cluster {}, but this is node {} of cluster {}",
             found.node, found.cluster, expected.node, expected.cluster
         ),
         next: "start this node with its own data directory".into(),
-    }))
+        is_damage: false,
+    })
 }
 
 /// Decodes and checks the header of segment `sequence` from its first bytes.

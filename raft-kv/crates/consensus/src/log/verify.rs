@@ -23,7 +23,6 @@ use crate::files::{File, Files};
 
 /// A summary of an undamaged log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct LogSummary {
     /// The owner of the log.
     pub identity: LogIdentity,

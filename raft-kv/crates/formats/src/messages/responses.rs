@@ -198,7 +198,6 @@ impl std::fmt::Display for KeyedContent {
 
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-#[non_exhaustive]
 pub struct BackupInfo {
     /// The cluster it was made from.
     pub cluster: ClusterId,

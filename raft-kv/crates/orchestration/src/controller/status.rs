@@ -11,7 +11,6 @@ const LASTING_FAILURES: u32 = 6;
 
 /// What a [`Controller`](crate::Controller) has measured on this member.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ControllerStatus {
     /// The name of the controller.
     pub name: String,

@@ -10,7 +10,6 @@ use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
 
 /// A task as its node sees it, without information about its creation or revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct AssignedTask {
     /// Unique and never reused.
     pub id: String,

@@ -15,7 +15,6 @@ use crate::database;
 
 /// A summary of an undamaged state.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub struct StateSummary {
     /// The cluster that it belongs to.
     pub cluster: ClusterId,

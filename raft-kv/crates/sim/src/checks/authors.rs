@@ -90,8 +90,6 @@ impl AuthorCheck {
 mod tests {
     use std::time::Duration;
 
-    use raft_kv_types::report;
-
     use super::*;
     use crate::checks::changes::tests::change;
 
@@ -101,7 +99,7 @@ mod tests {
         let made = change(2, &["a"]);
         changes.made(&made, Duration::ZERO).unwrap();
         let new = Some(made.events[0].kv.clone());
-        let listed = [report!(KeyChange { key: "a".into(), revision: 2, new })];
+        let listed = [KeyChange { key: "a".into(), revision: 2, new, ..Default::default() }];
         authors.check(&listed, 0, &changes).unwrap();
         authors.check(&[], 2, &changes).unwrap();
         assert!(authors.check(&[], 0, &changes).is_err());

@@ -9,7 +9,6 @@ use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeptCounts,
     KeptKey, KeyChange, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest,
     RangeResponse, Revision, RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse,
-    report,
 };
 
 /// The keys at one revision.
@@ -220,7 +219,14 @@ pub fn difference(
         let new = now.get(&key);
         match class(&key, [old, new]) {
             StateClass::UserData | StateClass::Desired => {
-                reverted.push(report!(KeyChange { key, old: old.cloned(), new: new.cloned() }));
+                reverted.push(KeyChange {
+                    key,
+                    old: old.cloned(),
+                    new: new.cloned(),
+                    revision: 0,
+                    by: None,
+                    compacted: false,
+                });
             }
             class => kept.push(KeptKey { key, class }),
         }
@@ -231,11 +237,11 @@ pub fn difference(
 /// The number of these keys, by class.
 pub fn count(kept: &[KeptKey]) -> KeptCounts {
     let of = |class| kept.iter().filter(|key| key.class == class).count() as u64;
-    report!(KeptCounts {
+    KeptCounts {
         leased: of(StateClass::Leased),
         observed: of(StateClass::Observed),
         control: of(StateClass::Control),
-    })
+    }
 }
 
 impl KeyValueModel {
@@ -331,7 +337,7 @@ mod tests {
             assert_eq!(kept, expect_kept);
             assert_eq!(difference(&then, &after, &range).0, Vec::new(), "no differences remain");
         };
-        let kept = report!(KeptCounts { leased: 2, observed: 1, control: 1 });
+        let kept = KeptCounts { leased: 2, observed: 1, control: 1 };
         check(KeyRange::all(), &["Delete _rk/o/web", "Put a", "Put b", "Delete e"], kept);
         check(KeyRange::prefix("b"), &["Put b"], KeptCounts::default());
     }

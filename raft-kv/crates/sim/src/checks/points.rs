@@ -15,7 +15,7 @@ use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
     IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin,
     PointSchedule, RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX,
-    report, undo_point_name,
+    undo_point_name,
 };
 use time::OffsetDateTime;
 
@@ -193,7 +193,7 @@ impl PointCheck {
                 if self.points.contains_key(name) {
                     return Err(());
                 }
-                Ok(PointChangeResponse::Created(report!(RollbackPoint {
+                Ok(PointChangeResponse::Created(RollbackPoint {
                     name: name.clone(),
                     revision: at.unwrap_or(outcome.revision),
                     created: from_millis(*now),
@@ -201,7 +201,7 @@ impl PointCheck {
                     author: author.clone(),
                     comment: comment.clone(),
                     origin: PointOrigin::Request,
-                })))
+                }))
             }
             PointChange::Remove { name } => {
                 self.points.get(name).cloned().map(PointChangeResponse::Removed).ok_or(())
@@ -219,12 +219,12 @@ impl PointCheck {
                     return Err(());
                 };
                 let undo = (actual.events > 0).then(|| undo_point_name(outcome.revision));
-                Ok(PointChangeResponse::RolledBack(report!(RollbackResult {
+                Ok(PointChangeResponse::RolledBack(RollbackResult {
                     to,
                     revision: outcome.revision,
                     undo,
                     ..actual.clone()
-                })))
+                }))
             }
         }
     }
@@ -245,7 +245,7 @@ impl PointCheck {
             }
             (PointChange::SetSchedule(schedule), _) => {
                 let last = self.schedules.get(&schedule.name).and_then(|before| before.last);
-                let status = report!(ScheduleStatus { schedule: schedule.clone(), last });
+                let status = ScheduleStatus { schedule: schedule.clone(), last };
                 self.schedules.insert(schedule.name.clone(), status);
             }
             (PointChange::RemoveSchedule { name }, _) => {
@@ -266,7 +266,7 @@ impl PointCheck {
     }
 
     fn undo(&mut self, made: Revision, author: &str, now: i64, origin: PointOrigin) {
-        let point = report!(RollbackPoint {
+        let point = RollbackPoint {
             name: undo_point_name(made),
             revision: made - 1,
             created: from_millis(now),
@@ -274,7 +274,7 @@ impl PointCheck {
             author: author.to_owned(),
             comment: String::new(),
             origin,
-        });
+        };
         self.points.insert(point.name.clone(), point);
         // There are too few authors for the limit of all together.
         let mut undoes: Vec<(Revision, String)> = Vec::new();
@@ -303,7 +303,7 @@ impl PointCheck {
                 continue;
             }
             status.last = Some(from_millis(now));
-            let point = report!(RollbackPoint {
+            let point = RollbackPoint {
                 name: format!("{name}-{}", stamp(now)),
                 revision,
                 created: from_millis(now),
@@ -311,7 +311,7 @@ impl PointCheck {
                 author: String::new(),
                 comment: String::new(),
                 origin: PointOrigin::Schedule { name: name.clone() },
-            });
+            };
             self.points.entry(point.name.clone()).or_insert(point);
             let ours = PointOrigin::Schedule { name };
             let mut made: Vec<_> =
@@ -326,7 +326,7 @@ impl PointCheck {
 
     fn list(&self) -> PointList {
         let points = self.points.values().cloned().collect();
-        report!(PointList { points, schedules: self.schedules.values().cloned().collect() })
+        PointList { points, schedules: self.schedules.values().cloned().collect() }
     }
 
     /// All points and schedules after an entry.
@@ -418,7 +418,7 @@ mod tests {
     }
 
     fn created(name: &str, revision: Revision) -> Result<CommandResponse, Rejection> {
-        let point = report!(RollbackPoint {
+        let point = RollbackPoint {
             name: name.into(),
             revision,
             created: from_millis(1000),
@@ -426,7 +426,7 @@ mod tests {
             author: String::new(),
             comment: String::new(),
             origin: PointOrigin::Request,
-        });
+        };
         Ok(CommandResponse::Point(PointChangeResponse::Created(point)))
     }
 
@@ -447,14 +447,14 @@ mod tests {
         undo: Option<&str>,
     ) -> Result<CommandResponse, Rejection> {
         let undo = undo.map(str::to_owned);
-        let done = report!(RollbackResult {
+        let done = RollbackResult {
             to,
             revision,
             compared: events,
             events,
             kept: Default::default(),
-            undo
-        });
+            undo,
+        };
         Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done)))
     }
 

@@ -14,7 +14,7 @@ use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
     DiffCounts, EventKind, KeyChange, Moment, PointChangeResponse, Revision, RevisionEvents,
-    RollbackPoint, TxnOpResponse, TxnResponse, report,
+    RollbackPoint, TxnOpResponse, TxnResponse,
 };
 
 use super::changes::{ChangeHistory, FIRST};
@@ -344,20 +344,19 @@ fn differences(
         expected.retain(|it| is_on_page(&it.key));
         kept.retain(|it| is_on_page(&it.key));
         let many = |of: fn(&KeyChange) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
-        let counts = report!(DiffCounts {
+        let counts = DiffCounts {
             created: many(|it| it.old.is_none()),
             changed: many(|it| it.old.is_some() && it.new.is_some()),
             deleted: many(|it| it.new.is_none()),
             compared: page.counts.compared,
             kept: count(&kept),
-        });
+        };
         if input.count_only {
             expected.clear();
             kept.clear();
         }
         let fits = input.limit == 0 || counts.differing() <= input.limit;
-        let without_author =
-            |it: &KeyChange| report!(KeyChange { revision: 0, by: None, ..it.clone() });
+        let without_author = |it: &KeyChange| KeyChange { revision: 0, by: None, ..it.clone() };
         if !page.changes.iter().map(without_author).eq(expected.iter().cloned())
             || page.kept != kept
             || page.counts != counts
@@ -591,20 +590,16 @@ mod tests {
     #[test]
     fn rollback_must_restore_old_values() {
         let (kept, undo) = (KeptCounts::default(), Some("u".into()));
-        let done =
-            report!(RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo });
+        let done = RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo };
         rolled_back(done.clone(), false).unwrap();
         assert!(rolled_back(done.clone(), true).is_err(), "another value was restored");
-        let miscounted = report!(RollbackResult { compared: 2, events: 2, ..done.clone() });
+        let miscounted = RollbackResult { compared: 2, events: 2, ..done.clone() };
         assert!(rolled_back(miscounted, false).is_err(), "another number of events was reported");
-        let kept = report!(RollbackResult {
-            compared: 2,
-            kept: report!(KeptCounts { leased: 1, ..kept }),
-            ..done.clone()
-        });
+        let kept =
+            RollbackResult { compared: 2, kept: KeptCounts { leased: 1, ..kept }, ..done.clone() };
         assert!(rolled_back(kept, false).is_err(), "another number of kept keys was reported");
         assert!(
-            rolled_back(report!(RollbackResult { to: 3, ..done }), false).is_err(),
+            rolled_back(RollbackResult { to: 3, ..done }, false).is_err(),
             "another revision was restored"
         );
     }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp, report};
+use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
 
 use super::error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
@@ -19,7 +19,7 @@ use crate::limits::{
     SKIPPED_KEYS_PER_READ,
 };
 use crate::tables::format::{load_meta, meta};
-use crate::tables::{Pairs, STORE, StateView, Table};
+use crate::tables::{Pairs, StateView, Table};
 use crate::{kv, lease};
 
 /// The number of values that a transaction can read without a check.
@@ -144,12 +144,6 @@ impl StateView for SkipLimitedView<'_> {
         if self.skipped_here() <= self.max {
             return pairs;
         }
-        // `check_cost` never returns this error.
-        let why = "too many deleted keys".into();
-        Box::new(std::iter::once(Err(report!(StorageFailure {
-            file: STORE.into(),
-            why,
-            next: String::new()
-        }))))
+        Box::new(std::iter::once(Err(StorageFailure::read_abandoned())))
     }
 }

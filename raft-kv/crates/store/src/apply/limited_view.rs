@@ -5,10 +5,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 
 use crate::limits::VALUE_READ_BYTES;
-use crate::tables::{Pairs, STORE, StateView, Table, Visitor};
+use crate::tables::{Pairs, StateView, Table, Visitor};
 
 /// Calls `read` with a view of which it can read at most `keys` records, and deducts those that it
 /// has read. Every [`VALUE_READ_BYTES`] of a value count as another record. Returns `None` if
@@ -37,15 +36,7 @@ impl LimitedView<'_> {
         let cost = 1 + (value / VALUE_READ_BYTES) as u64;
         let left = self.left.get().and_then(|left| left.checked_sub(cost));
         self.left.set(left);
-        // `read_limited` never returns this error.
-        let stop = || {
-            report!(StorageFailure {
-                file: STORE.into(),
-                why: "too many keys".into(),
-                next: String::new()
-            })
-        };
-        left.map(drop).ok_or_else(stop)
+        left.map(drop).ok_or_else(StorageFailure::read_abandoned)
     }
 }
 

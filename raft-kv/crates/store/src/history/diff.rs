@@ -10,8 +10,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, report,
-    wire_struct,
+    DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, KeyRange, Moment, Revision, wire_struct,
 };
 
 use super::authors::AuthorReader;
@@ -154,14 +153,7 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         std::mem::swap(&mut counts.created, &mut counts.deleted);
         changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
     }
-    Ok(report!(DiffPage {
-        from,
-        to,
-        changes,
-        kept,
-        counts,
-        next: has_more.then(|| position.to_bytes())
-    }))
+    Ok(DiffPage { from, to, changes, kept, counts, next: has_more.then(|| position.to_bytes()) })
 }
 
 /// A page of differences between two revisions.
@@ -258,7 +250,7 @@ impl Differences<'_> {
         };
         let old = with_value(self.view, &key, found.then)?;
         let new = with_value(self.view, &key, found.now)?;
-        self.page.push(report!(KeyChange { key, revision, by, old, new, compacted: false }));
+        self.page.push(KeyChange { key, revision, by, old, new, compacted: false });
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyFamily, KeyRange, KeyValue,
-    Revision, report, wire_struct,
+    Revision, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
@@ -223,11 +223,11 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<History
         let mut keys = ChangedKeys::resume(view, after, start);
         changes_of_range(view, request, &mut keys, &mut page)?
     };
-    Ok(report!(HistoryPage {
+    Ok(HistoryPage {
         changes: page.changes,
         compacted: if compacted > 1 { compacted } else { 0 },
         next: next.map(|next| next.to_bytes()),
-    }))
+    })
 }
 
 fn is_wanted(request: &HistoryRequest, by: Option<&Attribution>) -> bool {
@@ -244,7 +244,7 @@ fn change(
 ) -> Result<KeyChange, StorageFailure> {
     let old = with_value(view, &key, version_at(view, &key, Some(revision - 1))?)?;
     let new = with_value(view, &key, version_made(view, &key, revision)?)?;
-    Ok(report!(KeyChange { key, revision, by, old, new, compacted: false }))
+    Ok(KeyChange { key, revision, by, old, new, compacted: false })
 }
 
 /// Adds the changes of one key in the revisions `after + 1..=newest`, followed by those that
@@ -282,14 +282,14 @@ fn changes_of_key(
         let new = with_value(view, key, version_made(view, key, revision)?)?;
         // The version is missing if its rollback point was removed a moment ago.
         if new.is_some() != kept.is_delete {
-            page.push(report!(KeyChange {
+            page.push(KeyChange {
                 key: key.clone(),
                 revision,
                 by,
                 old: None,
                 new,
-                compacted: true
-            }));
+                compacted: true,
+            });
         }
     }
     Ok(None)

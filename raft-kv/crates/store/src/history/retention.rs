@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{HistoryUsage, Retention, Revision, report, wire_struct};
+use raft_kv_types::{HistoryUsage, Retention, Revision, wire_struct};
 
 use super::compact::compact_to;
 use super::points::pins;
@@ -117,12 +117,12 @@ fn compact_beyond(batch: &mut ApplyBatch, target: Revision) {
 pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailure> {
     let history = History::load(view)?;
     let History { retention, max_bytes, compacted, .. } = history;
-    Ok(report!(HistoryUsage {
+    Ok(HistoryUsage {
         bytes: history.bytes_after(compacted)?,
         retention,
         max_bytes,
         holding_points: pins(view)?.revisions().partition_point(|pin| *pin < compacted) as u64,
-    }))
+    })
 }
 
 /// Whether the leader should report that `elapsed` has passed since its last report.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview,
-    UndoRequest, readable, report,
+    UndoRequest, readable,
 };
 
 use super::authors::AuthorReader;
@@ -226,21 +226,28 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
             let new = with_value(view, &key, now.clone())?;
             let by = authors.of(revision)?;
-            conflicts.push(report!(KeyChange {
+            conflicts.push(KeyChange {
                 key: key.clone(),
                 revision,
                 by,
                 old,
                 new,
-                compacted: false
-            }));
+                compacted: false,
+            });
         }
         if changes.take_step() {
             let new = with_value(view, &key, then)?;
-            changes.push(report!(KeyChange { old: with_value(view, &key, now)?, new, key }));
+            changes.push(KeyChange {
+                old: with_value(view, &key, now)?,
+                new,
+                key,
+                revision: 0,
+                by: None,
+                compacted: false,
+            });
         }
     }
-    Ok(report!(UndoPreview {
+    Ok(UndoPreview {
         revision: revisions.current,
         by: authors.of(request.revision)?,
         keys,
@@ -249,5 +256,5 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
         kept: listed.kept,
         conflicting_keys,
         conflicts: conflicts.changes,
-    }))
+    })
 }

@@ -1,7 +1,7 @@
 //! Lists keys as a tree, for people. A page reads a limited number of keys, however many there are.
 
 use bytes::Bytes;
-use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest, report};
+use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest};
 
 use super::versions::versions;
 use crate::apply::error::ApplyError;
@@ -42,21 +42,21 @@ pub fn tree(
                 keys = from(KeyRange::prefix(folder.path.clone()).end);
             }
         } else if entries.len() == MAX_TREE_ENTRIES || read > MAX_READ_KEYS {
-            return Ok(report!(TreePage { entries, next: Some(key) }));
+            return Ok(TreePage { entries, next: Some(key) });
         } else if search.is_empty() || memchr::memmem::find(name, search).is_some() {
             let slash = name.iter().position(|byte| *byte == b'/').filter(|_| search.is_empty());
             let path =
                 Bytes::copy_from_slice(&key[..slash.map_or(key.len(), |at| prefix.len() + at + 1)]);
-            entries.push(report!(TreeEntry {
+            entries.push(TreeEntry {
                 path,
                 is_folder: slash.is_some(),
                 keys: 1,
                 bytes,
-                has_more: false
-            }));
+                has_more: false,
+            });
         }
     }
-    Ok(report!(TreePage { entries, next: None }))
+    Ok(TreePage { entries, next: None })
 }
 
 #[cfg(test)]

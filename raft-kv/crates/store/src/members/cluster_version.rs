@@ -12,7 +12,6 @@
 
 use raft_kv_types::ClusterVersion;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::report;
 
 use crate::members::newer_build;
 use crate::tables::STORE;
@@ -40,12 +39,13 @@ pub fn check_supported(cluster_version: ClusterVersion) -> Result<(), StorageFai
     } else {
         "this build is too new: upgrade all members to an intermediate release first"
     };
-    Err(report!(StorageFailure {
+    Err(StorageFailure {
         file: STORE.into(),
         why: format!(
             "the cluster version is {cluster_version}, but this build supports only versions \
              {OLDEST} to {supported}"
         ),
         next: next.into(),
-    }))
+        is_damage: false,
+    })
 }

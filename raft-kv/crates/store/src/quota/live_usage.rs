@@ -5,7 +5,7 @@
 //! [`recount`].
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Usage, report, wire_struct};
+use raft_kv_types::{Usage, wire_struct};
 
 use crate::limits::HISTORY_CHANGE_BYTES;
 use crate::tables::format::{VersionRecord, damaged, decode, load_meta, meta};
@@ -28,7 +28,7 @@ wire_struct!(LiveUsage { bytes, keys, peak, history });
 impl LiveUsage {
     /// Returns the usage together with the quota.
     pub fn usage(&self, quota: Option<u64>) -> Usage {
-        report!(Usage { bytes: self.bytes, keys: self.keys, quota })
+        Usage { bytes: self.bytes, keys: self.keys, quota }
     }
 
     /// Counts a write of `key`. `before` is the size of its previous value, if it existed, and
@@ -89,7 +89,7 @@ pub fn usage(view: &dyn StateView) -> Result<Usage, StorageFailure> {
 /// Computes the expected result of [`usage`] by reading all keys. For checks only; not valid while
 /// an entry is [partially applied](crate::read::is_partially_applied).
 pub fn recount(view: &dyn StateView) -> Result<Usage, StorageFailure> {
-    let mut found = report!(Usage { quota: load_meta(view, meta::QUOTA)? });
+    let mut found = Usage { quota: load_meta(view, meta::QUOTA)?, bytes: 0, keys: 0 };
     for pair in view.scan(Table::Live, b"", None) {
         let (key, value) = pair?;
         let stored: VersionRecord = decode(Table::Live, value)?;

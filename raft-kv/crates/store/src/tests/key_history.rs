@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raft_kv_types::error::AuthRejection;
-use raft_kv_types::report;
 use raft_kv_types::time::{from_millis, to_millis};
 
 use super::users::{enable, role_add, role_grant, user_add, user_grant};
@@ -151,7 +150,7 @@ fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
     );
     let preview =
         bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
-    assert_eq!(preview.kept_keys, report!(KeptCounts { leased: 1, observed: 1, control: 0 }));
+    assert_eq!(preview.kept_keys, KeptCounts { leased: 1, observed: 1, control: 0 });
     let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
     kept.sort();
     assert_eq!(kept, ["_rk/t/1", "a"]);

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
-use raft_kv_types::report;
 
 use super::*;
 use crate::limits::MAX_UNDO_POINTS;
@@ -296,14 +295,14 @@ impl PointsTest {
         };
         let events = self.naive.make(wanted);
         let undo = (events > 0).then(|| undo_point_name(self.naive.revision));
-        let expected = report!(RollbackResult {
+        let expected = RollbackResult {
             to,
             revision: self.naive.revision,
             compared: done.compared,
             events,
             kept,
             undo: undo.clone(),
-        });
+        };
         same("the rollback's answer", &done, &expected)?;
         same("compared at least", done.compared >= events, true)?;
         if let Some(undo) = undo {

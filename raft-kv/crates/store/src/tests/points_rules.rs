@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use raft_kv_types::report;
 use raft_kv_types::time::from_millis;
 
 use super::points::{create, rollback};
@@ -76,7 +75,7 @@ fn a_point_is_listed_as_it_was_created() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
     let asked = creation("before-upgrade", Some(900), 100, "ann", "just in case");
-    let made = report!(RollbackPoint {
+    let made = RollbackPoint {
         name: "before-upgrade".into(),
         revision: 2,
         created: from_millis(100),
@@ -84,7 +83,7 @@ fn a_point_is_listed_as_it_was_created() {
         author: "ann".into(),
         comment: "just in case".into(),
         origin: PointOrigin::Request,
-    });
+    };
     assert_eq!(change(&mut bench, asked), Ok(PointChangeResponse::Created(made.clone())));
     bench.reopen();
     assert_eq!(point(&bench, "before-upgrade"), Some(made.clone()));
@@ -286,13 +285,16 @@ fn a_rollback_without_differences_creates_nothing() {
         bench.put("a", value).unwrap();
     }
     let done = back(bench, "p", None);
-    assert_eq!(done, report!(RollbackResult { to: 2, revision: 4, compared: 1 }));
+    assert_eq!(done, RollbackResult { to: 2, revision: 4, compared: 1, ..Default::default() });
     assert_eq!((bench.machine.revision(), names(bench)), (4, vec!["p".to_owned()]));
     bench.put("a", "3").unwrap();
     bench.put("b", "1").unwrap();
     let done = back(bench, "p", Some("b"));
     let undo = Some("before-rollback-7".to_owned());
-    assert_eq!(done, report!(RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo }));
+    assert_eq!(
+        done,
+        RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
+    );
     let expected = PointOrigin::Rollback { to: "p".into(), revision: 7, prefix: bytes("b") };
     let made = point(bench, "before-rollback-7").unwrap();
     assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));

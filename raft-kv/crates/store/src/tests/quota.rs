@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
-use raft_kv_types::report;
 
 use super::*;
 
@@ -204,8 +203,7 @@ fn check_entry(
 }
 
 fn check_state(bench: &Bench, naive: &QuotaModel) -> Verdict {
-    let usage =
-        report!(Usage { bytes: naive.bytes(), keys: naive.keys.len() as u64, quota: naive.quota });
+    let usage = Usage { bytes: naive.bytes(), keys: naive.keys.len() as u64, quota: naive.quota };
     same("usage", bench.machine.usage(), usage)?;
     same("usage in the store", bench.view(read::usage).unwrap(), usage)?;
     same("a recount", bench.view(read::recount).unwrap(), usage)?;
@@ -262,12 +260,12 @@ fn set(bench: &mut Bench, bytes: u64) {
 fn writes_that_free_space_are_accepted_above_the_quota() {
     let mut bench = Bench::new();
     let full = |live, quota| Err(Rejection::QuotaExceeded { live, quota });
-    assert_eq!(bench.machine.usage(), report!(Usage { bytes: 0, keys: 0, quota: Some(8 << 30) }));
+    assert_eq!(bench.machine.usage(), Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.ask(put_leased("leased", 1)).unwrap();
     bench.put("k1", "12345678").unwrap();
     bench.put("k2", "12345678").unwrap();
-    assert_eq!(bench.machine.usage(), report!(Usage { bytes: 26, keys: 3, quota: Some(8 << 30) }));
+    assert_eq!(bench.machine.usage(), Usage { bytes: 26, keys: 3, quota: Some(8 << 30) });
     set(&mut bench, 10);
     let revision = bench.machine.revision();
     assert_eq!(bench.put("k1", "123456789"), full(26, 10));
@@ -297,7 +295,7 @@ fn writes_that_free_space_are_accepted_above_the_quota() {
     bench.put("k", "").unwrap();
     bench.ask(Command::LeaseGrant { id: 2, ttl: 60 }).unwrap();
     assert!(bench.ask(Command::Quota { bytes: Some(0) }).is_err());
-    assert_eq!(bench.machine.usage(), report!(Usage { bytes: 11, keys: 2, quota: None }));
+    assert_eq!(bench.machine.usage(), Usage { bytes: 11, keys: 2, quota: None });
 }
 
 /// The usage is maintained without additional reads. A put reads the previous version of its key,
@@ -315,7 +313,7 @@ fn the_quota_needs_no_additional_reads() {
         let (prepared, _) = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(
             prepared.state.used.usage(Some(1000)),
-            report!(Usage { bytes: 6, keys: 1, quota: Some(1000) })
+            Usage { bytes: 6, keys: 1, quota: Some(1000) }
         );
         let expect = BTreeMap::from([(Table::Live, 2), (Table::Members, 1), (Table::Trust, 1)]);
         assert_eq!(looks.1.borrow().gets, expect);

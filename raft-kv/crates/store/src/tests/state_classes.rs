@@ -7,7 +7,6 @@ use super::points::{create, rollback};
 use super::users::user_add;
 use super::*;
 use crate::archive::RecordChanges;
-use raft_kv_types::report;
 
 const FENCE: &str = "_rk/f/manager";
 
@@ -224,7 +223,7 @@ fn a_rollback_and_its_preview_name_what_they_keep() {
     let expected =
         [(FENCE, "control"), ("_rk/s/task", "observed"), ("lock", "leased"), ("lock2", "leased")];
     assert_eq!(kept, expected.map(|(key, class)| (key.to_owned(), class)));
-    let counts = report!(KeptCounts { leased: 2, observed: 1, control: 1 });
+    let counts = KeptCounts { leased: 2, observed: 1, control: 1 };
     assert_eq!((page.changes.len(), page.counts.differing(), page.counts.kept), (1, 1, counts));
     let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) =
         bench.ask(rollback("p", None, 2))

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::Config;
-use raft_kv_types::report;
 
 use super::*;
 
@@ -644,7 +643,7 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_theft() 
     let with_token = CertifiedNode { token: "t1".into(), ..node.clone() };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
-    let status = report!(raft_kv_types::CaStatus { digests: vec![root(2)] });
+    let status = raft_kv_types::CaStatus { digests: vec![root(2)], ..Default::default() };
     let excluded = |bench: &Bench| [7, 8, 9].map(|id| status.is_excluded(&bench.node(id).unwrap()));
     assert_eq!(excluded(&bench), [false, false, true]);
     let back = bench.trust(TrustChange::Issue { node: with_token.into(), renewal: true, now: 51 });

@@ -15,7 +15,6 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     CertifiedNode, IssuedFor, KeyFamily, NodeId, Purge, PurgeReport, ReportedNode, Role, readable,
-    report,
 };
 
 use super::records::{
@@ -109,11 +108,12 @@ fn plan(
     former: Option<NodeId>,
 ) -> Result<PurgeReport, ApplyError> {
     validate(purge)?;
-    let mut report = report!(PurgeReport {
+    let mut report = PurgeReport {
         tokens: tokens(view)?.into_iter().map(|(id, _)| id).collect(),
         authentication: auth::status(view)?.enabled,
-        autolock: sealing::sealing(view)?.unlock.is_some()
-    });
+        autolock: sealing::sealing(view)?.unlock.is_some(),
+        ..Default::default()
+    };
     plan_users(view, purge, &mut report)?;
     if let Some(since) = purge.since {
         (report.tasks, report.task_count) = written_since(view, KeyFamily::Task, since)?;

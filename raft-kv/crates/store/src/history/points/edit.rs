@@ -5,7 +5,7 @@
 
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::from_millis;
-use raft_kv_types::{KeyRange, PointChange, PointOrigin, RollbackPoint, report};
+use raft_kv_types::{KeyRange, PointChange, PointOrigin, RollbackPoint};
 
 use super::records::{has_free_point, known, list, named_key, pin_exists, pin_key, point};
 use super::segments;
@@ -40,7 +40,7 @@ pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoi
     let PointChange::Create { name, at, expires, author, comment, now } = change else {
         unreachable!("the caller passes only creations");
     };
-    let point = report!(RollbackPoint {
+    let point = RollbackPoint {
         name: name.clone(),
         revision: at.unwrap_or(batch.state.revision),
         created: from_millis(*now),
@@ -48,7 +48,7 @@ pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoi
         author: author.clone(),
         comment: comment.clone(),
         origin: PointOrigin::Request,
-    });
+    };
     put(batch, &point);
     point
 }

@@ -14,7 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
-    RollbackResult, report, undo_point_name,
+    RollbackResult, undo_point_name,
 };
 
 use super::compare::{Differing, rewritten};
@@ -123,14 +123,14 @@ fn rollback_step(
     if more {
         return Ok(None);
     }
-    let mut done = report!(RollbackResult {
+    let mut done = RollbackResult {
         to: point.revision,
         revision: before,
         compared: partial_entry.compared,
         events: partial_entry.events,
         kept: partial_entry.kept,
         undo: None,
-    });
+    };
     if partial_entry.events == 0 {
         batch.repin()?;
         return Ok(Some(done));
@@ -141,7 +141,7 @@ fn rollback_step(
     }
     done.revision = batch.state.revision;
     done.undo = Some(undo_point_name(batch.state.revision));
-    let undo = report!(RollbackPoint {
+    let undo = RollbackPoint {
         name: undo_point_name(batch.state.revision),
         revision: before,
         created: from_millis(*now),
@@ -151,9 +151,9 @@ fn rollback_step(
         origin: PointOrigin::Rollback {
             to: point.name.clone(),
             revision: batch.state.revision,
-            prefix
+            prefix,
         },
-    });
+    };
     put_undo(batch, undo)?;
     Ok(Some(done))
 }

@@ -6,7 +6,7 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
-    PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus, report,
+    PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
 };
 use time::OffsetDateTime;
 
@@ -75,10 +75,8 @@ pub(super) fn set(
             format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
         return Err(Rejection::invalid("schedules", why).into());
     }
-    let status = report!(ScheduleStatus {
-        schedule: schedule.clone(),
-        last: before.and_then(|before| before.last)
-    });
+    let status =
+        ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) };
     batch.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
     Ok(PointChangeResponse::Done)
 }
@@ -115,7 +113,7 @@ pub(super) fn tidy(batch: &mut ApplyBatch, now: i64) -> Result<PointChangeRespon
 fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
     let name = format!("{}-{}", schedule.name, stamp(now));
     if point(batch.view(), &name)?.is_none() {
-        let point = report!(RollbackPoint {
+        let point = RollbackPoint {
             name,
             revision: batch.state.revision,
             created: from_millis(now),
@@ -123,7 +121,7 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
             author: String::new(),
             comment: String::new(),
             origin: PointOrigin::Schedule { name: schedule.name.clone() },
-        });
+        };
         edit::put(batch, &point);
     }
     let mut made = list(batch.view())?;
@@ -139,7 +137,7 @@ fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
     batch.overlay.put(
         Table::Points,
         key,
-        &report!(ScheduleStatus { schedule, last: Some(from_millis(now)) }),
+        &ScheduleStatus { schedule, last: Some(from_millis(now)) },
     );
     Ok(())
 }

@@ -100,7 +100,7 @@ impl LogView for MemoryLog {
         number
     }
 
-    fn stage_cut(&mut self, number: u64, meta: &SnapshotMeta) -> u64 {
+    fn stage_truncate(&mut self, number: u64, meta: &SnapshotMeta) -> u64 {
         let keep = self.at(meta.index + 1);
         self.entries.drain(..keep);
         self.boundary = meta.clone();

@@ -224,7 +224,7 @@ impl TestMember {
                 self.flushed = self.handed[self.applied].clone();
                 let meta = self.flushed.clone();
                 let forget = u.arbitrary()?;
-                self.step(if forget { RaftInput::Erase(meta) } else { RaftInput::Cut(meta) });
+                self.step(if forget { RaftInput::Erase(meta) } else { RaftInput::Truncate(meta) });
             }
             30 => self.flushed = self.handed[self.applied].clone(),
             _ => self.crash(u.arbitrary()?),

@@ -108,7 +108,7 @@ impl TestLog {
             }
             8 | 9 => {
                 self.state = self.meta(u.int_in_range(self.state.index..=last)?);
-                self.log.stage_cut(number, &self.state)
+                self.log.stage_truncate(number, &self.state)
             }
             10 => {
                 self.hard.commit = last + 5;

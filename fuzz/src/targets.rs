@@ -3,9 +3,9 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ClusterToken, JoinToken};
-use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::{
     Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate,
 };

@@ -8,7 +8,7 @@ use raft_kv_types::{
     NodeId, RequestId, RevisionEvents, Role, RootDigest,
 };
 
-/// The member and its run that send the requests.
+/// The member and its incarnation that send the requests.
 const MEMBER: NodeId = NodeId(1);
 const BOOT: u64 = 2;
 

@@ -7,9 +7,9 @@ use std::io::Read;
 use std::sync::LazyLock;
 
 use prost::Message;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_fuzz::{all_targets, api, brute_force, targets};
 use raft_kv_grpc::etcdserverpb as pb;
-use raft_kv_replica::wire::PeerFrame;
 use raft_kv_server::etcd::convert;
 use raft_kv_sim::mutation::{self, Mutation};
 use raft_kv_store::{Command, EntryData, validate};

@@ -49,7 +49,7 @@
 //   backup         backups, archives and restores
 //   ca             issues and renews certificates, checks tokens, rotates the root
 //   member         the running member: configuration, data directory, keys, proposals and reads
-//   runtime        the threads around the replica: Raft, log, apply, snapshots
+//   runtime        the threads around the engine: Raft, log, apply, snapshots
 //   logging        the queue between `tracing` and standard error
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
@@ -163,9 +163,9 @@ pub mod config {
     pub use crate::member::disk::data_dir::holds_member;
     pub use crate::member::network::addresses::check_advertised;
     pub use crate::service::node::stored_config;
+    pub use raft_kv_engine::flush_schedule::LogRetention;
     pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
     pub use raft_kv_net::{KeyPairFiles, PeerCertificates};
-    pub use raft_kv_replica::flush_schedule::LogRetention;
 }
 
 /// The history of keys with its authors, differences, undo, and rollback points.
@@ -200,9 +200,9 @@ pub mod locks {
 pub mod monitoring {
     pub use crate::member::health::metrics::MemberMetrics;
     pub use crate::runtime::{EventCounts, StageDurations};
+    pub use raft_kv_engine::pending_requests::ProposalCounts;
     pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
     pub use raft_kv_net::PeerTraffic;
-    pub use raft_kv_replica::pending_requests::ProposalCounts;
     pub use raft_kv_rocks::state::StateDurations;
     pub use raft_kv_types::histogram::Histogram;
     pub use raft_kv_types::{StateHash, TransferCounts, TransferStatus};

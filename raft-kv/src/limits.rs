@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+pub use raft_kv_engine::limits::*;
 pub use raft_kv_formats::limits::*;
 pub use raft_kv_orchestration::limits::*;
-pub use raft_kv_replica::limits::*;
 pub use raft_kv_rocks::limits::*;
 
 // Keys, values and requests

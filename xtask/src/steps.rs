@@ -91,7 +91,7 @@ const CI: &[Step] = &[
 
 const ALL: &[Step] = &[
     Step("the guides for operators", setup::GUIDES, |run| {
-        run.guides(&["members", "recovery", "theft", "monitoring"])
+        run.guides(&["members", "recovery", "key-compromise", "monitoring"])
     }),
     Step(
         "the guide for migration, with Patroni and PostgreSQL",

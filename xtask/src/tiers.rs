@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn ci_runs_what_the_first_tier_leaves_out() {
-        let slow = "raft-kv-server/crates/cli processes theft::a";
+        let slow = "raft-kv-server/crates/cli processes compromise::a";
         assert!(!Tier::Test.runs(slow) && Tier::Ci.runs(slow));
         assert!(Tier::Test.runs("raft-kv-server/crates/cli processes rollback::a"));
         assert!(Tier::Test.runs("raft-kv/crates/store raft_kv_store tests::a"));

@@ -43,7 +43,7 @@ fn log(criterion: &mut Criterion) {
                     if log.last_index() > cut + CUT {
                         cut = log.last_index();
                         let meta = SnapshotMeta { index: cut, term: 1, ..SnapshotMeta::default() };
-                        let write = log.stage_cut(next(), &meta);
+                        let write = log.stage_truncate(next(), &meta);
                         writer.write(write).unwrap();
                     }
                 },

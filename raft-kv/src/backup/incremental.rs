@@ -55,17 +55,17 @@ wire_enum!(StoredChange {
 #[non_exhaustive]
 pub enum ArchiveEnd {
     /// `ca rotate --stolen` has banned its backup key.
-    Theft,
-    /// It has lost its certificate or its permission. After a theft, that can come first.
+    KeyCompromise,
+    /// It has lost its certificate or its permission. After a key compromise, that can come first.
     AccessRevoked,
 }
-wire_enum!(ArchiveEnd { 1 => Theft, 2 => AccessRevoked });
+wire_enum!(ArchiveEnd { 1 => KeyCompromise, 2 => AccessRevoked });
 
 impl ArchiveEnd {
     /// The end that this rejection of an archiver's request means, if any.
     pub(crate) fn of(rejection: &Rejection) -> Option<Self> {
         match rejection {
-            Rejection::BackupKeyOutdated => Some(Self::Theft),
+            Rejection::BackupKeyOutdated => Some(Self::KeyCompromise),
             Rejection::NodeRemoved | Rejection::CertificateRejected { .. } | Rejection::Auth(_) => {
                 Some(Self::AccessRevoked)
             }
@@ -77,7 +77,7 @@ impl ArchiveEnd {
 impl std::fmt::Display for ArchiveEnd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Theft => {
+            Self::KeyCompromise => {
                 "the archive ends before `ca rotate --stolen`, so it still trusts all \
                             that was stolen"
             }

@@ -72,7 +72,7 @@ pub struct RestorePlan {
     /// Whether what was revoked after that point is valid again. Otherwise the revocations that the
     /// backups know of are kept, and the restore is rejected if one can't be.
     pub undo_revocations: bool,
-    /// Whether the secrets in the backup are left out, because a thief may know them. The new
+    /// Whether the secrets in the backup are left out, because an attacker may know them. The new
     /// cluster gets a new root and new data keys. It has no nodes, tokens or passwords, and
     /// autolock is off. It excludes `cluster_token`.
     pub new_secrets: bool,

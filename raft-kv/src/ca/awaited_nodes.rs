@@ -1,6 +1,6 @@
-//! The nodes that a rotation after a theft waits for: those that are connected, or were since it
-//! began. They are about to renew, and would be excluded otherwise. Waiting for any others would
-//! only help the thief.
+//! The nodes that a rotation after a key compromise waits for: those that are connected, or were
+//! since it began. They are about to renew, and would be excluded otherwise. Waiting for any others
+//! would only help the attacker.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

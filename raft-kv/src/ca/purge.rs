@@ -1,11 +1,11 @@
-//! Takes the cluster back from a thief. The member that receives the request proposes the purge,
-//! and the leader does the rest, so that nothing depends on the sender any more. The rules are in
-//! the store's `trust/purge`.
+//! Takes the cluster back from an attacker. The member that receives the request proposes the
+//! purge, and the leader does the rest, so that nothing depends on the sender any more. The rules
+//! are in the store's `trust/purge`.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, read};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{

@@ -126,9 +126,9 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of another cluster; the
-    /// key is wrong, older than a theft, or missing for object storage; or permission is missing.
-    /// Any [`StartError`] if the cluster can't be reached at the start. If it is cancelled, the
-    /// next archiver continues after the last complete file.
+    /// key is wrong, older than a key compromise, or missing for object storage; or permission is
+    /// missing. Any [`StartError`] if the cluster can't be reached at the start. If it is
+    /// cancelled, the next archiver continues after the last complete file.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,
@@ -186,7 +186,7 @@ impl Client {
                 {
                     on_event(&ArchiveEvent::Failed { why: error.to_string() });
                 }
-                // After a theft, this can come before the rejection of the key.
+                // After a key compromise, this can come before the rejection of the key.
                 Err(StartError::Rejected(
                     why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
                 )) if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) => {

@@ -82,8 +82,8 @@ impl Client {
         self.change(CaRequest::Rotate { new, deadline, stolen }).await
     }
 
-    /// Takes the cluster back from a thief. When this returns, the thief's nodes, all tokens and
-    /// all logins are invalid. The cluster then replaces its data key and its root by itself;
+    /// Takes the cluster back from an attacker. When this returns, the attacker's nodes, all tokens
+    /// and all logins are invalid. The cluster then replaces its data key and its root by itself;
     /// [`ca_status`](Self::ca_status) shows the progress. If autolock is on, [replace the unlock
     /// key](Self::set_unlock_key) after that.
     ///

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_consensus::log;
+use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::PeerCertificates;
 use raft_kv_net::pki::UnlockKey;
-use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{CustomRoot, MemberKind, Retention, SecretString, setters};

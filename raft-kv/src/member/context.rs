@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_net::pki::Keyring;
 use raft_kv_net::{LiveTrust, SnapshotTransfers};
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};

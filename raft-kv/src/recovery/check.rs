@@ -125,7 +125,7 @@ pub fn check_data_dir(
         report.damage(&data_dir.join(NODE_FILE), what);
     }
     let mut all = |_| true;
-    let stopped = |cut: CheckAborted, name: &str| match cut {
+    let stopped = |aborted: CheckAborted, name: &str| match aborted {
         CheckAborted::Stopped => unreachable!("the check is never stopped"),
         CheckAborted::Failed(error) => Problem::unreadable(&data_dir.join(name), &error),
     };
@@ -134,7 +134,7 @@ pub fn check_data_dir(
             report.problems.extend(problems);
             report.log = found;
         }
-        Err(cut) => report.problems.push(stopped(cut, "log")),
+        Err(aborted) => report.problems.push(stopped(aborted, "log")),
     }
     // A member that has joined but has not received a snapshot yet has no state.
     if data_dir.join("state").exists() || report.log.is_none_or(|log| log.boundary > 0) {
@@ -143,7 +143,7 @@ pub fn check_data_dir(
                 report.problems.extend(problems);
                 report.state = found;
             }
-            Err(cut) => report.problems.push(stopped(cut, "state")),
+            Err(aborted) => report.problems.push(stopped(aborted, "state")),
         }
     }
     compare(data_dir, node.as_ref(), &mut report);

@@ -319,7 +319,7 @@ async fn build(
     step("copied")?;
     let state = StateDb::open(&at, state_options(&options.tuning))?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
-    let sure = raft_kv_replica::replay::apply_log(&found.log, &mut machine)?;
+    let sure = raft_kv_engine::replay::apply_log(&found.log, &mut machine)?;
     if state.view(read::is_partially_applied)? {
         let why = "a rollback is incomplete, and the log lacks the entry that completes it; \
                    recover another member, or restore a backup";
@@ -344,7 +344,7 @@ async fn build(
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let purged = match &options.purge {
         Some(purge) => {
-            Some(machine.begin_epoch_after_theft(&epoch, purge, found.node_config.node)??)
+            Some(machine.begin_epoch_after_compromise(&epoch, purge, found.node_config.node)??)
         }
         None => machine.begin_epoch(&epoch).map(|_| None)?,
     };

@@ -26,8 +26,8 @@ pub struct RecoverOptions {
     /// Also recovers a member that has a quorum by itself, if there are members without a vote to
     /// remove.
     pub remove_learners: bool,
-    /// Also takes all access away from a thief, like [`Client::purge`](crate::Client::purge). The
-    /// member replaces the data key and the root when it starts.
+    /// Also takes all access away from an attacker, like [`Client::purge`](crate::Client::purge).
+    /// The member replaces the data key and the root when it starts.
     pub purge: Option<Purge>,
     /// Settings of the member.
     pub tuning: Tuning,

@@ -12,8 +12,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv_replica::apply::{Applier, ApplyReport, ApplyWork};
-use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_engine::apply::{Applier, ApplyReport, ApplyWork};
+use raft_kv_engine::engine::EngineInput;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Command, EntryData, Proposal, StateStore, Table};
 use raft_kv_types::codec::{Reader, Wire};
@@ -271,8 +271,7 @@ impl ApplyStage {
             ApplyThreadMessage::Checkpoint => {
                 let meta = self.applier.applied();
                 self.checkpoints.make(&self.state, &meta)?;
-                let _ =
-                    self.back.send(RaftThreadMessage::Input(ReplicaInput::CheckpointMade(meta)));
+                let _ = self.back.send(RaftThreadMessage::Input(EngineInput::CheckpointMade(meta)));
             }
             ApplyThreadMessage::Flush { rewrite } => self.flush_in_background(rewrite),
             ApplyThreadMessage::FlushAndEnd => {
@@ -308,7 +307,7 @@ impl ApplyStage {
     /// Shows that this stage works, although the applied index stands still.
     fn report_step(&self) {
         // A Raft thread that has ended needs no report.
-        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::ApplyStep));
+        let _ = self.back.send(RaftThreadMessage::Input(EngineInput::ApplyStep));
     }
 
     /// Reports what is in the store to watchers, then to the Raft thread.
@@ -326,7 +325,7 @@ impl ApplyStage {
         self.announce(&report);
         report.flush_due = self.state.is_flush_due();
         // A Raft thread that has ended needs no report.
-        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::Applied(Box::new(report))));
+        let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Applied(Box::new(report))));
         Ok(())
     }
 
@@ -355,7 +354,7 @@ impl ApplyStage {
         tracing::info!(index = meta.index, revision = report.revision, "installed a snapshot");
         self.watches.replaced(report.revision);
         self.announce(&report);
-        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::Applied(Box::new(report))));
+        let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Applied(Box::new(report))));
         self.incoming.installed();
         Ok(())
     }
@@ -382,7 +381,7 @@ impl ApplyStage {
         let thread = spawn("raft-kv flush", move || {
             let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
             let message = match flushed {
-                Ok(()) => RaftThreadMessage::Input(ReplicaInput::Flushed(meta)),
+                Ok(()) => RaftThreadMessage::Input(EngineInput::Flushed(meta)),
                 Err(failed) => RaftThreadMessage::StorageFailed(failed),
             };
             let _ = back.send(message);

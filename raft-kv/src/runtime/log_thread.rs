@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{Durable, LogStats, LogWrite, LogWriter};
-use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_engine::engine::EngineInput;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
 
@@ -142,7 +142,7 @@ impl LogThread {
                 result = written.map(|proof| {
                     // The Raft thread may have ended in the meantime. Then no promise is made any
                     // more.
-                    drop(self.back.send(RaftThreadMessage::Input(ReplicaInput::Durable(proof))))
+                    drop(self.back.send(RaftThreadMessage::Input(EngineInput::Durable(proof))))
                 });
             }
             if Instant::now() >= due {
@@ -207,7 +207,7 @@ mod tests {
         LogThread { log: shared.clone(), back }.run(&inbox);
         let durable =
             std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
-                RaftThreadMessage::Input(ReplicaInput::Durable(proof)) => Some(proof.number()),
+                RaftThreadMessage::Input(EngineInput::Durable(proof)) => Some(proof.number()),
                 _ => None,
             });
         assert_eq!(durable.last(), Some(3));

@@ -1,4 +1,4 @@
-//! The threads around a replica. They carry values between the pure loop and the disk, the network
+//! The threads around an engine. They carry values between the pure loop and the disk, the network
 //! and the clients. `raft_thread` makes the decisions, on the thread of `peer_runtime`, which also
 //! serves the connections with other members. `log_thread` writes and syncs the log. `apply_thread`
 //! feeds the state machine and notifies watchers.
@@ -36,12 +36,12 @@ pub use peer_runtime::PeerRuntime;
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{LogStats, LogWriter, RaftLog};
 use raft_kv_consensus::raft::{PeerMessage, RaftStatus};
-use raft_kv_replica::apply::Applier;
-use raft_kv_replica::flush_schedule::LogRetention;
-use raft_kv_replica::pending_requests::ProposalCounts;
-use raft_kv_replica::replica::{Replica, ReplicaIdentity, ReplicaInput};
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::Applier;
+use raft_kv_engine::engine::{Engine, EngineIdentity, EngineInput};
+use raft_kv_engine::flush_schedule::LogRetention;
+use raft_kv_engine::pending_requests::ProposalCounts;
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::Journal;
 use raft_kv_store::{StateStore, StateView};
@@ -61,8 +61,8 @@ use crate::limits;
 
 /// What a node's runtime is made of.
 pub struct RuntimeParts {
-    /// The identity and the seed of the replica.
-    pub identity: ReplicaIdentity,
+    /// The identity and the seed of the engine.
+    pub identity: EngineIdentity,
     /// The opened log.
     pub log: RaftLog<FolderFiles>,
     /// The log's writer.
@@ -153,11 +153,11 @@ impl NodeRuntime {
         let space = Arc::new(Mutex::new(start.space));
         let own_kind = Arc::new(OwnKind::new(identity.me));
         own_kind.update(&start);
-        let replica = Replica::new(&identity, log, start)?.with_log_retention(log_retention);
+        let engine = Engine::new(&identity, log, start)?.with_log_retention(log_retention);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
         let (to_apply, apply_inbox) = channel();
-        let (leadership_sender, leadership) = watch::channel(*replica.leadership());
+        let (leadership_sender, leadership) = watch::channel(*engine.leadership());
         let (ended_sender, ended) = watch::channel(None);
         let (collected_sender, collected) = watch::channel(0);
         let stale = Arc::new(OnceLock::new());
@@ -173,7 +173,7 @@ impl NodeRuntime {
         let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
             applier,
-            audit: audit_lines::AuditLines::new(&folder, identity.me, replica.last_index()),
+            audit: audit_lines::AuditLines::new(&folder, identity.me, engine.last_index()),
             state: state.clone(),
             watches: watches.clone(),
             checkpoints: checkpoints.clone(),
@@ -193,7 +193,7 @@ impl NodeRuntime {
             uncollected_changes: 0,
         }));
         let raft_thread = raft_thread::RaftThread {
-            replica,
+            engine,
             clock: Instant::now(),
             read_timeout: request_timeout(identity.election_timeout),
             inbox: raft_inbox,
@@ -486,17 +486,17 @@ impl NodeRuntime {
 
     /// The connection to a member broke.
     pub fn unreachable(&self, id: NodeId) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::Unreachable(id)));
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::Unreachable(id)));
     }
 
     /// The process of a member has exited, as its host reports.
     pub fn process_exited(&self, id: NodeId) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::ProcessExited(id)));
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::ProcessExited(id)));
     }
 
     /// Whether the disk is nearly full, so that this member should get no vote.
     pub fn set_disk_low(&self, is_low: bool) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::DiskLow(is_low)));
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::DiskLow(is_low)));
     }
 
     /// Whether the disk has not completed a write of the log for two election timeouts. This needs
@@ -507,7 +507,7 @@ impl NodeRuntime {
 
     /// The transfer of a snapshot ended.
     pub fn snapshot_sent(&self, to: NodeId, ok: bool) {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::SnapshotSent { to, ok }));
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::SnapshotSent { to, ok }));
     }
 
     /// Stops the node, because it was removed or something outside of the loop failed.
@@ -517,7 +517,7 @@ impl NodeRuntime {
 
     /// Transfers leadership, answers pending requests, flushes the state and ends the threads.
     pub async fn stop(&self) -> Result<(), Error> {
-        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::Stop));
+        let _ = self.to_raft.send(RaftThreadMessage::Input(EngineInput::Stop));
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             let joined = tokio::task::spawn_blocking(move || threads.join());

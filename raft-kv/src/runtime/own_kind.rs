@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raft_kv_replica::apply::ApplyReport;
+use raft_kv_engine::apply::ApplyReport;
 use raft_kv_types::{MemberKind, NodeId};
 
 /// What the applied state says about this member.

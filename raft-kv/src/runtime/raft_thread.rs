@@ -1,4 +1,4 @@
-//! The Raft loop. It drains its inbox, calls the replica and carries out what comes back. Frames
+//! The Raft loop. It drains its inbox, calls the engine and carries out what comes back. Frames
 //! go first, so that the network works while the disk does.
 
 use std::collections::HashMap;
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant, SystemTime};
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{Durable, LogWrite, RaftLog};
 use raft_kv_consensus::raft::PeerMessage;
-use raft_kv_replica::apply::ApplyWork;
-use raft_kv_replica::replica::{Replica, ReplicaInput, ReplicaOutput};
-use raft_kv_replica::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::ApplyWork;
+use raft_kv_engine::engine::{Engine, EngineInput, EngineOutput};
+use raft_kv_engine::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_types::error::{Error, NotDone, StorageFailure, Unknown};
 use raft_kv_types::{Leadership, Member, NodeId, StaleDirectory};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -31,7 +31,7 @@ use super::threads::{ApplyThreadMessage, RaftThreadMessage, stopped};
 use super::waiting_reads::Answer;
 use crate::limits;
 
-/// The most inputs for one call of the replica.
+/// The most inputs for one call of the engine.
 const MAX_INPUTS: usize = 4096;
 /// The most ticks made up for after a pause. A process that was suspended must not start an
 /// election before it has handled the frames that arrived in the meantime.
@@ -73,7 +73,7 @@ impl Callers {
 }
 
 pub(super) struct RaftThread {
-    pub(super) replica: Replica<RaftLog<FolderFiles>>,
+    pub(super) engine: Engine<RaftLog<FolderFiles>>,
     pub(super) clock: Instant,
     /// The timeout of the reads that share a request.
     pub(super) read_timeout: Duration,
@@ -94,7 +94,7 @@ pub(super) struct RaftThread {
     pub(super) durations: StageDurations,
     pub(super) counts: Arc<EventCounts>,
     pub(super) commit_timer: CommitTimer,
-    /// When to call the replica again, even without input.
+    /// When to call the engine again, even without input.
     pub(super) wake: Option<Instant>,
     pub(super) client_probe: ClientProbe,
 }
@@ -105,7 +105,7 @@ impl RaftThread {
         let mut timer = pin!(sleep_until(TimerInstant::from_std(next_tick)));
         let mut arrived = Vec::new();
         loop {
-            let delayed_ticks = self.replica.ticks_together() - 1;
+            let delayed_ticks = self.engine.ticks_together() - 1;
             let last_tick = next_tick + limits::TICK * delayed_ticks;
             let until =
                 TimerInstant::from_std(self.wake.map_or(last_tick, |wake| last_tick.min(wake)));
@@ -119,14 +119,14 @@ impl RaftThread {
             }
             let now = Instant::now();
             let mut inputs = Vec::with_capacity(arrived.len() + 1);
-            // The ticks that an idle replica leaves for the last one were due before anything
+            // The ticks that an idle engine leaves for the last one were due before anything
             // arrived. What has arrived comes before all others: a queued heartbeat of the leader
             // counts before an election timeout.
             add_ticks(&mut inputs, &mut next_tick, now, delayed_ticks);
             if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
                 return self.end(error).await;
             }
-            inputs.extend(self.client_probe.check(now).map(ReplicaInput::ClientThreadsHang));
+            inputs.extend(self.client_probe.check(now).map(EngineInput::ClientThreadsHang));
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
             if now >= next_tick {
                 next_tick = now + limits::TICK;
@@ -142,7 +142,7 @@ impl RaftThread {
 
     /// Handles inputs, and does what other threads need not do. Returns an error if the loop must
     /// end.
-    async fn handle(&mut self, mut inputs: Vec<ReplicaInput<Durable>>) -> Result<(), Error> {
+    async fn handle(&mut self, mut inputs: Vec<EngineInput<Durable>>) -> Result<(), Error> {
         loop {
             let (writes, sends) = self.step(inputs)?;
             if sends && (!writes.is_empty() || self.apply.has_direct()) {
@@ -151,25 +151,25 @@ impl RaftThread {
             }
             let written = if writes.is_empty() { Ok(None) } else { self.log.write(writes) };
             match written.map_err(|failed| self.storage_failed(&failed))? {
-                Some(proof) => inputs = vec![ReplicaInput::Durable(proof)],
+                Some(proof) => inputs = vec![EngineInput::Durable(proof)],
                 None => return self.apply.apply().map_err(|failed| self.storage_failed(&failed)),
             }
         }
     }
 
-    /// Calls the replica and carries out what comes back. Returns the writes for the log that are
+    /// Calls the engine and carries out what comes back. Returns the writes for the log that are
     /// left to this thread, and whether frames are to be sent.
-    fn step(&mut self, inputs: Vec<ReplicaInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
+    fn step(&mut self, inputs: Vec<EngineInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
         let received = inputs.iter().any(has_snapshot);
         let now = Instant::now();
-        self.replica.set_wall_clock(SystemTime::now());
+        self.engine.set_wall_clock(SystemTime::now());
         let effects = self
-            .replica
+            .engine
             .process(now - self.clock, inputs)
             .map_err(|failed| self.storage_failed(&failed))?;
         self.measure_commits(&effects, now);
         self.wake = effects.wake.map(|wake| self.clock + wake);
-        self.traced.observe(&self.replica, &effects);
+        self.traced.observe(&self.engine, &effects);
         if received {
             self.incoming
                 .settle(effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_))));
@@ -186,7 +186,7 @@ impl RaftThread {
         &mut self,
         arrived: Vec<RaftThreadMessage>,
         now: Instant,
-        inputs: &mut Vec<ReplicaInput<Durable>>,
+        inputs: &mut Vec<EngineInput<Durable>>,
     ) -> Result<(), Error> {
         let mut frames = Vec::new();
         let mut requests = Vec::new();
@@ -220,17 +220,17 @@ impl RaftThread {
                     requests.push(LocalRequest { ticket, deadline, request: NodeRequest::Barrier });
                 }
                 RaftThreadMessage::Input(input) => {
-                    if matches!(input, ReplicaInput::SnapshotSent { .. }) {
+                    if matches!(input, EngineInput::SnapshotSent { .. }) {
                         self.checkpoints.release();
                     }
                     inputs.push(input);
                 }
                 // The client may be gone.
                 RaftThreadMessage::RaftStatus(answer) => {
-                    drop(answer.send((self.replica.status(), self.replica.proposal_counts())))
+                    drop(answer.send((self.engine.status(), self.engine.proposal_counts())))
                 }
                 RaftThreadMessage::LeasesByExpiry(answer) => {
-                    drop(answer.send(self.replica.leases_by_expiry()))
+                    drop(answer.send(self.engine.leases_by_expiry()))
                 }
                 RaftThreadMessage::Failed(error) => return Err(error),
                 RaftThreadMessage::StorageFailed(failed) => {
@@ -240,10 +240,10 @@ impl RaftThread {
         }
         self.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if !frames.is_empty() {
-            inputs.push(ReplicaInput::Frames(frames));
+            inputs.push(EngineInput::Frames(frames));
         }
         if !requests.is_empty() {
-            inputs.push(ReplicaInput::Requests(requests));
+            inputs.push(EngineInput::Requests(requests));
         }
         Ok(())
     }
@@ -262,8 +262,8 @@ impl RaftThread {
     }
 
     /// Records how long the entries took that this step has committed.
-    fn measure_commits(&mut self, effects: &ReplicaOutput<LogWrite>, now: Instant) {
-        self.commit_timer.appended(self.replica.last_index(), self.replica.leads(), now);
+    fn measure_commits(&mut self, effects: &EngineOutput<LogWrite>, now: Instant) {
+        self.commit_timer.appended(self.engine.last_index(), self.engine.leads(), now);
         for work in &effects.apply {
             if let ApplyWork::Entries(entries) = work
                 && let Some(last) = entries.last()
@@ -275,13 +275,13 @@ impl RaftThread {
 
     /// Whether this thread may wait for the disk. A leader's heartbeats must not.
     fn may_wait(&self) -> bool {
-        !self.replica.leads() || self.replica.members().len() == 1
+        !self.engine.leads() || self.engine.members().len() == 1
     }
 
     /// Carries out everything in order: see [`step`](Self::step).
     fn carry_out(
         &mut self,
-        effects: ReplicaOutput<LogWrite>,
+        effects: EngineOutput<LogWrite>,
     ) -> Result<(Vec<LogWrite>, bool), Error> {
         if let Some(members) = &effects.members {
             self.transport.members(members);
@@ -299,7 +299,7 @@ impl RaftThread {
             self.log.send(std::mem::take(&mut writes));
         }
         for work in effects.apply {
-            self.apply.push(work, self.replica.applied_index());
+            self.apply.push(work, self.engine.applied_index());
         }
         for (ticket, result) in effects.answers {
             if let Some(callers) = self.callers.remove(&ticket) {
@@ -327,7 +327,7 @@ impl RaftThread {
             let folder = self.checkpoints.take(index);
             self.transport.send_snapshot(to, message, folder);
         }
-        if let Some(index) = effects.cut {
+        if let Some(index) = effects.truncated_to {
             self.checkpoints.forget_before(index);
         }
         if effects.stopped {
@@ -358,18 +358,18 @@ impl RaftThread {
 }
 
 /// Adds the ticks that are due at `now`, at most `most`.
-fn add_ticks(inputs: &mut Vec<ReplicaInput<Durable>>, next: &mut Instant, now: Instant, most: u32) {
+fn add_ticks(inputs: &mut Vec<EngineInput<Durable>>, next: &mut Instant, now: Instant, most: u32) {
     for _ in 0..most {
         if now >= *next {
-            inputs.push(ReplicaInput::Tick);
+            inputs.push(EngineInput::Tick);
             *next += limits::TICK;
         }
     }
 }
 
 /// Whether the input holds a received snapshot.
-fn has_snapshot(input: &ReplicaInput<Durable>) -> bool {
+fn has_snapshot(input: &EngineInput<Durable>) -> bool {
     let is_snapshot =
         |frame: &PeerFrame| matches!(frame, PeerFrame::Raft(message) if message.is_snapshot());
-    matches!(input, ReplicaInput::Frames(frames) if frames.iter().any(|(_, frame)| is_snapshot(frame)))
+    matches!(input, EngineInput::Frames(frames) if frames.iter().any(|(_, frame)| is_snapshot(frame)))
 }

@@ -1,7 +1,7 @@
 //! The stages of traced requests: what each request waited for, and how long.
 //!
 //! A [`StageRecorder`] belongs to the task that serves a request. Without one, a request costs a
-//! single check. The replica has no clock and knows nothing of traces: while a traced request is
+//! single check. The engine has no clock and knows nothing of traces: while a traced request is
 //! pending, the Raft thread looks after each step how far it has come, and notes the time.
 
 use std::collections::HashMap;
@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use raft_kv_consensus::raft::LogView;
-use raft_kv_replica::apply::ApplyWork;
-use raft_kv_replica::replica::{Replica, ReplicaOutput};
-use raft_kv_replica::request::{NodeRequest, Ticket};
+use raft_kv_engine::apply::ApplyWork;
+use raft_kv_engine::engine::{Engine, EngineOutput};
+use raft_kv_engine::request::{NodeRequest, Ticket};
 use raft_kv_store::EntryData;
 use raft_kv_types::{CommittedEntry, CommittedPayload, Index, RequestId};
 use tokio::task::JoinHandle;
@@ -165,24 +165,24 @@ impl TracedRequests {
         self.0.insert(ticket, request);
     }
 
-    /// Notes how far the requests have come, after a step of the replica and before its output is
+    /// Notes how far the requests have come, after a step of the engine and before its output is
     /// carried out.
     pub(super) fn observe<L: LogView>(
         &mut self,
-        replica: &Replica<L>,
-        output: &ReplicaOutput<L::Write>,
+        engine: &Engine<L>,
+        output: &EngineOutput<L::Write>,
     ) {
         if self.0.is_empty() {
             return;
         }
         let now = Instant::now();
-        let status = replica.status();
+        let status = engine.status();
         for (ticket, request) in &mut self.0 {
             // A request that was declined keeps its attempt until it has a new one.
-            if let Some(seq) = replica.pending_requests().attempt_of(*ticket)
+            if let Some(seq) = engine.pending_requests().attempt_of(*ticket)
                 && request.attempt.as_ref().is_none_or(|attempt| attempt.seq != seq)
             {
-                let entry = replica.leads().then_some(status.last_index);
+                let entry = engine.leads().then_some(status.last_index);
                 request.attempt =
                     Some(TracedAttempt { seq, begin: now, entry, synced: None, committed: None });
             }
@@ -194,7 +194,7 @@ impl TracedRequests {
         }
         if self.0.values().any(|request| request.is_uncommitted()) {
             for id in output.apply.iter().flat_map(committed_requests) {
-                let ticket = replica.pending_requests().ticket_of(&id);
+                let ticket = engine.pending_requests().ticket_of(&id);
                 let request = ticket.and_then(|ticket| self.0.get_mut(&ticket));
                 if let Some(attempt) = request.and_then(|request| request.attempt.as_mut()) {
                     attempt.committed.get_or_insert(now);

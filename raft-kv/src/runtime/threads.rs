@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use raft_kv_consensus::log::Durable;
 use raft_kv_consensus::raft::RaftStatus;
-use raft_kv_replica::apply::ApplyWork;
-use raft_kv_replica::pending_requests::ProposalCounts;
-use raft_kv_replica::replica::ReplicaInput;
-use raft_kv_replica::request::NodeRequest;
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::ApplyWork;
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::pending_requests::ProposalCounts;
+use raft_kv_engine::request::NodeRequest;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::{LeaseId, NodeId};
 use tokio::sync::mpsc::UnboundedSender;
@@ -35,8 +35,8 @@ pub(super) enum RaftThreadMessage {
     },
     /// Linearizable reads wait.
     Reads(ReadsMessage),
-    /// Anything else that the replica handles.
-    Input(ReplicaInput<Durable>),
+    /// Anything else that the engine handles.
+    Input(EngineInput<Durable>),
     RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
     LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
     Failed(Error),

@@ -1,5 +1,5 @@
 //! Linearizable reads that the Raft thread has not taken yet. They share one message to it, and one
-//! request to the replica: the quorum confirms the leader for all of them at once anyway.
+//! request to the engine: the quorum confirms the leader for all of them at once anyway.
 //!
 //! The round that confirms them starts after the Raft thread has taken them. So it covers every
 //! read that was added before.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use raft_kv_replica::request::NodeResponse;
+use raft_kv_engine::request::NodeResponse;
 use raft_kv_types::error::Error;
 use tokio::sync::oneshot;
 

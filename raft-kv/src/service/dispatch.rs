@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
-use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
@@ -366,7 +366,7 @@ impl Service {
         mut timeout: Duration,
     ) -> ServiceResult {
         match &mut command {
-            Command::Point(change) if !matches!(change, PointChange::Tidy { .. }) => {
+            Command::Point(change) if !matches!(change, PointChange::ExpirePoints { .. }) => {
                 change.stamp(&origin.author(&self.member)?, now_millis());
                 if matches!(change, PointChange::Rollback { .. }) {
                     timeout = timeout.max(ROLLBACK_TIMEOUT);

@@ -81,7 +81,7 @@ async fn a_renewing_client_survives_root_rotations() {
     through_rotations(&["a", "b", "c"], 3, 60, false).await.unwrap();
 }
 
-/// After a theft, the old certificate is rejected at once.
+/// After a key compromise, the old certificate is rejected at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_uses_its_renewed_certificate_at_once() {
     through_rotations(&["a"], 1, 60, true).await.unwrap();
@@ -201,10 +201,10 @@ async fn an_older_certificate_is_renewed() -> bool {
     let files = client(&nodes[0], dir.path(), "kept").await;
     let old = read_credentials_in(&files).unwrap();
     renew_once(&addresses(&nodes), &files).await.unwrap();
-    let thief = dir.path().join("thief");
-    std::fs::create_dir(&thief).unwrap();
-    write_credentials(&thief, &old).unwrap();
-    let renewed = renew_once(&addresses(&nodes), &thief).await;
+    let attacker = dir.path().join("attacker");
+    std::fs::create_dir(&attacker).unwrap();
+    write_credentials(&attacker, &old).unwrap();
+    let renewed = renew_once(&addresses(&nodes), &attacker).await;
     // The owner of the newest certificate can still renew it.
     if renewed.is_err() {
         renew_once(&addresses(&nodes), &files).await.unwrap();

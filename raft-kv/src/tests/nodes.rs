@@ -47,7 +47,7 @@ async fn forged_credentials(by: &Node, role: Role, node: NodeId) -> Credentials 
     let key = NodeKey::generate();
     let trusted = by.service().member.read(raft_kv_store::read::trusted).unwrap();
     let (cluster, name) =
-        (by.cluster(), if role == Role::Client { "thief".into() } else { String::new() });
+        (by.cluster(), if role == Role::Client { "attacker".into() } else { String::new() });
     let subject = Subject { cluster, node, role, name, hosts: Vec::new() };
     let signer = by.service().ca.leaf_signer();
     let chain =
@@ -57,7 +57,8 @@ async fn forged_credentials(by: &Node, role: Role, node: NodeId) -> Credentials 
 
 /// Changes nothing, but wakes the tasks that wait for a change of the certificate authority.
 async fn wake_renewers(node: &Node) {
-    let _ = node.service().ca.propose_trust(TrustChange::Tidy { now: now_seconds() }).await;
+    let _ =
+        node.service().ca.propose_trust(TrustChange::RemoveExpired { now: now_seconds() }).await;
 }
 
 fn record(node: &Node, id: NodeId) -> CertifiedNode {
@@ -98,7 +99,7 @@ fn lasting_requests() -> Vec<Request> {
     let request = NodeKey::generate().request().into();
     vec![
         Request::IssueCertificate {
-            name: "thief".into(),
+            name: "attacker".into(),
             role: Role::Client,
             issued_for: IssuedFor::Administrator,
             request,
@@ -426,10 +427,10 @@ async fn forged_certificates_are_rejected() {
             (Role::Worker, &[ConnectionPurpose::Client]),
         ] {
             for purpose in purposes {
-                let thief = forged_credentials(node, role, NodeId(0xbad + number as u64)).await;
+                let attacker = forged_credentials(node, role, NodeId(0xbad + number as u64)).await;
                 let (to, purpose) = (vec![node.addr().to_owned()], *purpose);
                 tries.spawn(async move {
-                    MemberConnection::connect(&to, &thief, purpose).await.map(drop)
+                    MemberConnection::connect(&to, &attacker, purpose).await.map(drop)
                 });
             }
         }
@@ -444,8 +445,8 @@ async fn forged_certificates_are_rejected() {
         (Role::Manager, nodes[1].id(), ConnectionPurpose::Client),
         (Role::Client, id_of(&client), ConnectionPurpose::Client),
     ] {
-        let thief = forged_credentials(&nodes[0], role, id).await;
-        assert_rejected(dial(&nodes[0], &thief, purpose).await, "newer certificate");
+        let attacker = forged_credentials(&nodes[0], role, id).await;
+        assert_rejected(dial(&nodes[0], &attacker, purpose).await, "newer certificate");
     }
     // A recorded node can't use a role other than its own.
     let climbed = forged_credentials(&nodes[0], Role::Manager, id_of(&client)).await;

@@ -12,7 +12,7 @@ const TIMELESS: &[&str] = &[
     "raft-kv/crates/consensus/src/raft/",
     "raft-kv/crates/store/",
     "raft-kv/crates/net/src/pki/",
-    "raft-kv/crates/replica/",
+    "raft-kv/crates/engine/",
     "raft-kv/crates/sim/",
 ];
 /// Prefixes of paths that only exist on one machine.

@@ -71,7 +71,7 @@ const WORKER_STEPS: &[TourStep] = &[
     ("kill the leading manager; all tasks keep running", Tour::kill_manager),
     ("deploy a broken release", |tour| tour.workers.bad_deploy(&tour.cluster)),
     ("roll it back", |tour| tour.workers.roll_back(&tour.cluster)),
-    ("a thief enrolls with a stolen token; one command takes the cluster back", |tour| {
+    ("an attacker enrolls with a stolen token; one command takes the cluster back", |tour| {
         tour.workers.take_back(&tour.cluster)
     }),
 ];

@@ -151,18 +151,18 @@ impl Workers {
         ))
     }
 
-    /// Lets a thief become an administrator, and takes the cluster back while managers and workers
-    /// are running.
+    /// Lets an attacker become an administrator, and takes the cluster back while managers and
+    /// workers are running.
     pub fn take_back(&mut self, cluster: &Cluster) -> Result<String, String> {
         let before = self.running(cluster, 0, 10, |_| true)?;
-        let (token, thief) = (self.dir.join("stolen-token"), self.dir.join("thief"));
-        let (token, thief) = (token.display().to_string(), thief.display().to_string());
+        let (token, attacker) = (self.dir.join("stolen-token"), self.dir.join("attacker"));
+        let (token, attacker) = (token.display().to_string(), attacker.display().to_string());
         cluster.call_as_member(&["token", "create", "client", "--admin", "--out", &token])?;
-        let as_thief = |words: &[&str]| {
+        let as_attacker = |words: &[&str]| {
             cluster.call_with(&[words, &["--endpoints", &cluster.endpoints(None)]].concat())
         };
-        as_thief(&["enroll", "--token-file", &token, "--name", "thief", "--out", &thief])?;
-        as_thief(&["member", "ls", "--cert-dir", &thief])?;
+        as_attacker(&["enroll", "--token-file", &token, "--name", "attacker", "--out", &attacker])?;
+        as_attacker(&["member", "ls", "--cert-dir", &attacker])?;
 
         // The tour's own client runs the command, so it is the only administrator that stays.
         let command = cluster
@@ -171,13 +171,13 @@ impl Workers {
         if ended.code != Some(0) {
             return Err(format!("`ca rotate --stolen` has failed: {}", ended.stderr));
         }
-        if as_thief(&["member", "ls", "--cert-dir", &thief]).is_ok() {
-            return Err("the thief still has access".into());
+        if as_attacker(&["member", "ls", "--cert-dir", &attacker]).is_ok() {
+            return Err("the attacker still has access".into());
         }
         self.run_command(cluster, 2, &["scale", "tour_web=11"])?;
         let tasks = self.running(cluster, 1, 11, |tasks| before.is_subset(tasks))?;
         Ok(format!(
-            "the thief is locked out, managers and workers have new certificates; 10 tasks \
+            "the attacker is locked out, managers and workers have new certificates; 10 tasks \
              unaffected, 1 added: {}",
             spread(&tasks)
         ))

@@ -143,8 +143,8 @@ pub enum Error {
     #[error(transparent)]
     Ended(#[from] Ended),
     /// A verified manager rejects the certificate. Usually this worker has missed the
-    /// rotation after a theft. Unlike after other errors, it goes on by itself once an operator has
-    /// readmitted it: call [`Agent::next`] again.
+    /// rotation after a key compromise. Unlike after other errors, it goes on by itself once an
+    /// operator has readmitted it: call [`Agent::next`] again.
     #[error("this worker is locked out: {0}")]
     LockedOut(ClusterError),
     /// A TLS connection can't be set up.

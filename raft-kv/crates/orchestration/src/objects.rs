@@ -83,7 +83,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 
     /// Whether a secret had another encryption key at `revision` than it has now. Its content from
-    /// then is older than a theft or a restore, and was replaced afterwards.
+    /// then is older than a key compromise or a restore, and was replaced afterwards.
     ///
     /// # Errors
     /// As for [`object_at`](Self::object_at).

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use raft_kv_consensus::raft::PeerMessage;
-use raft_kv_replica::apply::{ApplyInProgress, ApplyWork};
-use raft_kv_replica::replica::ReplicaInput;
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::{ApplyInProgress, ApplyWork};
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatcherId};
 use raft_kv_store::{MemoryStore, StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
@@ -154,7 +154,7 @@ impl Cluster {
         if report.trust {
             self.trust_changed(host);
         }
-        self.input(host, ReplicaInput::Applied(Box::new(report)));
+        self.input(host, EngineInput::Applied(Box::new(report)));
         // The store also flushes on its own when its memory is full, and collects garbage.
         if self.streams.delays.random_bool(0.02) {
             self.hosts[host].visible_state().flush()?;
@@ -203,7 +203,7 @@ impl Cluster {
             installed: true,
         });
         self.trust_changed(host);
-        self.input(host, ReplicaInput::Applied(Box::new(report)));
+        self.input(host, EngineInput::Applied(Box::new(report)));
         Ok(())
     }
 
@@ -213,7 +213,7 @@ impl Cluster {
         let process = self.hosts[host].process_mut();
         let meta = process.applier.applied();
         process.checkpoint = Some((meta.clone(), store));
-        self.input(host, ReplicaInput::CheckpointMade(meta));
+        self.input(host, EngineInput::CheckpointMade(meta));
     }
 
     pub(crate) fn flush(&mut self, host: HostId) {
@@ -290,14 +290,14 @@ impl Cluster {
             let process = self.hosts[host].process_mut();
             process.received_snapshot.whole = Some((meta, store));
             process.frames.push((from, PeerFrame::Raft(message)));
-            self.run_replica_soon(host);
+            self.run_engine_soon(host);
         }
         self.scheduler.after(Duration::from_millis(1), snapshot_sent(from, to, ok));
     }
 }
 
 fn snapshot_sent(from: NodeId, to: NodeId, ok: bool) -> ScheduledEvent {
-    ScheduledEvent::Input(from, ReplicaInput::SnapshotSent { to, ok })
+    ScheduledEvent::Input(from, EngineInput::SnapshotSent { to, ok })
 }
 
 /// Publishes a revision that is too large for the state machine to return at once, as the

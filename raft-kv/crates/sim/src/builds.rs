@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::cluster_version::NEWEST;
 use raft_kv_store::newer_build::Entered;
 use raft_kv_store::{Command, FutureValue, StateStore, newer_build};

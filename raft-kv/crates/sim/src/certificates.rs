@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_replica::request::Ticket;
+use raft_kv_engine::request::Ticket;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, KeyDigest, MemberRecord, NodeId, Role, RootDigest,

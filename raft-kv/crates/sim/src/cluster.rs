@@ -12,9 +12,9 @@ use raft_kv_consensus::files::sim_disk::DiskImage;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::Durable;
 use raft_kv_consensus::raft::PeerMessage;
-use raft_kv_replica::flush_schedule::LogRetention;
-use raft_kv_replica::replica::ReplicaInput;
-use raft_kv_replica::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::flush_schedule::LogRetention;
+use raft_kv_engine::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::watch::WatcherId;
 use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView, read};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
@@ -152,7 +152,7 @@ pub enum ClusterEvent {
 
 pub(crate) enum ScheduledEvent {
     Tick(HostId, u64),
-    RunReplica(HostId, u64),
+    RunEngine(HostId, u64),
     WriteLog(HostId, u64),
     Durable(HostId, u64, Durable),
     Apply(HostId, u64),
@@ -160,7 +160,7 @@ pub(crate) enum ScheduledEvent {
     Watch(WatchKey),
     Frame { from: NodeId, to: NodeId, bytes: Bytes },
     Snapshot { from: NodeId, to: NodeId, message: Box<PeerMessage>, store: SimStore },
-    Input(NodeId, ReplicaInput<Durable>),
+    Input(NodeId, EngineInput<Durable>),
     Join(HostId),
     Start(HostId, u64),
     CheckCertificate(HostId, u64),
@@ -196,7 +196,7 @@ pub struct ClusterCounts {
     /// Snapshots installed.
     pub snapshots_installed: u64,
     /// Times that a Raft log was compacted.
-    pub cuts: u64,
+    pub truncations: u64,
     /// Members that joined.
     pub joins: u64,
     /// Members that stopped because they had been removed.
@@ -431,7 +431,7 @@ impl Cluster {
     /// The host whose member leads and is ready. If there are two, the one with the higher term.
     pub fn leader(&self) -> Option<HostId> {
         let leads = |host: &HostId| {
-            let leadership = self.hosts[*host].replica()?.leadership();
+            let leadership = self.hosts[*host].engine()?.leadership();
             (leadership.leader == Some(self.hosts[*host].id) && leadership.ready)
                 .then_some(leadership.term)
         };
@@ -483,7 +483,7 @@ impl Cluster {
         process.pending_requests.insert(ticket);
         let deadline = process.loop_clock(now, &speed, step) + timeout;
         process.requests.push(LocalRequest { ticket, deadline, request: what });
-        self.run_replica_soon(host);
+        self.run_engine_soon(host);
         Some(ticket)
     }
 
@@ -582,8 +582,8 @@ impl Cluster {
     pub fn stop(&mut self, host: HostId) {
         if let Some(process) = &mut self.hosts[host].process {
             process.stopping = true;
-            process.inputs.push(ReplicaInput::Stop);
-            self.run_replica_soon(host);
+            process.inputs.push(EngineInput::Stop);
+            self.run_engine_soon(host);
         }
     }
 

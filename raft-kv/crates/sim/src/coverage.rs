@@ -152,7 +152,7 @@ impl SeedRun {
             ("snapshots sent", cluster.snapshots_sent),
             ("snapshots lost", cluster.snapshots_lost),
             ("snapshots installed", cluster.snapshots_installed),
-            ("logs compacted", cluster.cuts),
+            ("logs compacted", cluster.truncations),
             ("members joined", cluster.joins),
             ("reads of history for watchers", cluster.watch_reads),
             ("watches resumed", self.workload.resumed),

@@ -17,12 +17,12 @@ use crate::member::KnownProgress;
 /// A copy of a member's disk.
 pub(crate) struct HostImage {
     id: NodeId,
-    /// The run of the member's process at that time.
-    run: u64,
+    /// The incarnation of the member's process at that time.
+    incarnation: u64,
     disk: DiskImage,
     store: MemoryStore,
     bitrot: Bitrot,
-    incarnations: Vec<u64>,
+    processes: Vec<u64>,
 }
 
 impl Cluster {
@@ -47,12 +47,13 @@ impl Cluster {
     /// acknowledged.
     pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
         let id = self.hosts()[host].id;
-        let incarnations = self.other_incarnations(host);
+        let processes = self.other_incarnations(host);
         let seen =
-            self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
-        let promised = seen.map(|replica| replica.promise_of(id)).max().unwrap_or_default();
+            self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.engine());
+        let promised = seen.map(|engine| engine.promise_of(id)).max().unwrap_or_default();
         self.crash(host, true);
-        self.hosts[host].known_progress = Some(KnownProgress { run: 0, promised, incarnations });
+        self.hosts[host].known_progress =
+            Some(KnownProgress { incarnation: 0, promised, processes });
     }
 
     /// Copies a member's disk.
@@ -60,11 +61,11 @@ impl Cluster {
         let member = &self.hosts()[host];
         HostImage {
             id: member.id,
-            run: member.replica().map_or(u64::MAX, |replica| replica.began().0),
+            incarnation: member.engine().map_or(u64::MAX, |engine| engine.began().0),
             disk: member.disk.image(),
             store: member.store.snapshot(),
             bitrot: member.bitrot.copy(),
-            incarnations: self.other_incarnations(host),
+            processes: self.other_incarnations(host),
         }
     }
 
@@ -79,19 +80,23 @@ impl Cluster {
             return false;
         }
         let recorded = |other: &HostId| {
-            let runs =
-                self.hosts()[*other].store.view(raft_kv_store::read::runs).unwrap_or_default();
-            runs.iter().find(|(id, _)| *id == image.id).map_or(0, |(_, run)| run.number)
+            let incarnations =
+                self.hosts()[*other].store.view(raft_kv_store::read::incarnations).unwrap_or_default();
+            incarnations
+                .iter()
+                .find(|(id, _)| *id == image.id)
+                .map_or(0, |(_, incarnation)| incarnation.number)
         };
-        let run = others.iter().map(recorded).min().unwrap_or(0);
-        let seen = others.iter().filter_map(|other| self.hosts()[*other].replica());
-        let promised = seen.map(|replica| replica.promise_of(image.id)).max().unwrap_or_default();
+        let incarnation = others.iter().map(recorded).min().unwrap_or(0);
+        let seen = others.iter().filter_map(|other| self.hosts()[*other].engine());
+        let promised = seen.map(|engine| engine.promise_of(image.id)).max().unwrap_or_default();
         let known_progress = match restart {
-            // No later run is recorded, and no running member has seen a later acknowledgment.
-            true if run <= image.run => return false,
-            true => KnownProgress { run, promised: (0, 0), incarnations: Vec::new() },
-            false if self.other_incarnations(host) != image.incarnations => return false,
-            false => KnownProgress { run, promised, incarnations: image.incarnations.clone() },
+            // No later incarnation is recorded, and no running member has seen a later
+            // acknowledgment.
+            true if incarnation <= image.incarnation => return false,
+            true => KnownProgress { incarnation, promised: (0, 0), processes: Vec::new() },
+            false if self.other_incarnations(host) != image.processes => return false,
+            false => KnownProgress { incarnation, promised, processes: image.processes.clone() },
         };
         if restart {
             for other in others {
@@ -113,13 +118,12 @@ impl Cluster {
     pub(crate) fn runs_old_image(&self, id: NodeId) -> bool {
         let Some(host) = self.running(id) else { return false };
         let member = &self.hosts()[host];
-        let (Some(known_progress), Some(replica)) = (&member.known_progress, member.replica())
-        else {
+        let (Some(known_progress), Some(engine)) = (&member.known_progress, member.engine()) else {
             return false;
         };
-        let known = known_progress.incarnations.is_empty()
-            || known_progress.incarnations == self.other_incarnations(host);
-        let (run, begun) = replica.began();
-        known && (run < known_progress.run || begun < known_progress.promised)
+        let known = known_progress.processes.is_empty()
+            || known_progress.processes == self.other_incarnations(host);
+        let (incarnation, begun) = engine.began();
+        known && (incarnation < known_progress.incarnation || begun < known_progress.promised)
     }
 }

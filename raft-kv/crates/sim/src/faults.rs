@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft_kv_consensus::files::sim_disk::DiskImage;
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_types::{ConfChange, NodeId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;

@@ -101,7 +101,7 @@ impl InvariantChecks {
             }
             ClusterEvent::SentToWitness(host, last) => self.sent_to_witness(cluster, *host, *last),
             ClusterEvent::LogWritten(host) => {
-                if let Some(leader) = cluster.hosts()[*host].replica()
+                if let Some(leader) = cluster.hosts()[*host].engine()
                     && leader.leadership().role == RaftRole::Leader
                 {
                     self.witness.appended(
@@ -146,9 +146,9 @@ impl InvariantChecks {
 
     fn started(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
         self.states.started(host);
-        if let Some(replica) = cluster.hosts()[host].replica() {
+        if let Some(engine) = cluster.hosts()[host].engine() {
             let supported = NEWEST + u32::from(cluster.hosts()[host].next);
-            self.cluster_versions.started(cluster.hosts()[host].id(), replica.began().0, supported);
+            self.cluster_versions.started(cluster.hosts()[host].id(), engine.began().0, supported);
         }
         self.logs.forget(host);
         self.scan(cluster, host)?;
@@ -192,7 +192,7 @@ impl InvariantChecks {
     fn sent_to_witness(&mut self, cluster: &Cluster, host: HostId, last: Index) -> CheckResult {
         // The sender may have stopped or lost its leadership in the same step.
         let leader =
-            cluster.hosts()[host].replica().filter(|it| it.leadership().role == RaftRole::Leader);
+            cluster.hosts()[host].engine().filter(|it| it.leadership().role == RaftRole::Leader);
         let Some(leader) = leader else { return Ok(()) };
         let status = leader.status();
         let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
@@ -203,11 +203,11 @@ impl InvariantChecks {
     }
 
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        let Some(replica) = cluster.hosts()[host].replica().filter(|_| !cluster.is_witness(host))
+        let Some(engine) = cluster.hosts()[host].engine().filter(|_| !cluster.is_witness(host))
         else {
             return Ok(());
         };
-        match self.logs.scan(host, replica.log()) {
+        match self.logs.scan(host, engine.log()) {
             Ok(verdict) => verdict,
             // Reads from a damaged disk may fail. The member detects that itself.
             Err(_) if cluster.hosts()[host].is_disk_damaged() => Ok(()),
@@ -230,8 +230,8 @@ impl InvariantChecks {
     }
 
     fn complete(&self, cluster: &Cluster, host: HostId, term: Term) -> CheckResult {
-        let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
-        let log = replica.log();
+        let Some(engine) = cluster.hosts()[host].engine() else { return Ok(()) };
+        let log = engine.log();
         self.commits.leader(term, log.last_index(), |index| log.term(index).ok().flatten())
     }
 
@@ -241,8 +241,8 @@ impl InvariantChecks {
         host: HostId,
         entries: &[CommittedEntry],
     ) -> CheckResult {
-        let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
-        let by = replica.leadership().term;
+        let Some(engine) = cluster.hosts()[host].engine() else { return Ok(()) };
+        let by = engine.leadership().term;
         let mut news = false;
         for entry in entries {
             if self.commits.committed(entry, by)? {
@@ -258,7 +258,7 @@ impl InvariantChecks {
             return Ok(());
         }
         for (host, member) in cluster.hosts().iter().enumerate() {
-            let leads = member.replica().map(|replica| replica.leadership());
+            let leads = member.engine().map(|engine| engine.leadership());
             if let Some(leadership) =
                 leads.filter(|it| it.leader == Some(member.id()) && it.term > by)
             {

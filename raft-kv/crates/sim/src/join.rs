@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{ConfChange, Role, TrustChange};
@@ -29,14 +29,14 @@ impl Cluster {
         }
         let contacts: Vec<HostId> = (0..self.hosts.len())
             .filter(|contact| {
-                self.hosts[*contact].replica().is_some_and(|replica| !replica.members().is_empty())
+                self.hosts[*contact].engine().is_some_and(|engine| !engine.members().is_empty())
             })
             .collect();
         let Some(contact) = pick(&mut self.streams.joins, &contacts) else {
             return self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
         };
         let name = self.hosts[host].name.clone();
-        let members = self.hosts[contact].replica().expect("the process runs").members();
+        let members = self.hosts[contact].engine().expect("the process runs").members();
         let known =
             members.iter().find(|member| member.record.name == name).map(|member| member.record.id);
         let (step, what) = match (known, self.trusted(contact)) {

@@ -43,7 +43,7 @@ impl KeyInvariants {
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let leader = cluster.leader().map(|host| &cluster.hosts()[host]);
         let leader =
-            leader.filter(|host| !host.is_paused(cluster.now())).and_then(|host| host.replica());
+            leader.filter(|host| !host.is_paused(cluster.now())).and_then(|host| host.engine());
         let status = leader.map(|leader| leader.status());
         let before = std::mem::replace(
             &mut self.appended,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyRange, LeaseId, WatchRequest};

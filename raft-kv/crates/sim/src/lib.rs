@@ -44,7 +44,7 @@
 //! | `program` | [`Simulation`]: your own managers and workers in the cluster |
 //! | `run` | one seed: formation, faults, recovery, final checks |
 //! | `cluster`, `scheduler`, `network` | the hosts, the virtual clock and the links |
-//! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production replica, log and store |
+//! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production engine, log and store |
 //! | `join`, `trust`, `certificates`, `standbys`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
 //! | `managers`, `archiver` | an orchestrator and an archive beside them |

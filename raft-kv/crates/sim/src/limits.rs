@@ -1,4 +1,4 @@
 //! The limits that this crate enforces, and those of the crates below it.
 
+pub use raft_kv_engine::limits::*;
 pub use raft_kv_orchestration::limits::*;
-pub use raft_kv_replica::limits::*;

@@ -1,4 +1,4 @@
-//! A host and the member on it: the production replica, log writer, state machine and watch hub,
+//! A host and the member on it: the production engine, log writer, state machine and watch hub,
 //! over a simulated disk and a store that loses what was not flushed.
 //!
 //! Work that production code does on three threads is split into separate events here, so that
@@ -12,11 +12,11 @@ use raft_kv_consensus::files::sim_disk::SimDisk;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{Durable, LogWrite, LogWriter, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::LogView;
-use raft_kv_replica::apply::{Applier, ApplyInProgress, ApplyWork};
-use raft_kv_replica::flush_schedule::LogRetention;
-use raft_kv_replica::replica::{Replica, ReplicaIdentity, ReplicaInput};
-use raft_kv_replica::request::{LocalRequest, Ticket};
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::{Applier, ApplyInProgress, ApplyWork};
+use raft_kv_engine::engine::{Engine, EngineIdentity, EngineInput};
+use raft_kv_engine::flush_schedule::LogRetention;
+use raft_kv_engine::request::{LocalRequest, Ticket};
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatchHubOptions};
 use raft_kv_store::{EntryData, Genesis, MemoryStore, StateMachine, StateStore, StateView};
 use raft_kv_types::error::StorageFailure;
@@ -86,16 +86,16 @@ pub(crate) struct ReceivedSnapshot {
 pub(crate) struct MemberProcess {
     pub(crate) incarnation: u64,
     pub(crate) born: Duration,
-    pub(crate) replica: Replica<RaftLog<SimDisk>>,
+    pub(crate) engine: Engine<RaftLog<SimDisk>>,
     pub(crate) writer: LogWriter<SimDisk>,
     pub(crate) applier: Applier<SimStore>,
     pub(crate) hub: WatchHub,
-    pub(crate) inputs: Vec<ReplicaInput<Durable>>,
+    pub(crate) inputs: Vec<EngineInput<Durable>>,
     pub(crate) frames: Vec<(NodeId, PeerFrame)>,
     pub(crate) requests: Vec<LocalRequest>,
     pub(crate) ticks: u32,
-    pub(crate) replica_due: bool,
-    /// The time at which the replica last asked to be called again.
+    pub(crate) engine_due: bool,
+    /// The time at which the engine last asked to be called again.
     pub(crate) wake: Option<Duration>,
     pub(crate) writes: Vec<LogWrite>,
     pub(crate) persisting: bool,
@@ -170,10 +170,10 @@ pub(crate) struct StoppedHost {
 /// What other members know that is newer than a restored disk.
 #[derive(Clone, Debug)]
 pub(crate) struct KnownProgress {
-    /// The newest run of its process, and its last acknowledged entry.
-    pub(crate) run: u64,
+    /// The newest incarnation of its process, and its last acknowledged entry.
+    pub(crate) incarnation: u64,
     pub(crate) promised: (Term, Index),
-    pub(crate) incarnations: Vec<u64>,
+    pub(crate) processes: Vec<u64>,
 }
 
 /// The first member of a new cluster.
@@ -296,9 +296,9 @@ impl Host {
         self.store.view(read).expect("the in-memory store does not fail")
     }
 
-    /// The replica, while the process runs.
-    pub fn replica(&self) -> Option<&Replica<RaftLog<SimDisk>>> {
-        self.process.as_ref().map(|process| &process.replica)
+    /// The engine, while the process runs.
+    pub fn engine(&self) -> Option<&Engine<RaftLog<SimDisk>>> {
+        self.process.as_ref().map(|process| &process.engine)
     }
 
     /// Its process, which must run.
@@ -430,19 +430,19 @@ impl Host {
         let report = applier.start().map_err(StopReason::Storage)?;
         let hub =
             WatchHub::new(WatchHubOptions { recent_bytes: start.recent_bytes }, report.revision);
-        let identity = ReplicaIdentity {
+        let identity = EngineIdentity {
             me: self.id,
             boot: start.boot,
-            run: log.run(),
+            incarnation: log.incarnation(),
             seed: start.seed,
             election_timeout: limits::ELECTION_TIMEOUT,
         };
-        let replica = Replica::new(&identity, log, report).map_err(StopReason::Storage)?;
+        let engine = Engine::new(&identity, log, report).map_err(StopReason::Storage)?;
         self.incarnation += 1;
         self.process = Some(MemberProcess {
             incarnation: self.incarnation,
             born: start.now,
-            replica: replica.with_log_retention(start.log_retention),
+            engine: engine.with_log_retention(start.log_retention),
             writer,
             applier,
             hub,
@@ -450,7 +450,7 @@ impl Host {
             frames: Vec::new(),
             requests: Vec::new(),
             ticks: 0,
-            replica_due: false,
+            engine_due: false,
             wake: None,
             writes: Vec::new(),
             persisting: false,
@@ -487,7 +487,7 @@ impl Host {
 
     /// The last entry of the log, including entries that are staged but not written.
     pub fn log_end(&self) -> Option<Promise> {
-        let log = self.replica()?.log();
+        let log = self.engine()?.log();
         let index = log.last_index();
         let term = log.term(index).ok()??;
         Some(Promise { term, index })
@@ -500,7 +500,7 @@ impl MemberProcess {
         now.saturating_sub(self.born).mul_f64(speed.clock)
     }
 
-    /// The monotonic time that the replica uses.
+    /// The monotonic time that the engine uses.
     pub(crate) fn loop_clock(&self, now: Duration, speed: &Speed, step: i64) -> Duration {
         let clock = self.clock(now, speed);
         if crate::mutation!(UseAdjustableClock) {
@@ -510,22 +510,22 @@ impl MemberProcess {
         clock
     }
 
-    /// The inputs for the replica, in the order in which the production loop sorts them.
-    pub(crate) fn take_inputs(&mut self) -> Vec<ReplicaInput<Durable>> {
+    /// The inputs for the engine, in the order in which the production loop sorts them.
+    pub(crate) fn take_inputs(&mut self) -> Vec<EngineInput<Durable>> {
         let mut ticks = std::mem::take(&mut self.ticks);
-        // Those that were delayed because the replica was idle.
-        let delayed = ticks.min(self.replica.ticks_together() - 1);
+        // Those that were delayed because the engine was idle.
+        let delayed = ticks.min(self.engine.ticks_together() - 1);
         ticks -= delayed;
-        let mut inputs: Vec<_> = (0..delayed).map(|_| ReplicaInput::Tick).collect();
+        let mut inputs: Vec<_> = (0..delayed).map(|_| EngineInput::Tick).collect();
         inputs.append(&mut self.inputs);
         if !self.frames.is_empty() {
-            inputs.push(ReplicaInput::Frames(std::mem::take(&mut self.frames)));
+            inputs.push(EngineInput::Frames(std::mem::take(&mut self.frames)));
         }
         if !self.requests.is_empty() {
-            inputs.push(ReplicaInput::Requests(std::mem::take(&mut self.requests)));
+            inputs.push(EngineInput::Requests(std::mem::take(&mut self.requests)));
         }
         // Ticks that were missed during a pause are dropped.
-        inputs.extend((0..ticks.min(2)).map(|_| ReplicaInput::Tick));
+        inputs.extend((0..ticks.min(2)).map(|_| EngineInput::Tick));
         inputs
     }
 

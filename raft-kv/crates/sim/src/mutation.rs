@@ -1,7 +1,7 @@
 //! The deliberate bugs of this crate and of those below it. Each proves that a checker can fail.
 
+pub use raft_kv_engine::mutation::*;
 pub use raft_kv_orchestration::mutation::*;
-pub use raft_kv_replica::mutation::*;
 
 raft_kv_types::mutations! {
     /// The remaining time of leases and requests depends on a clock that can be set.

@@ -1,4 +1,4 @@
-//! Processes the events of a member's process: calls of the replica, frames and log writes.
+//! Processes the events of a member's process: calls of the engine, frames and log writes.
 //!
 //! It replaces `raft-kv/src/runtime` and makes no decisions of its own.
 
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_consensus::log::{Durable, LogWrite};
-use raft_kv_replica::apply::ApplyWork;
-use raft_kv_replica::replica::{ReplicaInput, ReplicaOutput};
-use raft_kv_replica::request::{NodeResponse, Ticket};
-use raft_kv_replica::wire::PeerFrame;
+use raft_kv_engine::apply::ApplyWork;
+use raft_kv_engine::engine::{EngineInput, EngineOutput};
+use raft_kv_engine::request::{NodeResponse, Ticket};
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_store::StateStore;
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
@@ -48,13 +48,11 @@ impl Cluster {
         }
         match event {
             ScheduledEvent::Tick(host, incarnation) => self.tick(host, incarnation),
-            ScheduledEvent::RunReplica(host, _) => self.turn(host),
+            ScheduledEvent::RunEngine(host, _) => self.turn(host),
             ScheduledEvent::WriteLog(host, incarnation) => self.persist(host, incarnation),
             ScheduledEvent::Durable(host, _, proof) => self.durable(host, proof),
             ScheduledEvent::Apply(host, _) => self.run_apply_task(host),
-            ScheduledEvent::Flushed(host, _, meta) => {
-                self.input(host, ReplicaInput::Flushed(*meta))
-            }
+            ScheduledEvent::Flushed(host, _, meta) => self.input(host, EngineInput::Flushed(*meta)),
             ScheduledEvent::Watch(key) => self.serve_watch(key),
             ScheduledEvent::Frame { from, to, bytes } => self.frame(from, to, bytes),
             ScheduledEvent::Snapshot { from, to, message, store } => {
@@ -215,22 +213,22 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn run_replica_soon(&mut self, host: HostId) {
+    pub(crate) fn run_engine_soon(&mut self, host: HostId) {
         let delay =
             span(&mut self.streams.delays, Duration::from_micros(1), Duration::from_micros(60));
         if let Some(process) =
-            self.hosts[host].process.as_mut().filter(|process| !process.replica_due)
+            self.hosts[host].process.as_mut().filter(|process| !process.engine_due)
         {
-            process.replica_due = true;
+            process.engine_due = true;
             let incarnation = process.incarnation;
-            self.scheduler.after(delay, ScheduledEvent::RunReplica(host, incarnation));
+            self.scheduler.after(delay, ScheduledEvent::RunEngine(host, incarnation));
         }
     }
 
-    pub(crate) fn input(&mut self, host: HostId, input: ReplicaInput<Durable>) {
+    pub(crate) fn input(&mut self, host: HostId, input: EngineInput<Durable>) {
         if let Some(process) = &mut self.hosts[host].process {
             process.inputs.push(input);
-            self.run_replica_soon(host);
+            self.run_engine_soon(host);
         }
     }
 
@@ -240,15 +238,15 @@ impl Cluster {
         let now = self.now();
         let Some(process) = &mut self.hosts[host].process else { return };
         process.ticks += 1;
-        let is_due = process.ticks >= process.replica.ticks_together();
-        if process.replica.leadership().leader.is_some() {
+        let is_due = process.ticks >= process.engine.ticks_together();
+        if process.engine.leadership().leader.is_some() {
             process.leaderless_since = now;
         } else if now - process.leaderless_since > LEADERLESS {
             process.leaderless_since = now;
             self.ask_whether_removed(host);
         }
         if is_due {
-            self.run_replica_soon(host);
+            self.run_engine_soon(host);
         }
     }
 
@@ -271,20 +269,20 @@ impl Cluster {
         let step = self.hosts[host].step;
         let wall_clock = self.wall_time(host);
         let Some(process) = &mut self.hosts[host].process else { return };
-        process.replica.set_wall_clock(wall_clock);
-        process.replica_due = false;
+        process.engine.set_wall_clock(wall_clock);
+        process.engine_due = false;
         let inputs = process.take_inputs();
         let received = process.received_snapshot.whole.is_some();
-        let durable = inputs.iter().any(|input| matches!(input, ReplicaInput::Durable(_)));
+        let durable = inputs.iter().any(|input| matches!(input, EngineInput::Durable(_)));
         let clock = process.loop_clock(now, &speed, step);
-        match process.replica.process(clock, inputs) {
+        match process.engine.process(clock, inputs) {
             Ok(effects) => {
-                assert_eq!(process.replica.broken_invariant(), None, "on host {host}");
+                assert_eq!(process.engine.broken_invariant(), None, "on host {host}");
                 if let Some(wake) = effects.wake.filter(|wake| process.wake != Some(*wake)) {
                     let incarnation = process.incarnation;
                     self.scheduler.after(
                         wake.saturating_sub(clock),
-                        ScheduledEvent::RunReplica(host, incarnation),
+                        ScheduledEvent::RunEngine(host, incarnation),
                     );
                 }
                 process.wake = effects.wake;
@@ -293,7 +291,7 @@ impl Cluster {
                         effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_)));
                     process.snapshot_processed(accepted);
                 }
-                let replaced = process.replica.status().persisted < self.hosts[host].promise.index;
+                let replaced = process.engine.status().persisted < self.hosts[host].promise.index;
                 if durable || replaced {
                     self.note_promise(host);
                 }
@@ -311,13 +309,13 @@ impl Cluster {
         use raft_kv_consensus::raft::LogView;
         let member = &mut self.hosts[host];
         let Some(process) = &member.process else { return };
-        let index = process.replica.status().persisted;
-        if let Ok(Some(term)) = process.replica.log().term(index) {
+        let index = process.engine.status().persisted;
+        if let Ok(Some(term)) = process.engine.log().term(index) {
             member.promise = crate::member::Promise { term, index };
         }
     }
 
-    pub(crate) fn carry_out(&mut self, host: HostId, effects: ReplicaOutput<LogWrite>) {
+    pub(crate) fn carry_out(&mut self, host: HostId, effects: EngineOutput<LogWrite>) {
         let id = self.hosts[host].id;
         if let Some(members) = &effects.members {
             self.note_removed(host);
@@ -369,8 +367,8 @@ impl Cluster {
         for (to, message) in effects.snapshots {
             self.send_snapshot(host, to, message);
         }
-        if let Some(index) = effects.cut {
-            self.counts.cuts += 1;
+        if let Some(index) = effects.truncated_to {
+            self.counts.truncations += 1;
             let process = self.hosts[host].process_mut();
             process.checkpoint = process.checkpoint.take().filter(|(meta, _)| meta.index >= index);
         }
@@ -392,7 +390,7 @@ impl Cluster {
         self.counts.exit_reports += u64::from(gone);
         self.counts.false_exit_reports += u64::from(!gone);
         let delay = span(&mut streams.gone, Duration::from_micros(50), Duration::from_millis(20));
-        self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::ProcessExited(peer)));
+        self.scheduler.after(delay, ScheduledEvent::Input(from, EngineInput::ProcessExited(peer)));
     }
 
     pub(crate) fn note_removed(&mut self, host: HostId) {
@@ -431,7 +429,7 @@ impl Cluster {
         let arrivals = self.network.send(self.scheduler.now(), (from, to), may_repeat(frame));
         if arrivals[0].is_none() && self.streams.delays.random_bool(0.2) {
             let delay = Duration::from_millis(self.streams.delays.random_range(1..500));
-            self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
+            self.scheduler.after(delay, ScheduledEvent::Input(from, EngineInput::Unreachable(to)));
         }
         if may_repeat(frame)
             && arrivals[0].is_some()
@@ -473,7 +471,7 @@ impl Cluster {
         });
         let process = self.hosts[host].process_mut();
         process.frames.push((from, frame));
-        self.run_replica_soon(host);
+        self.run_engine_soon(host);
     }
 
     // ---- log writes ----
@@ -520,9 +518,9 @@ impl Cluster {
         let process = self.hosts[host].process_mut();
         process.persisting = false;
         if process.writes.is_empty() {
-            self.hosts[host].durable_conf = process.replica.status().conf;
+            self.hosts[host].durable_conf = process.engine.status().conf;
         }
-        self.input(host, ReplicaInput::Durable(proof));
+        self.input(host, EngineInput::Durable(proof));
         self.persist_soon(host);
     }
 }
@@ -531,7 +529,7 @@ impl Cluster {
 pub(crate) fn place_of(event: &ScheduledEvent) -> Option<(HostId, u64)> {
     match event {
         ScheduledEvent::Tick(host, incarnation)
-        | ScheduledEvent::RunReplica(host, incarnation)
+        | ScheduledEvent::RunEngine(host, incarnation)
         | ScheduledEvent::WriteLog(host, incarnation)
         | ScheduledEvent::Durable(host, incarnation, _)
         | ScheduledEvent::Apply(host, incarnation)

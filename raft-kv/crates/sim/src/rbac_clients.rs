@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::auth::AuthStatus;
 use raft_kv_store::{Command, auth};
 use raft_kv_types::{AuthChange, Caller, KeyRange, Permission, PermissionKind, SealedSecret};

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::RaftLog;
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{
     Command, CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore,
     StateView, read,
@@ -230,7 +230,7 @@ impl RestoreRecovery {
             .map_err(storage_failure)?
             .expect("the survivor has a state");
         let sure =
-            raft_kv_replica::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
+            raft_kv_engine::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
         if read_store(&one.store, read::is_partially_applied)? {
             // Production code rejects this survivor too. Another member or a backup is needed.
             self.counts.add("survivors with a partially applied rollback", 1);

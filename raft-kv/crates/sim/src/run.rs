@@ -9,8 +9,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use raft_kv_consensus::log;
-use raft_kv_replica::flush_schedule::LogRetention;
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::flush_schedule::LogRetention;
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, newer_build, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::to_seconds;

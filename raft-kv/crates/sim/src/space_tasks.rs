@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_replica::replica::ReplicaInput;
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_store::{Command, read};
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
 use rand::Rng;
@@ -63,7 +63,7 @@ impl SpaceTasks {
         let Some(raised) = low_space_alarms(cluster, host) else { return DISK_CHECK_INTERVAL };
         let raised = raised.contains(&id);
         let enough = if raised { reserve + reserve / 4 } else { reserve };
-        cluster.input(host, ReplicaInput::DiskLow(free < enough));
+        cluster.input(host, EngineInput::DiskLow(free < enough));
         let change = match (free < enough, raised) {
             (true, false) => Some(AlarmRequest::Activate(id, AlarmKind::DiskLow)),
             (false, true) => Some(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)),
@@ -80,7 +80,7 @@ impl SpaceTasks {
         let member = &cluster.hosts()[host];
         let me = member.id();
         let now = cluster.now();
-        let status = member.replica().map(|replica| replica.status());
+        let status = member.engine().map(|engine| engine.status());
         let Some(status) = status.filter(|status| status.leader == Some(me)) else {
             return self.silent.retain(|(at, _), _| *at != host);
         };

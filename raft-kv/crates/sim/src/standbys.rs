@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_replica::request::NodeRequest;
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_types::{ConfChange, MemberKind, MemberRole};
 use rand::Rng;
 
@@ -60,7 +60,7 @@ impl Cluster {
 
     /// Whether every host has a member in the part that it should have, as the leader sees it.
     pub(crate) fn is_complete(&self) -> bool {
-        let leader = self.leader().and_then(|leader| self.hosts[leader].replica());
+        let leader = self.leader().and_then(|leader| self.hosts[leader].engine());
         let members = leader.map_or(&[][..], |leader| leader.members());
         let standbys = members.iter().filter(|it| it.role == MemberRole::Replica);
         let wanted = self.standbys.keys().filter(|host| !self.is_witness(**host)).count();
@@ -71,7 +71,7 @@ impl Cluster {
 /// Asks a leader to remove itself if only the witness would remain. It must refuse.
 pub(crate) fn remove_last_member_with_data(cluster: &mut Cluster) {
     let Some(leader) = cluster.leader() else { return };
-    let members = cluster.hosts()[leader].replica().map_or(&[][..], |leader| leader.members());
+    let members = cluster.hosts()[leader].engine().map_or(&[][..], |leader| leader.members());
     let count = |role| members.iter().filter(|member| member.role == role).count();
     if (count(MemberRole::Voter), count(MemberRole::Witness)) == (1, 1) {
         cluster.ask(

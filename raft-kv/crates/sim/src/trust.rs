@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use raft_kv_replica::replica::ReplicaInput;
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::engine::EngineInput;
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, RotationAction, StateStore, StateView, read};
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::from_seconds;
@@ -182,7 +182,7 @@ impl Cluster {
                 });
                 let delay = Duration::from_millis(self.streams.trust.random_range(1..100));
                 self.scheduler
-                    .after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
+                    .after(delay, ScheduledEvent::Input(from, EngineInput::Unreachable(to)));
                 false
             }
         }
@@ -343,7 +343,7 @@ impl Cluster {
 
     /// Proposes the next step of a rotation, if this member leads.
     fn advance_rotation(&mut self, host: HostId) {
-        let leadership = self.hosts[host].replica().map(|replica| replica.leadership());
+        let leadership = self.hosts[host].engine().map(|engine| engine.leadership());
         let leads = leadership.is_some_and(|it| it.leader == Some(self.hosts[host].id) && it.ready);
         if !leads || self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Drive)) {
             return;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{Command, CommandResponse, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
@@ -259,11 +259,11 @@ impl Workload {
     /// Requests the changes that are due, as the leader does in production once a second.
     fn keep_schedules(&mut self, cluster: &mut Cluster, host: HostId) {
         let member = &cluster.hosts()[host];
-        let leads = member.replica().is_some_and(|it| it.leadership().leader == Some(member.id()));
+        let leads = member.engine().is_some_and(|it| it.leadership().leader == Some(member.id()));
         let now = cluster.millis(host);
         let due = |view: &dyn StateView| raft_kv_store::read::points_due(view, now);
-        if leads && cluster.read(host, due).is_ok_and(|due| due.needs_tidy) {
-            let command = Command::Point(PointChange::Tidy { now });
+        if leads && cluster.read(host, due).is_ok_and(|due| due.is_due) {
+            let command = Command::Point(PointChange::ExpirePoints { now });
             cluster.ask(host, NodeRequest::from(command), Duration::from_secs(5));
             self.point_clients.counts.add("maintenance requests for rollback points", 1);
         }

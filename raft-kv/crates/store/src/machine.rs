@@ -127,9 +127,9 @@ impl<S: StateStore> StateMachine<S> {
         self.options.wants_previous = is_wanted;
     }
 
-    /// Sets the run of this member whose clients wait for responses. The ranges in a transaction
-    /// are read only for their requests. By default there are none, for example while a log is
-    /// replayed.
+    /// Sets the incarnation of this member whose clients wait for responses. The ranges in a
+    /// transaction are read only for their requests. By default there are none, for example while a
+    /// log is replayed.
     #[must_use]
     pub fn with_clients(mut self, member: NodeId, boot: u64) -> Self {
         self.options.clients = Some((member, boot));
@@ -281,7 +281,7 @@ impl<S: StateStore> StateMachine<S> {
         all.trust_changed |= output.trust_changed;
         all.revoked |= revoked;
         all.alarms_changed |= output.alarms_changed;
-        all.runs_changed |= output.runs_changed;
+        all.incarnations_changed |= output.incarnations_changed;
         all.audit.extend(output.audit);
         all.forget_log |= output.forget_log;
         let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins);

@@ -434,18 +434,18 @@ pub enum Rejection {
          member with an empty data directory"
     )]
     NodeRemoved,
-    /// The worker has missed the rotation after a theft. It gets no certificate until an operator
-    /// readmits it.
+    /// The worker has missed the rotation after a key compromise. It gets no certificate until an
+    /// operator readmits it.
     #[error(
         "certificate rejected: this worker is excluded; run `raft-kv node readmit --workers` on a \
          member"
     )]
     WorkerExcluded,
-    /// The backup key is older than a theft.
+    /// The backup key is older than a key compromise.
     #[error(
         "invalid backup key: it is from before `ca rotate --stolen` or a restore without the old \
-         secrets, or from a machine with a wrong clock, so a thief may have it; create another one \
-         with `raft-kv backup key FILE`, and start a new archive or a full backup with that"
+         secrets, or from a machine with a wrong clock, so an attacker may have it; create another \
+         one with `raft-kv backup key FILE`, and start a new archive or a full backup with that"
     )]
     BackupKeyOutdated,
     /// The role of the caller's certificate does not allow this request.

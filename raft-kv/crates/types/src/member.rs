@@ -37,24 +37,27 @@ pub enum MemberAction {
 }
 wire_enum!(MemberAction { 1 => Add, 2 => Promote, 3 => Remove });
 
-/// One run of a member, from opening its log until the process ends.
+/// One incarnation of a member, from opening its log until the process ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct MemberRun {
-    /// The run number, which is stored in the log and increases with each run. 0 if the log does
-    /// not count runs.
+pub struct Incarnation {
+    /// The number, which is stored in the log and increases with each incarnation. 0 if the log
+    /// does not count incarnations.
     pub number: u64,
-    /// A random number chosen at each start. Two runs with the same number but a different `boot`
-    /// began from copies of the same directory.
+    /// A random number chosen at each start. Two incarnations with the same number but a different
+    /// `boot` began from copies of the same directory.
     pub boot: u64,
 }
-wire_struct!(MemberRun { number, boot });
+wire_struct!(Incarnation { number, boot });
 
 impl std::fmt::Display for StaleDirectory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "this directory is an outdated copy: ")?;
         match self {
-            Self::Run { newest } => {
-                write!(f, "other members have seen a later run of this member, number {newest}")
+            Self::Incarnation { newest } => {
+                write!(
+                    f,
+                    "other members have seen a later incarnation of this member, number {newest}"
+                )
             }
             Self::Promised { term, index: 0 } => {
                 write!(
@@ -75,9 +78,9 @@ impl std::fmt::Display for StaleDirectory {
 /// Evidence that a member's data directory is an outdated copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StaleDirectory {
-    /// A later run of this member has been seen.
-    Run {
-        /// The number of the newest known run.
+    /// A later incarnation of this member has been seen.
+    Incarnation {
+        /// The number of the newest known incarnation.
         newest: u64,
     },
     /// Other members have a vote or an acknowledgement of this member that its directory does not
@@ -89,7 +92,7 @@ pub enum StaleDirectory {
         index: u64,
     },
 }
-wire_enum!(StaleDirectory { 1 => Run { newest }, 2 => Promised { term, index } });
+wire_enum!(StaleDirectory { 1 => Incarnation { newest }, 2 => Promised { term, index } });
 
 /// The Raft role of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -54,7 +54,7 @@ pub enum PointChange {
     },
     /// Removes expired points and creates the points that are due. The leader proposes it.
     /// Repeating it with the same time changes nothing.
-    Tidy {
+    ExpirePoints {
         /// The time at the leader, in milliseconds since 1970.
         now: i64,
     },
@@ -76,7 +76,7 @@ pub enum PointChange {
 }
 wire_enum!(PointChange {
     1 => Create { name, at, expires, author, comment, now }, 2 => Remove { name },
-    3 => SetSchedule(schedule), 4 => RemoveSchedule { name }, 5 => Tidy { now },
+    3 => SetSchedule(schedule), 4 => RemoveSchedule { name }, 5 => ExpirePoints { now },
     6 => Rollback { point, prefix, secrets, author, now },
 });
 
@@ -84,7 +84,7 @@ wire_enum!(PointChange {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SecretRollback {
     /// It reverts them. It is rejected if one that was replaced or deleted would get a content from
-    /// before a theft.
+    /// before a key compromise.
     #[default]
     Check,
     /// It leaves all of them as they are.
@@ -116,7 +116,7 @@ impl PointChange {
                 *author = caller.to_owned();
                 *now = millis;
             }
-            Self::Tidy { now } => *now = millis,
+            Self::ExpirePoints { now } => *now = millis,
             Self::Remove { .. } | Self::SetSchedule(_) | Self::RemoveSchedule { .. } => {}
         }
     }

@@ -1,4 +1,4 @@
-//! The purge, which takes all access away from a thief in one log entry.
+//! The purge, which takes all access away from an attacker in one log entry.
 
 use std::time::SystemTime;
 
@@ -13,9 +13,9 @@ use crate::{NodeId, Role, setters, wire_report, wire_struct};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Purge {
-    /// The earliest time at which the thief may have had access, by the leader's clock. Nodes and
-    /// users that were added since then are removed, and so are nodes that got a certificate from a
-    /// member that is removed.
+    /// The earliest time at which the attacker may have had access, by the leader's clock. Nodes
+    /// and users that were added since then are removed, and so are nodes that got a certificate
+    /// from a member that is removed.
     pub since: Option<SystemTime>,
     /// The nodes whose keys were stolen. They may have been removed already.
     pub remove: Vec<String>,
@@ -80,20 +80,20 @@ pub struct PurgeReport {
     pub deleted_users: Vec<String>,
     /// The users that can't log in until they get a new password.
     pub disabled_passwords: Vec<String>,
-    /// The users whose passwords stay valid. The thief may have the hashes.
+    /// The users whose passwords stay valid. The attacker may have the hashes.
     pub remaining_passwords: Vec<String>,
-    /// The users that stay, and whose password or roles were changed since the theft.
+    /// The users that stay, and whose password or roles were changed since the compromise.
     pub changed_users: Vec<String>,
-    /// The roles that were added or changed since the theft. They stay as they are.
+    /// The roles that were added or changed since the compromise. They stay as they are.
     pub changed_roles: Vec<String>,
     /// The names of the clients that stay and have an orchestrator's certificate.
     pub orchestrators: Vec<String>,
-    /// The IDs of the first 10,000 tasks that were created or changed since the theft. They stay.
-    /// If that time is compacted, all tasks count.
+    /// The IDs of the first 10,000 tasks that were created or changed since the compromise. They
+    /// stay. If that time is compacted, all tasks count.
     pub tasks: Vec<String>,
     /// The number of all such tasks.
     pub task_count: u64,
-    /// The names of the fences that were acquired since the theft.
+    /// The names of the fences that were acquired since the compromise.
     pub fences: Vec<String>,
     /// Whether authentication is enabled.
     pub authentication: bool,

@@ -98,14 +98,15 @@ pub struct SealingState {
     pub next: Option<PendingDataKey>,
     /// The highest number that a key was given.
     pub newest: DataKeyId,
-    /// A thief may know the keys up to this number; 0 if there was no theft. Every purge raises it.
+    /// An attacker may know the keys up to this number; 0 if there was no key compromise. Every
+    /// purge raises it.
     pub stolen: DataKeyId,
     /// The keys that encrypt objects of the kind `secret`, oldest first. They are never removed,
     /// because the history and backups need them. One is empty if a restore has lost it.
     pub object_keys: Vec<SealedSecret>,
-    /// How many of these encrypt nothing new, because a thief may know them.
+    /// How many of these encrypt nothing new, because an attacker may know them.
     pub retired_object_keys: u64,
-    /// How many of those were retired after a theft, and not only by a restore.
+    /// How many of those were retired after a key compromise, and not only by a restore.
     pub stolen_object_keys: u64,
     /// The time of the last purge or restore without the old secrets, in milliseconds since 1970.
     pub purged: Option<i64>,

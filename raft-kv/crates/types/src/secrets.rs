@@ -1,12 +1,12 @@
 //! The inventory of all secrets: what each one protects, where it is, and how it is replaced after
-//! a theft.
+//! a key compromise.
 //!
-//! The page docs/src/reference/threat-model.md is generated from it. The process test `theft` does
-//! not compile until it tries a new secret.
+//! The page docs/src/reference/threat-model.md is generated from it. The process test `compromise`
+//! does not compile until it tries a new secret.
 
 use crate::{Role, SecretLocation};
 
-/// How a secret is replaced after a theft.
+/// How a secret is replaced after a key compromise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replacement {
     /// `raft-kv ca rotate --stolen` does it in this way.
@@ -38,7 +38,7 @@ macro_rules! secrets {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What a thief can do with it.
+            /// What an attacker can do with it.
             pub fn gives(self) -> &'static str {
                 match self { $(Self::$variant => $gives,)* }
             }
@@ -128,7 +128,7 @@ secrets! {
     }
     Password {
         name: "password",
-        gives: "log in as its user; the hash lets a thief guess it",
+        gives: "log in as its user; the hash lets an attacker guess it",
         holders: "its user; members have the hash",
         place: "the state, encrypted with the data key; unencrypted in the snapshots of `raft-kv \
                 etcd` and in exports",
@@ -169,8 +169,8 @@ impl Role {
         }
     }
 
-    /// What the thief of such a node can do until the node is removed.
-    pub fn thief_can(self) -> &'static str {
+    /// What an attacker with such a node can do until the node is removed.
+    pub fn attacker_can(self) -> &'static str {
         match self {
             Self::Manager => {
                 "everything: all of them are fully trusted, and hold all data and secrets"

@@ -600,7 +600,7 @@ pub enum TrustChange {
         until: i64,
     },
     /// Removes expired records.
-    Tidy {
+    RemoveExpired {
         /// The time at the proposer.
         now: i64,
     },
@@ -643,7 +643,7 @@ pub enum TrustChange {
         /// The version of the current unlock key. Of two concurrent changes, one is rejected.
         version: u64,
     },
-    /// Takes all access away from a thief, and requests a new data key and a new root.
+    /// Takes all access away from an attacker, and requests a new data key and a new root.
     Purge(Box<Purge>),
     /// Changes nothing, but has all members log the client that asks to add, promote or remove a
     /// member. The entry of a membership change has no author.
@@ -674,7 +674,7 @@ wire_enum!(TrustChange {
     11 => NodeRemove { id, now },
     12 => NodeRole { id, role },
     13 => Readmit { id, until },
-    14 => Tidy { now },
+    14 => RemoveExpired { now },
     15 => VerifiedCertificates { nodes },
     16 => Confirmed { nodes, now },
     30 => KeyNext { id, now },
@@ -790,7 +790,7 @@ pub enum CaRequest {
     UnlockKeyRotate(Option<SecretString>),
     /// Returns the data keys. Only for members.
     Keys,
-    /// Takes all access away from a thief.
+    /// Takes all access away from an attacker.
     Purge(Purge),
     /// Returns what this purge would do.
     PurgePlan {

@@ -254,7 +254,7 @@ impl ArchiveFolder {
             let Listing { end: Ok(last), ended, .. } = Listing::read(folder, key.as_ref())? else {
                 return Ok(());
             };
-            if ended == Some(why) || ended == Some(ArchiveEnd::Theft) {
+            if ended == Some(why) || ended == Some(ArchiveEnd::KeyCompromise) {
                 return Ok(());
             }
             alive::write(create_partial_file(folder, ALIVE)?, last, Some(why), key.as_ref())

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_kv_replica::flush_schedule::LogRetention;
+use raft_kv_engine::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 

@@ -1,7 +1,7 @@
 //! Unlocks a locked member. At its start the member waits, without serving anything, for the
 //! cluster's unlock key on a Unix socket in its data directory. Only users with access to the
-//! directory can connect. A running member tells them the key, in case it was lost or a thief has
-//! replaced it.
+//! directory can connect. A running member tells them the key, in case it was lost or an attacker
+//! has replaced it.
 
 use std::path::Path;
 use std::time::Duration;

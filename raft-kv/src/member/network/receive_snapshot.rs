@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_net::{BulkConn, PeerEvent};
-use raft_kv_replica::wire::PeerFrame;
 use raft_kv_rocks::check::check_files;
 use raft_kv_types::NodeId;
 use raft_kv_types::Role;

@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_engine::wire::PeerFrame;
 use raft_kv_net::{
     BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfers,
     TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
 };
-use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::{read, witness};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -235,9 +235,9 @@ impl PeerTransport for MemberTransport {
 
 /// The error that a removed member gets.
 pub(crate) fn removed_message() -> String {
-    "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a \
-     recovery that started a new epoch without it; to join again, move or empty its data directory \
-     and use a join token or `etcdctl member add`"
+    "this member was removed from the cluster by `raft-kv member rm`, after a key compromise, or \
+     by a recovery that started a new epoch without it; to join again, move or empty its data \
+     directory and use a join token or `etcdctl member add`"
         .into()
 }
 
@@ -307,7 +307,7 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
         let _ = tokio::time::timeout_at(last_pass + long_pause(), removal).await;
         revocations = *changes.borrow_and_update();
         last_pass = tokio::time::Instant::now();
-        // A thief could keep a connection open with a request that it never completes.
+        // An attacker could keep a connection open with a request that it never completes.
         let purge = last_purge();
         if std::mem::replace(&mut known_purge, purge) != purge {
             member.rejoining.lock().clear();

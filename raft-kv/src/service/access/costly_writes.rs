@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_net::FairQueue;
-use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, NodeId};

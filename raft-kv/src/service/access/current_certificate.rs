@@ -1,8 +1,8 @@
 //! Allows requests that grant trust only with the current certificate of a node.
 //!
 //! A replaced certificate is still accepted for a short time, but it may have been replaced because
-//! its key was stolen. The thief must not get anything that stays valid afterwards: no certificate,
-//! no token, no key.
+//! its key was stolen. The attacker must not get anything that stays valid afterwards: no
+//! certificate, no token, no key.
 
 use std::time::{Duration, SystemTime};
 

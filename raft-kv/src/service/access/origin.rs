@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_kv_engine::request::NodeRequest;
 use raft_kv_net::{ClientCertificate, source_of};
-use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin, StateResult, StateView};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Annotation, Caller, Header, KeyDigest, NodeId};

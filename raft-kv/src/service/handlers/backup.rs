@@ -66,8 +66,8 @@ impl Service {
         started
     }
 
-    /// Rejects a backup key that a thief may have. Call it after reading the data keys, which may
-    /// follow a purge.
+    /// Rejects a backup key that an attacker may have. Call it after reading the data keys, which
+    /// may follow a purge.
     fn check_backup_key(&self, created: Option<i64>) -> Result<(), Error> {
         let purged = self.member.read(raft_kv_store::read::sealing)?.purged;
         let Some((created, purged)) = created.zip(purged) else { return Ok(()) };

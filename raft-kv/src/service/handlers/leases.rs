@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_types::error::Error;
 use raft_kv_types::{LeaseId, LeaseStatus};

@@ -3,7 +3,7 @@
 //! **Property:** such a member joins only in the place of an announced one, and with a
 //! peer certificate for its address if this member has one. So a member that was removed can't
 //! return by itself, and no voter is pushed out. A peer can't enroll clients. After a purge, no
-//! peer is admitted: the thief still has the certificates.
+//! peer is admitted: the attacker still has the certificates.
 //!
 //! The members of the first list are announced while the cluster forms. Later, the list admits
 //! nobody.
@@ -68,7 +68,7 @@ pub(crate) async fn place_of_peer(
     }
     ca.member.barrier(ca.member.runtime.request_timeout()).await?;
     if ca.member.read(read::sealing)?.stolen > 0 {
-        let why = "since a theft, it needs a token; create one with `raft-kv token create \
+        let why = "since a key compromise, it needs a token; create one with `raft-kv token create \
                    manager`, and set RAFT_KV_TOKEN";
         return Err(Rejection::invalid("new member", why).into());
     }

@@ -22,10 +22,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
     if member.leads() {
         let now = now_millis();
-        let PointsDue { needs_tidy, blocked } = member.read(|view| points_due(view, now))?;
-        if needs_tidy {
+        let PointsDue { is_due, blocked } = member.read(|view| points_due(view, now))?;
+        if is_due {
             member
-                .apply(Command::Point(PointChange::Tidy { now }), member.runtime.request_timeout())
+                .apply(
+                    Command::Point(PointChange::ExpirePoints { now }),
+                    member.runtime.request_timeout(),
+                )
                 .await?;
         }
         if !blocked.is_empty() {

@@ -4,11 +4,11 @@ use std::time::SystemTime;
 
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
+use raft_kv_engine::engine::EngineIdentity;
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, NodeKey, Prover};
 use raft_kv_net::{MemberConnection, check_listen_addr};
-use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
@@ -278,10 +278,10 @@ fn open_disk(
             return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
         }
     };
-    let identity = ReplicaIdentity {
+    let identity = EngineIdentity {
         me: node.node,
         boot: random(),
-        run: log.run(),
+        incarnation: log.incarnation(),
         seed: random(),
         election_timeout: tuning.election_timeout,
     };

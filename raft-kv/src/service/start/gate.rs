@@ -9,7 +9,7 @@
 //! 2. A member that waits for them stops if one earlier in the list has another cluster.
 //! 3. A member that serves alone stops, and stays stopped, if a member of another cluster calls its
 //!    address. That cluster still counts on it. This holds only in its first minute, and not after
-//!    a theft, because `rivals.rs` can't verify every caller.
+//!    a key compromise, because `rivals.rs` can't verify every caller.
 //!
 //! Rule 3 does not find members that are down or cut off. Only `Config::no_create` covers those.
 
@@ -78,7 +78,7 @@ impl Gate {
         let is_alone = state.view(is_alone)?;
         let is_forming = state.view(read::holds_state)? && state.view(read::forming)?.is_some();
         // A member of an established cluster needs no peer certificate any more.
-        if is_forming || log.is_first_run() || folder.join(FIRST_MINUTE_FILE).exists() {
+        if is_forming || log.is_first_incarnation() || folder.join(FIRST_MINUTE_FILE).exists() {
             gate.rivals = Arc::new(Rivals::new(valid_token.as_ref(), peers)?);
         }
         if !is_alone {
@@ -115,9 +115,9 @@ impl Gate {
             }
             tracing::warn!("{error}");
         }
-        let follows_theft = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
-        if !follows_theft && state.view(read::forming)?.is_none() {
-            if log.is_first_run() {
+        let follows_compromise = node.distrusts_token || state.view(read::sealing)?.stolen > 0;
+        if !follows_compromise && state.view(read::forming)?.is_none() {
+            if log.is_first_incarnation() {
                 write_private(&folder.join(FIRST_MINUTE_FILE), b"")?;
             }
             gate.heeds_callers = folder.join(FIRST_MINUTE_FILE).exists();
@@ -193,8 +193,11 @@ fn is_alone(view: &dyn StateView) -> Result<bool, StorageFailure> {
 }
 
 fn old_token(node: &NodeConfig, list_option: &str) -> Rejection {
-    let what =
-        if node.distrusts_token { "a thief may know it" } else { "it belongs to the old cluster" };
+    let what = if node.distrusts_token {
+        "an attacker may know it"
+    } else {
+        "it belongs to the old cluster"
+    };
     let why = format!(
         "this member was restored, and does not take it, because {what}. Start the member without \
          {list_option}, run `raft-kv token rotate cluster --out FILE`, and give that file to all \

@@ -136,8 +136,8 @@ pub struct BackupRestoreArgs {
     /// deleted user [default: keep these revocations, or fail if one can't be kept]
     #[arg(long)]
     pub undo_revocations: bool,
-    /// Restore the data without the secrets in the backup, because a thief may know them: the root
-    /// is new, and no old certificate, token or password is valid
+    /// Restore the data without the secrets in the backup, because an attacker may know them: the
+    /// root is new, and no old certificate, token or password is valid
     #[arg(long)]
     pub new_secrets: bool,
     /// Restore although secret objects can't be decrypted, because the backup was made without a

@@ -55,7 +55,7 @@ pub struct RotateArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     pub deadline: Option<Duration>,
     #[command(flatten)]
-    pub theft: TheftArgs,
+    pub compromise: CompromiseArgs,
     /// With --stolen and autolock: write the new unlock key to this file, which only you can read,
     /// instead of printing it
     #[arg(long, value_name = "FILE", requires = "stolen")]
@@ -70,8 +70,8 @@ pub struct RotateArgs {
 }
 
 #[derive(Args, Debug)]
-pub struct TheftArgs {
-    /// Take the cluster back after a disk, a token or a key was stolen: remove the thief's nodes
+pub struct CompromiseArgs {
+    /// Take the cluster back after a disk, a token or a key was stolen: remove the attacker's nodes
     /// and all administrators that are not kept, and replace every secret
     #[arg(long)]
     pub stolen: bool,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SignerArgs, TheftArgs};
+use super::{CompromiseArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SignerArgs};
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
@@ -30,7 +30,7 @@ pub struct RecoverArgs {
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
     #[command(flatten)]
-    pub theft: TheftArgs,
+    pub compromise: CompromiseArgs,
     #[command(flatten)]
     pub signer: SignerArgs,
 }

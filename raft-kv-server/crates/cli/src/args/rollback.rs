@@ -89,7 +89,7 @@ pub struct RollbackToArgs {
     /// Leave the objects of the kind `secret` as they are
     #[arg(long)]
     pub keep_secrets: bool,
-    /// Also bring back secrets from before a theft
+    /// Also bring back secrets from before a key compromise
     #[arg(long, conflicts_with = "keep_secrets")]
     pub revert_secrets: bool,
     #[command(flatten)]

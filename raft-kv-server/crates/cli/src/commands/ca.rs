@@ -7,7 +7,7 @@ use raft_kv::certificates::{CaStatus, NewRotation, RootDigest, read_custom_root}
 use serde::Serialize;
 
 use super::ca_status::{RotationFollower, UnattendedNodes, status_json, status_text};
-use super::theft;
+use super::compromise;
 use crate::args::{CaArgs, CaCommand, RotateArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
@@ -26,8 +26,8 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
                 .as_deref()
                 .map(|cert| read_custom_root(cert, key, cross))
                 .transpose()?;
-            if let Some(purge) = theft::purge_of(&rotate.theft)? {
-                return theft::run(connect, client, rotate, (purge, new), output).await;
+            if let Some(purge) = compromise::purge_of(&rotate.compromise)? {
+                return compromise::run(connect, client, rotate, (purge, new), output).await;
             }
             let before = client.ca_status().await?;
             if !yes {

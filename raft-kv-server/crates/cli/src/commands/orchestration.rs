@@ -155,8 +155,8 @@ pub async fn rolled_back(
         )));
     }
     if current.key.is_secret() && orchestrator.has_newer_key(&current.key, revision).await? {
-        let why = "is from before a theft or a restore; if it is safe, set it with `raft-kv state \
-                   update`";
+        let why = "is from before a key compromise or a restore; if it is safe, set it with \
+                   `raft-kv state update`";
         return Err(Failure::new(
             Kind::Rejected,
             format!("the content of {what} at revision {revision} {why}"),

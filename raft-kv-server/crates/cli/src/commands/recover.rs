@@ -12,8 +12,8 @@ use raft_kv::repair::{
 use raft_kv::{ClusterId, NodeId, Revision, Term};
 use serde::Serialize;
 
-use super::theft;
-use crate::args::{RecoverArgs, TheftArgs};
+use super::compromise;
+use crate::args::{CompromiseArgs, RecoverArgs};
 use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::text::closed_fences;
@@ -27,7 +27,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
         .external_signer(signer(&args.signer)?)
         .revisions(args.margin)
         .without_log(args.without_log)
-        .purge(theft::purge_of(&args.theft)?);
+        .purge(compromise::purge_of(&args.compromise)?);
     let data_dir = args.data_dir.as_path();
     let margin = args.margin;
     let status = match args.yes {
@@ -36,7 +36,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
     };
     output.print(
         || as_json(&status, data_dir),
-        || as_text(&status, data_dir, margin) + &theft_text(&status, &args.theft),
+        || as_text(&status, data_dir, margin) + &compromise_text(&status, &args.compromise),
     )?;
     match status {
         RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
@@ -47,12 +47,13 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
 }
 
 /// What `--stolen` has done, or would do.
-fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
+fn compromise_text(status: &RecoverStatus, args: &CompromiseArgs) -> String {
     let report = match (status, &parts(status).1.purged) {
         (RecoverStatus::Done(_), Some(report)) => report,
         (RecoverStatus::Possible(_), plan) if args.stolen => {
-            let known =
-                plan.as_ref().map_or(String::new(), |plan| theft::removed_text(plan, "to remove"));
+            let known = plan
+                .as_ref()
+                .map_or(String::new(), |plan| compromise::removed_text(plan, "to remove"));
             return known
                 + "The rules of --stolen also apply to the latest changes, which only the log \
                    has.\n";
@@ -64,8 +65,8 @@ fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
         "When it starts, the member replaces the data key and the root; `raft-kv ca status \
          --watch` waits for that.{unlock_key}\n\
          {}{}",
-        theft::removed_text(report, "removed"),
-        theft::advice_text(report, args.since)
+        compromise::removed_text(report, "removed"),
+        compromise::advice_text(report, args.since)
     )
 }
 

@@ -146,7 +146,7 @@ async fn a_worker_outlives_the_manager_that_it_was_given() {
 
 /// A worker whose runtime runs only when the test lets it.
 #[test]
-fn after_a_theft_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
+fn after_a_compromise_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     let (dir, member) = one_member();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let config =
@@ -158,15 +158,16 @@ fn after_a_theft_a_slow_worker_is_awaited_and_a_late_one_is_readmitted() {
     };
     connect(&mut agent);
 
-    let theft = ["ca", "rotate", "--stolen", "--yes", "--deadline"];
+    let compromise = ["ca", "rotate", "--stolen", "--yes", "--deadline"];
     std::thread::scope(|threads| {
-        let command = threads.spawn(|| cli_on(&member.data_dir, &[&theft[..], &["5m"]].concat()));
+        let command =
+            threads.spawn(|| cli_on(&member.data_dir, &[&compromise[..], &["5m"]].concat()));
         std::thread::sleep(Duration::from_secs(5));
         runtime.block_on(work_until("the new root", &mut agent, |_| command.is_finished()));
         command.join().unwrap().assert_success();
     });
 
-    assert_eq!(member.cli(&[&theft[..], &["1s"]].concat()).code, Some(7));
+    assert_eq!(member.cli(&[&compromise[..], &["1s"]].concat()).code, Some(7));
     let error = runtime.block_on(async { with_deadline("it notices", failure(&mut agent)).await });
     assert!(
         matches!(error, Error::LockedOut(_)) && error.to_string().contains("readmit --workers"),

@@ -96,7 +96,7 @@ fn long_commands_use_the_renewed_certificate_of_their_member() {
     let lease = text_field(&member.cli(&["lease", "grant", "20s"]).json(), "id");
     let mut renewing = spawn(command_on(&member.data_dir, &["lease", "keep-alive", &lease]));
     renewing.next_json().unwrap();
-    // After a theft, the member's old certificate is rejected at once.
+    // After a key compromise, the member's old certificate is rejected at once.
     member.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
     renewing.next_json().unwrap();
     let revision = member.put("k", "v");
@@ -283,7 +283,7 @@ fn check_full_disk(disk: &Path) {
 }
 
 #[test]
-fn an_archive_that_a_theft_has_ended_is_restored_only_with_a_decision() {
+fn an_archive_that_a_compromise_has_ended_is_restored_only_with_a_decision() {
     use crate::process::{command_on, one_member, path_str, raft_kv, spawn};
 
     let (folder, member) = one_member();

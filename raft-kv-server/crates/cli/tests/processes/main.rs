@@ -21,6 +21,8 @@ mod changed_types;
 mod cli_orchestration;
 mod client_files;
 mod client_listener;
+mod compromise;
+mod compromise_settings;
 mod crash_points;
 mod custom_root;
 mod cut_off_member;
@@ -61,8 +63,6 @@ mod standbys;
 mod start;
 mod stolen_root_key;
 mod stolen_witness;
-mod theft;
-mod theft_settings;
 mod tokens;
 #[cfg(feature = "otlp")]
 mod traces;

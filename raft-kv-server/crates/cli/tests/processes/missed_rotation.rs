@@ -76,7 +76,7 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
 }
 
 #[test]
-fn offline_nodes_are_readmitted_after_a_theft() {
+fn offline_nodes_are_readmitted_after_a_compromise() {
     let (folder, mut members) = cluster_of(3);
     let offline =
         |role: &str, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());

@@ -21,7 +21,7 @@ const LIMITS: [&str; 8] = [
     include_str!("../../../../../raft-kv/crates/types/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/store/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/consensus/src/limits.rs"),
-    include_str!("../../../../../raft-kv/crates/replica/src/limits.rs"),
+    include_str!("../../../../../raft-kv/crates/engine/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/rocks/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/net/src/limits.rs"),
     include_str!("../../../../../raft-kv/crates/orchestration/src/limits.rs"),
@@ -106,23 +106,23 @@ fn threat_model() {
     });
     let page = format!(
         "# Threat model\n\n\
-         These are all secrets of a cluster. A thief of a member's disk has those that members \
-         hold (here, the witness does not count as one), unless \
-         [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
-         case. Keys and values are readable on every disk.\n\n\
-         {}\n## After a theft\n\n\
-         [`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it can. No \
-         old secret reveals a new one.\n\n\
-         {}\n## What a thief of a node can do\n\n\
+         These are all secrets of a cluster. An attacker with a member's disk has those that \
+         members hold (here, the witness does not count as one), unless \
+         [autolock](../operate/encryption.md) is on. An attacker with a running member has them in \
+         any case. Keys and values are readable on every disk.\n\n\
+         {}\n## After a key compromise\n\n\
+         [`raft-kv ca rotate --stolen`](../operate/key-compromise.md) replaces all secrets that it \
+         can. No old secret reveals a new one.\n\n\
+         {}\n## What an attacker can do with a node\n\n\
          {}\n## Counters that a caller can raise\n\n\
          None of them can block others for good.\n\n\
          {}",
-        table(["secret", "a thief can", "held by", "stored in"], secrets),
+        table(["secret", "an attacker can", "held by", "stored in"], secrets),
         table(["secret", "replaced by", "how"], replacements),
         table(
-            ["node", "its thief can"],
+            ["node", "an attacker with it can"],
             Role::ALL
-                .map(|role| [role.holders(), role.thief_can()])
+                .map(|role| [role.holders(), role.attacker_can()])
                 .iter()
                 .chain([&ORCHESTRATOR])
                 .map(|row| row.map(str::to_owned))

@@ -1,5 +1,5 @@
-//! A thief has the witness: its directory, its token, and its running process. Nothing can be read
-//! or changed with them. What others change, every member logs.
+//! An attacker has the witness: its directory, its token, and its running process. Nothing can be
+//! read or changed with them. What others change, every member logs.
 
 use raft_kv::certificates::credentials_of;
 use raft_kv::{Client, Error, Rejection, Role, enroll};
@@ -52,12 +52,12 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
 
     // Its token.
     for options in [&[][..], &["--replica"]] {
-        let command = one.join_command("thief", &token, options);
-        Member::start_command(command, &folder.join("thief"))
+        let command = one.join_command("attacker", &token, options);
+        Member::start_command(command, &folder.join("attacker"))
             .unwrap_err()
             .assert_fails(1, &["only a witness"]);
     }
-    enroll(&token, std::slice::from_ref(&one.addr), "thief").await.unwrap_err();
+    enroll(&token, std::slice::from_ref(&one.addr), "attacker").await.unwrap_err();
 
     // Its directory. Without autolock, the key of a keyring is in the same file.
     let own = credentials_of(&witness.data_dir).unwrap().0;

@@ -68,9 +68,9 @@ pub enum BadHeader {
 
 /// Returns the salt of a segment. Every use of a file has a different salt, so earlier content of
 /// the file is never accepted.
-pub fn salt(identity: LogIdentity, sequence: u64, run: u64) -> u64 {
+pub fn salt(identity: LogIdentity, sequence: u64, incarnation: u64) -> u64 {
     let mut state = 0_u64;
-    for word in [identity.cluster.0, identity.node.0, sequence, run] {
+    for word in [identity.cluster.0, identity.node.0, sequence, incarnation] {
         state = (state ^ word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         state = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         state = (state ^ (state >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -213,11 +213,11 @@ pub enum RecordKind {
     Entry = 2,
     /// A [`HardState`].
     Hard = 3,
-    /// A cut: entries up to an index are dropped. Holds a [`SnapshotMeta`].
-    Cut = 4,
+    /// A truncation: entries up to an index are dropped. Holds a [`SnapshotMeta`].
+    Truncate = 4,
     /// A snapshot replaces all entries. Holds a [`HardState`] and a [`SnapshotMeta`].
     Snapshot = 5,
-    /// The log was opened. Holds the number of the run.
+    /// The log was opened. Holds the number of the incarnation.
     Opened = 6,
 }
 
@@ -227,7 +227,7 @@ impl RecordKind {
             1 => Self::Start,
             2 => Self::Entry,
             3 => Self::Hard,
-            4 => Self::Cut,
+            4 => Self::Truncate,
             5 => Self::Snapshot,
             6 => Self::Opened,
             _ => return None,

@@ -1,5 +1,5 @@
-//! Reads a log without changing it: no run begins, and nothing is synced, reused or repaired. This
-//! is for tools that show an operator what a member has before anything is decided.
+//! Reads a log without changing it: no incarnation begins, and nothing is synced, reused or
+//! repaired. This is for tools that show an operator what a member has before anything is decided.
 //!
 //! The data may come from the page cache only, so it must never be the reason for a promise to a
 //! peer.

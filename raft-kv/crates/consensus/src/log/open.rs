@@ -36,7 +36,7 @@ use crate::files::{File, Files};
 use crate::mutation;
 
 /// The result of [`RaftLog::open`].
-#[allow(clippy::large_enum_variant)] // Made once for each run of a process.
+#[allow(clippy::large_enum_variant)] // Made once for each start of a process.
 pub enum OpenedLog<F: Files> {
     /// Everything that was acknowledged is there.
     Ready {
@@ -52,7 +52,8 @@ pub enum OpenedLog<F: Files> {
     Incomplete {
         /// The last entry that the member acknowledged.
         marker: LogPosition,
-        /// The last entry in the log. It equals `marker` if only a vote, a term or a cut was lost.
+        /// The last entry in the log. It equals `marker` if only a vote, a term or a truncation was
+        /// lost.
         end: LogPosition,
     },
 }
@@ -68,8 +69,8 @@ pub fn describe_loss(marker: LogPosition, end: LogPosition) -> String {
         );
     }
     format!(
-        "it ends with entry {index} of term {term}, but an acknowledged vote, term or cut after it \
-         is missing"
+        "it ends with entry {index} of term {term}, but an acknowledged vote, term or truncation \
+         after it is missing"
     )
 }
 
@@ -161,12 +162,12 @@ impl<F: Files> RaftLog<F> {
         }
         // Everything in the state is committed, even if the commit index did not reach the disk.
         found.hard.commit = found.hard.commit.max(state.index);
-        let run = marker.counter + 1;
+        let incarnation = marker.counter + 1;
         let present: Vec<u64> = names.iter().filter_map(|name| segment_sequence(name)).collect();
         let tail = found.tail.expect("a log that reaches its marker has an end");
         let restart = raised(found.hard, &state);
-        let pool = SegmentPool::new(Arc::clone(&shared), options, identity, run, &names)?;
-        let mut log = Self::found(Arc::clone(&shared), options, identity, run, found, tail);
+        let pool = SegmentPool::new(Arc::clone(&shared), options, identity, incarnation, &names)?;
+        let mut log = Self::found(Arc::clone(&shared), options, identity, incarnation, found, tail);
         let (current, pool) = log.settle(&marker, pool, &present)?;
         let marker = (marker_file, marker.counter);
         let mut writer = LogWriter::new(shared, options, identity, pool, Some(current), marker);
@@ -178,7 +179,7 @@ impl<F: Files> RaftLog<F> {
         shared: Arc<LogShared<F>>,
         options: LogOptions,
         identity: LogIdentity,
-        run: u64,
+        incarnation: u64,
         last_sequence: u64,
         hard: HardState,
         boundary: SnapshotMeta,
@@ -188,7 +189,7 @@ impl<F: Files> RaftLog<F> {
             shared,
             options,
             identity,
-            run,
+            incarnation,
             hard,
             recorded: hard,
             boundary,
@@ -207,11 +208,12 @@ impl<F: Files> RaftLog<F> {
         shared: Arc<LogShared<F>>,
         options: LogOptions,
         identity: LogIdentity,
-        run: u64,
+        incarnation: u64,
         found: ReplayedLog,
         tail: LogTail,
     ) -> Self {
-        let mut log = Self::fresh(shared, options, identity, run, 0, found.hard, found.boundary);
+        let mut log =
+            Self::fresh(shared, options, identity, incarnation, 0, found.hard, found.boundary);
         log.recorded = found.recorded;
         log.slots = found.slots;
         log.tail = tail;
@@ -251,7 +253,8 @@ impl<F: Files> RaftLog<F> {
         Ok((current, pool))
     }
 
-    /// The first write of each run. From here on the chain differs from any that a crash cut off.
+    /// The first write of each incarnation. From here on the chain differs from any that a crash
+    /// cut off.
     fn begin(
         &mut self,
         writer: &mut LogWriter<F>,
@@ -259,8 +262,8 @@ impl<F: Files> RaftLog<F> {
     ) -> Result<(), StorageFailure> {
         let mut chunks = Vec::new();
         let last = self.last();
-        let run = self.run.to_bytes();
-        self.append(&mut chunks, RecordKind::Opened, (last.term, last.index), &[&run]);
+        let incarnation = self.incarnation.to_bytes();
+        self.append(&mut chunks, RecordKind::Opened, (last.term, last.index), &[&incarnation]);
         if self.hard != self.recorded {
             self.append_hard(&mut chunks);
         }

@@ -147,15 +147,15 @@ pub fn replay<F: Files>(
 }
 
 /// Checks the end of the records at `at`, after the marker. An interrupted write leaves old
-/// sectors, or sectors of this run. Fails if a sector before the first old one is neither, because
-/// it may have held acknowledged records.
+/// sectors, or sectors of this incarnation. Fails if a sector before the first old one is neither,
+/// because it may have held acknowledged records.
 fn reject_damaged_end<F: Files>(
     files: &F,
     segment: &SegmentContent,
     at: usize,
 ) -> Result<(), StorageFailure> {
-    // The sector with the end of the last record has the tag of the run. The record that names the
-    // run may have been cut.
+    // The sector with the end of the last record has the tag of the incarnation. The record that
+    // names the incarnation may have been truncated.
     let first = (at - 1) / sectors::SECTOR_DATA_BYTES;
     let own = segment.tags[first];
     match segment.tags.iter().enumerate().skip(first).find(|(_, tag)| tag.is_none() || **tag != own)
@@ -323,13 +323,13 @@ impl ReplayState {
                 self.hard = HardState::from_bytes(payload).map_err(bad)?;
                 check_numbers(&[self.hard.term, self.hard.commit])?;
             }
-            RecordKind::Cut => {
+            RecordKind::Truncate => {
                 let meta = SnapshotMeta::from_bytes(payload).map_err(bad)?;
                 check_numbers(&[meta.term, meta.index])?;
                 if meta.index < self.boundary.index || meta.index > self.last.index {
-                    return Err("a cut is outside of the log");
+                    return Err("a truncation is outside of the log");
                 }
-                self.cut(meta);
+                self.truncate(meta);
             }
             RecordKind::Snapshot => {
                 let (hard, meta) = <(HardState, SnapshotMeta)>::from_bytes(payload).map_err(bad)?;
@@ -392,7 +392,7 @@ impl ReplayState {
         Ok(())
     }
 
-    fn cut(&mut self, meta: SnapshotMeta) {
+    fn truncate(&mut self, meta: SnapshotMeta) {
         while self.first <= meta.index && !self.slots.is_empty() {
             self.slots.pop_front();
             self.first += 1;
@@ -408,7 +408,8 @@ impl ReplayState {
             .slots
             .back()
             .map_or(self.last, |slot| LogPosition { term: slot.term, ..self.last });
-        // If the log ends before its marker, the lost part may hold the cut that explains a gap.
+        // If the log ends before its marker, the lost part may hold the truncation that explains a
+        // gap.
         let expected = self.boundary.index + 1;
         let gap =
             if self.slots.is_empty() { last.index >= expected } else { self.first != expected };

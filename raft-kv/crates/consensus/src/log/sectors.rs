@@ -1,5 +1,5 @@
-//! The sectors of a segment. Each has a seal, which shows that the sector is complete and which run
-//! wrote it.
+//! The sectors of a segment. Each has a seal, which shows that the sector is complete and which
+//! incarnation wrote it.
 //!
 //! A disk writes a sector completely or not at all. So an interrupted write leaves old sectors
 //! among new ones, all with valid seals. An invalid seal means damage. This distinguishes an
@@ -24,15 +24,16 @@ const SEAL_BYTES: usize = 8;
 /// Bytes of sectors written at once into a new file.
 const CLEAR_BYTES: usize = 64 * 1024;
 
-/// Identifies the run of a member that wrote a sector, and the use of the file.
+/// Identifies the incarnation of a member that wrote a sector, and the use of the file.
 pub type SectorTag = u32;
 
-/// The tag of a sector that no run has written.
-const NO_RUN: SectorTag = 0;
+/// The tag of a sector that no incarnation has written.
+const NO_INCARNATION: SectorTag = 0;
 
-/// The tag of the run `run` in the segment with this salt.
-pub fn tag(salt: u64, run: u64) -> SectorTag {
-    crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &run.to_le_bytes()).max(NO_RUN + 1)
+/// The tag of `incarnation` in the segment with this salt.
+pub fn tag(salt: u64, incarnation: u64) -> SectorTag {
+    crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &incarnation.to_le_bytes())
+        .max(NO_INCARNATION + 1)
 }
 
 /// The offset in the file of the position `at`.
@@ -56,7 +57,7 @@ pub fn clear<T: File>(file: &T, length: u64) -> io::Result<()> {
     let mut bytes = vec![0; CLEAR_BYTES.min(length as usize)];
     for at in (0..length).step_by(CLEAR_BYTES) {
         let step = (length - at).min(CLEAR_BYTES as u64) as usize;
-        seal(&mut bytes[..step], at / SECTOR_BYTES as u64, NO_RUN);
+        seal(&mut bytes[..step], at / SECTOR_BYTES as u64, NO_INCARNATION);
         file.write_at(at, &bytes[..step])?;
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! Segment files: created ahead of use, reused, and removed.
 //!
 //! A segment gets its final name only after its header is synced. Records are written only after
-//! the name is synced. A segment must not be reused before the cut that releases it is on disk; the
-//! caller must ensure this.
+//! the name is synced. A segment must not be reused before the truncation that releases it is on
+//! disk; the caller must ensure this.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ pub struct SegmentPool<F: Files> {
     shared: Arc<LogShared<F>>,
     options: LogOptions,
     identity: LogIdentity,
-    run: u64,
+    incarnation: u64,
     spares: Vec<String>,
     next_spare: u64,
 }
@@ -67,13 +67,14 @@ impl<F: Files> SegmentPool<F> {
         shared: Arc<LogShared<F>>,
         options: LogOptions,
         identity: LogIdentity,
-        run: u64,
+        incarnation: u64,
         names: &[String],
     ) -> Result<Self, StorageFailure> {
         let mut found: Vec<u64> = names.iter().filter_map(|name| parse(name, "spare-")).collect();
         found.sort_unstable();
         let next_spare = found.last().map_or(1, |last| last + 1);
-        let mut pool = Self { shared, options, identity, run, spares: Vec::new(), next_spare };
+        let mut pool =
+            Self { shared, options, identity, incarnation, spares: Vec::new(), next_spare };
         if names.iter().any(|name| name == SEGMENT_NEW) {
             pool.remove(SEGMENT_NEW)?;
         }
@@ -109,9 +110,9 @@ impl<F: Files> SegmentPool<F> {
                 file
             }
         };
-        let salt = salt(self.identity, sequence, self.run);
+        let salt = salt(self.identity, sequence, self.incarnation);
         let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
-        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), 0);
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.incarnation), 0);
         let mut end = end.map_err(|e| failed("reading it", &e))?;
         end.append(&header).map_err(|e| failed("writing its header", &e))?;
         end.sync().map_err(|e| failed("syncing it", &e))?;
@@ -133,7 +134,7 @@ impl<F: Files> SegmentPool<F> {
         let name = segment_name(sequence);
         let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
         let file = self.shared.files.open(&name).map_err(|e| failed("opening it", &e))?;
-        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), at);
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.incarnation), at);
         let end = end.map_err(|e| failed("reading it", &e))?;
         end.sync().map_err(|e| failed("syncing it", &e))?;
         Ok(OpenSegment { sequence, length, end })

@@ -78,7 +78,7 @@ pub struct RaftLog<F: Files> {
     pub(super) shared: Arc<LogShared<F>>,
     pub(super) options: LogOptions,
     pub(super) identity: LogIdentity,
-    pub(super) run: u64,
+    pub(super) incarnation: u64,
     pub(super) hard: HardState,
     /// The hard state in the last record of the chain. It differs from `hard` only in the commit
     /// index.
@@ -119,16 +119,16 @@ impl<F: Files> RaftLog<F> {
         self.identity
     }
 
-    /// The number of this run, which lasts from this opening to the next. It is higher than that of
-    /// every earlier run.
-    pub fn run(&self) -> u64 {
-        self.run
+    /// The number of this incarnation, which lasts from this opening to the next. It is higher than
+    /// that of every earlier incarnation.
+    pub fn incarnation(&self) -> u64 {
+        self.incarnation
     }
 
     /// Whether this is the first opening since the log was created.
-    pub fn is_first_run(&self) -> bool {
+    pub fn is_first_incarnation(&self) -> bool {
         // Its creation has written the first marker.
-        self.run == 2
+        self.incarnation == 2
     }
 
     /// Bytes of entries in memory.
@@ -190,7 +190,7 @@ impl<F: Files> RaftLog<F> {
                 .options
                 .segment_bytes
                 .max(sectors::file_length(needed).next_multiple_of(4096)),
-            salt: salt(self.identity, sequence, self.run),
+            salt: salt(self.identity, sequence, self.incarnation),
             chain: self.tail.chain,
         };
         assert!(self.tail.length < u32::MAX as u64, "offsets within a segment have 32 bits");
@@ -444,12 +444,12 @@ impl<F: Files> LogView for RaftLog<F> {
 
     /// The state must hold everything up to `meta` durably before this is written. An index at or
     /// below the boundary changes nothing.
-    fn stage_cut(&mut self, number: u64, meta: &SnapshotMeta) -> LogWrite {
+    fn stage_truncate(&mut self, number: u64, meta: &SnapshotMeta) -> LogWrite {
         if meta.index <= self.boundary.index {
             return self.finish(number, Vec::new(), 0..0);
         }
         let mut chunks = Vec::new();
-        self.cut(&mut chunks, meta);
+        self.truncate(&mut chunks, meta);
         let free = self.release();
         self.finish(number, chunks, free)
     }
@@ -461,9 +461,9 @@ impl<F: Files> LogView for RaftLog<F> {
     fn stage_erase(&mut self, number: u64, meta: &SnapshotMeta) -> LogWrite {
         let mut chunks = Vec::new();
         if meta.index > self.boundary.index {
-            self.cut(&mut chunks, meta);
+            self.truncate(&mut chunks, meta);
         }
-        // After the cut, so that the new segment begins with this boundary.
+        // After the truncation, so that the new segment begins with this boundary.
         self.rotate(&mut chunks, 0);
         let free = self.release();
         LogWrite { erase: true, ..self.finish(number, chunks, free) }
@@ -471,10 +471,14 @@ impl<F: Files> LogView for RaftLog<F> {
 }
 
 impl<F: Files> RaftLog<F> {
-    fn cut(&mut self, chunks: &mut Vec<Chunk>, meta: &SnapshotMeta) {
-        assert!(meta.index <= self.last().index, "a cut must be within the log");
-        assert_eq!(self.slot(meta.index).term, meta.term, "a cut at an entry of another term");
-        self.append(chunks, RecordKind::Cut, (meta.term, meta.index), &[&meta.to_bytes()]);
+    fn truncate(&mut self, chunks: &mut Vec<Chunk>, meta: &SnapshotMeta) {
+        assert!(meta.index <= self.last().index, "a truncation must be within the log");
+        assert_eq!(
+            self.slot(meta.index).term,
+            meta.term,
+            "a truncation at an entry of another term"
+        );
+        self.append(chunks, RecordKind::Truncate, (meta.term, meta.index), &[&meta.to_bytes()]);
         let cached = self.first_cached();
         if meta.index >= cached {
             for (_, entry) in self.cache.drain(..(meta.index + 1 - cached) as usize) {

@@ -2,8 +2,8 @@
 //!
 //! For each group of writes there is one write and one sync for each segment it touches (nearly
 //! always one), then the proof. The marker is written when the caller has time. It is written
-//! before the proof if a run or a segment begins. The proof is never created earlier. After the
-//! first error the writer rejects everything, because the content of the disk is unknown.
+//! before the proof if an incarnation or a segment begins. The proof is never created earlier.
+//! After the first error the writer rejects everything, because the content of the disk is unknown.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,7 +44,7 @@ pub struct LogWriter<F: Files> {
     counter: u64,
     /// The newest marker, if it is not written yet.
     unmarked: Option<Marker>,
-    /// The segment to which the written marker points. 0 until this run has written one.
+    /// The segment to which the written marker points. 0 until this incarnation has written one.
     marked: u64,
     last_number: u64,
     failed: Option<StorageFailure>,
@@ -167,8 +167,8 @@ impl<F: Files> LogWriter<F> {
             self.put_chunk(chunk)?;
         }
         self.unmarked = marker.or(self.unmarked.take());
-        // The marker must never point to a released segment, and a run must not begin like the
-        // previous one.
+        // The marker must never point to a released segment, and an incarnation must not begin like
+        // the previous one.
         if let Some(marker) = self.unmarked.take_if(|marker| marker.sequence != self.marked) {
             self.put_marker(marker)?;
         }

@@ -427,8 +427,8 @@ impl<L: LogView> RaftCore<L> {
                 );
                 self.raw.mut_store().offer(meta);
             }
-            RaftInput::Cut(meta) => self.cut(&meta, false, out),
-            RaftInput::Erase(meta) => self.cut(&meta, true, out),
+            RaftInput::Truncate(meta) => self.truncate(&meta, false, out),
+            RaftInput::Erase(meta) => self.truncate(&meta, true, out),
         }
         Ok(false)
     }
@@ -697,10 +697,10 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    fn cut(&mut self, meta: &SnapshotMeta, forget: bool, out: &mut RaftOutput<L::Write>) {
+    fn truncate(&mut self, meta: &SnapshotMeta, forget: bool, out: &mut RaftOutput<L::Write>) {
         let applied = self.raw.raft.raft_log.applied;
         let log = &mut self.raw.mut_store().log;
-        // Earlier cuts may have left something to erase.
+        // Earlier truncations may have left something to erase.
         let first = log.first_index() - u64::from(forget);
         if meta.index < first || meta.index > applied {
             return;
@@ -708,7 +708,7 @@ impl<L: LogView> RaftCore<L> {
         self.writes += 1;
         out.writes.push(match forget {
             true => log.stage_erase(self.writes, meta),
-            false => log.stage_cut(self.writes, meta),
+            false => log.stage_truncate(self.writes, meta),
         });
         self.track_write(false, false);
     }

@@ -53,18 +53,18 @@ pub trait LogView {
 
     /// Cuts the log: drops entries up to and including `meta.index`, which a flushed state or a
     /// snapshot covers. `meta` becomes the boundary.
-    fn stage_cut(&mut self, number: u64, meta: &SnapshotMeta) -> Self::Write;
+    fn stage_truncate(&mut self, number: u64, meta: &SnapshotMeta) -> Self::Write;
 
     /// The files of the log contain no entry up to this one, except those that wait to be reused.
     fn erased_to(&self) -> Index {
         self.first_index() - 1
     }
 
-    /// As [`stage_cut`](Self::stage_cut), but the dropped entries are also erased from the disk.
-    /// New entries go to new files, and files that are not needed any more are removed instead of
-    /// reused. An entry after the cut keeps its file until a later call. `meta` may also be the
-    /// boundary, to erase what earlier cuts left.
+    /// As [`stage_truncate`](Self::stage_truncate), but the dropped entries are also erased from
+    /// the disk. New entries go to new files, and files that are not needed any more are removed
+    /// instead of reused. An entry after the truncation keeps its file until a later call. `meta`
+    /// may also be the boundary, to erase what earlier truncations left.
     fn stage_erase(&mut self, number: u64, meta: &SnapshotMeta) -> Self::Write {
-        self.stage_cut(number, meta)
+        self.stage_truncate(number, meta)
     }
 }

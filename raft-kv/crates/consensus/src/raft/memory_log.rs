@@ -20,7 +20,7 @@ pub struct LogImage {
 enum MemWriteKind {
     Stage(Option<HardState>, Vec<Entry>),
     Snapshot(HardState, SnapshotMeta),
-    Cut(SnapshotMeta),
+    Truncate(SnapshotMeta),
 }
 
 /// A staged write.
@@ -74,8 +74,12 @@ impl LogImage {
             MemWriteKind::Snapshot(hard, meta) => {
                 *self = Self { hard: *hard, boundary: meta.clone(), entries: Vec::new() };
             }
-            MemWriteKind::Cut(meta) => {
-                assert_eq!(self.term(meta.index), Some(meta.term), "cut at another entry's term");
+            MemWriteKind::Truncate(meta) => {
+                assert_eq!(
+                    self.term(meta.index),
+                    Some(meta.term),
+                    "truncation at another entry's term"
+                );
                 self.entries.drain(..(meta.index - self.boundary.index) as usize);
                 self.boundary = meta.clone();
             }
@@ -174,7 +178,7 @@ impl LogView for MemLog {
         self.write(number, MemWriteKind::Snapshot(hard, meta.clone()))
     }
 
-    fn stage_cut(&mut self, number: u64, meta: &SnapshotMeta) -> MemWrite {
-        self.write(number, MemWriteKind::Cut(meta.clone()))
+    fn stage_truncate(&mut self, number: u64, meta: &SnapshotMeta) -> MemWrite {
+        self.write(number, MemWriteKind::Truncate(meta.clone()))
     }
 }

@@ -81,8 +81,8 @@ pub enum RaftInput<P> {
     SnapshotMade(SnapshotMeta),
     /// Cuts the log: entries up to here are covered by flushed state and may be dropped. Ignored
     /// beyond the applied index.
-    Cut(SnapshotMeta),
-    /// As `Cut`, but the entries must also be erased from the disk.
+    Truncate(SnapshotMeta),
+    /// As `Truncate`, but the entries must also be erased from the disk.
     Erase(SnapshotMeta),
 }
 

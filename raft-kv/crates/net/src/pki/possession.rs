@@ -84,12 +84,12 @@ mod tests {
 
     /// Whether a node can be readmitted with its certificate but without its key.
     fn proof_without_the_key_is_accepted() -> bool {
-        let (key, thief) = (NodeKey::generate(), NodeKey::generate());
-        let request = thief.request();
+        let (key, attacker) = (NodeKey::generate(), NodeKey::generate());
+        let request = attacker.request();
         verify_possession_proof(
             &leaf(&key),
             &request,
-            &sign_possession_proof(thief.der(), &request).unwrap(),
+            &sign_possession_proof(attacker.der(), &request).unwrap(),
         )
         .is_ok()
     }

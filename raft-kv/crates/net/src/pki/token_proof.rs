@@ -133,7 +133,7 @@ impl Prover for JoinSecret {
 
 impl UnlockKey {
     /// Proves on the connection with this ID that the connecting node knows this key. The key
-    /// itself is never sent, because a thief with the token can pose as the server.
+    /// itself is never sent, because an attacker with the token can pose as the server.
     pub fn prove(&self, session: &TlsSessionId) -> Bytes {
         Bytes::copy_from_slice(
             hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref(),

@@ -1,9 +1,9 @@
-//! Upgrades: in the order of the log, the cluster version only rises when the newest run of every
-//! member supports it. A member that joined or started later may run an older build.
+//! Upgrades: in the order of the log, the cluster version only rises when the newest incarnation of
+//! every member supports it. A member that joined or started later may run an older build.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_kv_types::{ClusterVersion, ConfState, MemberRun, NodeId, RequestId};
+use raft_kv_types::{ClusterVersion, ConfState, Incarnation, NodeId, RequestId};
 
 use super::{CheckResult, violation};
 
@@ -13,11 +13,11 @@ const CHECK: &str = "the cluster version rises when all members support it";
 #[derive(Debug)]
 struct VersionProposal {
     to: ClusterVersion,
-    counted: Vec<(NodeId, MemberRun)>,
+    counted: Vec<(NodeId, Incarnation)>,
     members: BTreeSet<NodeId>,
 }
 
-/// The versions that each process run supports, and the proposals to raise the version.
+/// The versions that each incarnation supports, and the proposals to raise the version.
 #[derive(Debug, Default)]
 pub struct ClusterVersionCheck {
     supported: BTreeMap<(NodeId, u64), ClusterVersion>,
@@ -34,8 +34,8 @@ pub struct ClusterVersionCheck {
 
 impl ClusterVersionCheck {
     /// A member started with a build that supports versions up to `supported`.
-    pub fn started(&mut self, id: NodeId, run: u64, supported: ClusterVersion) {
-        self.supported.insert((id, run), supported);
+    pub fn started(&mut self, id: NodeId, incarnation: u64, supported: ClusterVersion) {
+        self.supported.insert((id, incarnation), supported);
     }
 
     /// A change of the configuration was committed.
@@ -48,7 +48,7 @@ impl ClusterVersionCheck {
         &mut self,
         request: RequestId,
         to: ClusterVersion,
-        counted: &[(NodeId, MemberRun)],
+        counted: &[(NodeId, Incarnation)],
     ) {
         let proposal =
             VersionProposal { to, counted: counted.to_vec(), members: self.members.clone() };
@@ -70,11 +70,16 @@ impl ClusterVersionCheck {
         self.version = to;
         self.raised += 1;
         for id in members {
-            let run = counted.iter().find(|(member, _)| *member == id).map(|(_, run)| run.number);
-            let supported = run.and_then(|run| self.supported.get(&(id, run)));
+            let incarnation = counted
+                .iter()
+                .find(|(member, _)| *member == id)
+                .map(|(_, incarnation)| incarnation.number);
+            let supported =
+                incarnation.and_then(|incarnation| self.supported.get(&(id, incarnation)));
             if supported.is_none_or(|version| *version < to) {
-                let detail =
-                    format!("raised to {to}, but {id} supports {supported:?} in run {run:?}");
+                let detail = format!(
+                    "raised to {to}, but {id} supports {supported:?} in incarnation {incarnation:?}"
+                );
                 return violation(CHECK, detail);
             }
         }
@@ -86,7 +91,7 @@ impl ClusterVersionCheck {
 mod tests {
     use super::*;
 
-    /// Checks a cluster of members 1 and 2. Member 2 is in its third run, with a build that
+    /// Checks a cluster of members 1 and 2. Member 2 is in its third incarnation, with a build that
     /// supports `version`.
     fn check(version: ClusterVersion, counted: &[(u64, u64)], done: bool, expect: bool) {
         let mut check_state = ClusterVersionCheck { version: 6, ..ClusterVersionCheck::default() };
@@ -97,7 +102,7 @@ mod tests {
         let request = RequestId { member: NodeId(1), boot: 1, seq: 1 };
         let counted: Vec<_> = counted
             .iter()
-            .map(|(id, number)| (NodeId(*id), MemberRun { number: *number, boot: 0 }))
+            .map(|(id, number)| (NodeId(*id), Incarnation { number: *number, boot: 0 }))
             .collect();
         check_state.record_proposal(request, 7, &counted);
         assert_eq!(

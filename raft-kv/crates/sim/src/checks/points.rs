@@ -206,7 +206,9 @@ impl PointCheck {
             PointChange::Remove { name } => {
                 self.points.get(name).cloned().map(PointChangeResponse::Removed).ok_or(())
             }
-            PointChange::SetSchedule(_) | PointChange::Tidy { .. } => Ok(PointChangeResponse::Done),
+            PointChange::SetSchedule(_) | PointChange::ExpirePoints { .. } => {
+                Ok(PointChangeResponse::Done)
+            }
             PointChange::RemoveSchedule { name } => {
                 self.schedules.get(name).map(|_| PointChangeResponse::Done).ok_or(())
             }
@@ -251,7 +253,7 @@ impl PointCheck {
             (PointChange::RemoveSchedule { name }, _) => {
                 self.schedules.remove(name);
             }
-            (PointChange::Tidy { now }, _) => self.tidy(*now, revision),
+            (PointChange::ExpirePoints { now }, _) => self.expire_points(*now, revision),
             (
                 PointChange::Rollback { point, author, now, .. },
                 PointChangeResponse::RolledBack(done),
@@ -290,7 +292,7 @@ impl PointCheck {
         }
     }
 
-    fn tidy(&mut self, now: i64, revision: Revision) {
+    fn expire_points(&mut self, now: i64, revision: Revision) {
         self.points.retain(|_, point| point.expires.is_none_or(|expires| to_millis(expires) > now));
         for status in self.schedules.values_mut() {
             let PointSchedule { name, every, keep } = status.schedule.clone();
@@ -493,7 +495,7 @@ mod tests {
             (roll_back("a"), 9, rolled_back(5, 9, 0, None)),
             (roll_back("before-rollback-9"), 10, rolled_back(8, 10, 2, Some("before-rollback-10"))),
             (
-                PointChange::Tidy { now: 1 },
+                PointChange::ExpirePoints { now: 1 },
                 10,
                 Ok(CommandResponse::Point(PointChangeResponse::Done)),
             ),
@@ -569,10 +571,16 @@ mod tests {
     fn schedules_make_points_and_keep_the_newest() {
         let schedule = PointSchedule { name: "s".into(), every: Duration::from_secs(60), keep: 2 };
         let done = || Ok(CommandResponse::Point(PointChangeResponse::Done));
-        let tidy =
-            |minutes: i64| (PointChange::Tidy { now: minutes * 60_000 }, 5 + minutes, done());
-        let changes =
-            [(PointChange::SetSchedule(schedule), 5, done()), tidy(1), tidy(1), tidy(2), tidy(3)];
+        let expire_points = |minutes: i64| {
+            (PointChange::ExpirePoints { now: minutes * 60_000 }, 5 + minutes, done())
+        };
+        let changes = [
+            (PointChange::SetSchedule(schedule), 5, done()),
+            expire_points(1),
+            expire_points(1),
+            expire_points(2),
+            expire_points(3),
+        ];
         let points = apply_changes(&changes).unwrap();
         let names: Vec<_> =
             points.at(99).points.into_iter().map(|point| (point.name, point.revision)).collect();

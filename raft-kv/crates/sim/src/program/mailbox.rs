@@ -12,7 +12,7 @@ use std::task::Waker;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_types::{Header, RangeRequest, RangeResponse, WatchBatch, WatchRequest, error};
 use rand_chacha::ChaCha8Rng;
 use thiserror::Error;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::Waker;
 use std::time::{Duration, SystemTime};
 
-use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_engine::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
@@ -220,7 +220,7 @@ impl Programs {
 
     fn header(cluster: &Cluster, host: HostId, revision: i64) -> Header {
         let member = &cluster.hosts()[host];
-        let term = member.replica().map_or(0, |replica| replica.leadership().term);
+        let term = member.engine().map_or(0, |engine| engine.leadership().term);
         Header { cluster: cluster.id, member: member.id(), revision, term }
     }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use raft_kv_engine::request::{NodeRequest, NodeResponse};
 use raft_kv_orchestration::{KeyValueStore, WatchStream};
-use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;

@@ -171,7 +171,7 @@ fn trust_action(
         | TrustChange::VerifiedCertificates { .. }
         | TrustChange::Confirmed { .. }
         | TrustChange::Failed { .. }
-        | TrustChange::Tidy { .. }
+        | TrustChange::RemoveExpired { .. }
         | TrustChange::KeyNext { .. }
         | TrustChange::KeyStored { .. }
         | TrustChange::Reseal { .. }

@@ -72,8 +72,8 @@ pub struct ApplyOutput {
     pub revoked: bool,
     /// Whether alarms were activated or deactivated.
     pub alarms_changed: bool,
-    /// Whether the recorded run of a member changed or was removed.
-    pub runs_changed: bool,
+    /// Whether the recorded incarnation of a member changed or was removed.
+    pub incarnations_changed: bool,
     /// Whether the log up to this point must be erased, because it contains secrets that are sealed
     /// with a retired key.
     pub forget_log: bool,
@@ -142,7 +142,7 @@ impl AppliedState {
 pub struct ApplyOptions {
     /// The number of keys that one step of a rollback processes.
     pub step_keys: usize,
-    /// The member and the run whose requests get the results of their ranges.
+    /// The member and the incarnation whose requests get the results of their ranges.
     pub clients: Option<(NodeId, u64)>,
     /// Whether the event of a put has the previous version even if its value must be read.
     pub wants_previous: bool,

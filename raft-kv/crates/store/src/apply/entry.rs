@@ -15,7 +15,7 @@ use crate::history::{compact, points, retention, undo};
 use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
-use crate::members::{self, runs, upgrade};
+use crate::members::{self, incarnations, upgrade};
 use crate::quota::alarm;
 use crate::{auth, kv, lease, quota, trust};
 
@@ -265,7 +265,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         #[cfg(any(test, feature = "test-hooks"))]
         Command::FutureCommand { mark } => next_version::mark(batch, *mark),
         Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
-        Command::RecordRun { id, run } => runs::record(batch, *id, *run),
+        Command::RecordIncarnation { id, incarnation } => {
+            incarnations::record(batch, *id, *incarnation)
+        }
         Command::ResetFence { key } => {
             crate::kv::fences::reset(batch, key).map(|()| CommandResponse::Done)
         }

@@ -1,8 +1,8 @@
 //! The access that a state grants and a later state of the same cluster has taken away.
 //!
 //! No right is taken from the later state, because a restore may be meant to get rid of what an
-//! intruder has added. Only the key of a renewed certificate is, since its node has no other one. A
-//! thief may have renewed it, so each such node is named.
+//! attacker has added. Only the key of a renewed certificate is, since its node has no other one.
+//! An attacker may have renewed it, so each such node is named.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -128,7 +128,7 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
         !is_stolen && state.roots.iter().any(|root| root.digest == digest)
     };
     for digest in old.roots.iter().map(|root| root.digest) {
-        // A rotation because of a theft that has begun continues in the restored cluster.
+        // A rotation because of a key compromise that has begun continues in the restored cluster.
         if stays(&old, digest) && !stays(&new, digest) {
             found(format!("root {digest} was replaced"), Remedy::Impossible);
         }

@@ -151,7 +151,7 @@ pub(crate) fn purge(batch: &mut ApplyBatch, report: &PurgeReport) -> Result<(), 
         let record = existing_user(batch, name)?.without_password();
         batch.overlay.put(Table::Trust, user_key(name), &record);
     }
-    // A new key would have to be sealed with a data key that the thief has.
+    // A new key would have to be sealed with a data key that the attacker has.
     status.token_key = SealedSecret::default();
     status.purged = status.revision + 1;
     advance(batch, status);

@@ -10,8 +10,8 @@ pub mod validate;
 use std::time::Duration;
 
 use raft_kv_types::{
-    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, LeaseId, Member,
-    MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Incarnation, LeaseId,
+    Member, MemberRecord, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
     Retention, Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
@@ -82,20 +82,21 @@ pub enum Command {
         /// Its key.
         key: bytes::Bytes,
     },
-    /// Records the current run of a member. Proposed by the leader; see `runs`.
-    RecordRun {
+    /// Records the current incarnation of a member. Proposed by the leader; see `incarnations`.
+    RecordIncarnation {
         /// The member.
         id: NodeId,
-        /// Its current run.
-        run: MemberRun,
+        /// Its current incarnation.
+        incarnation: Incarnation,
     },
     /// Raises the cluster version. Proposed by the leader once every member supports it; see
     /// `upgrade`.
     RaiseClusterVersion {
         /// The new cluster version.
         to: ClusterVersion,
-        /// The members that have reported that they support it, each with its run at that time.
-        counted: Vec<(NodeId, MemberRun)>,
+        /// The members that have reported that they support it, each with its incarnation at that
+        /// time.
+        counted: Vec<(NodeId, Incarnation)>,
     },
     /// Reverts the changes of a revision.
     Undo(UndoRequest),
@@ -112,7 +113,7 @@ wire_enum!(Command {
     8 => MemberUpdate(record), 10 => Noop,
     11 => Auth(change), 12 => Alarm(request),
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes },
-    21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
+    21 => RecordIncarnation { id, incarnation }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change),
     28 => SessionLeaseGrant { id, ttl },
     29 => ResetFence { key },

@@ -62,7 +62,7 @@ impl Command {
             | Self::Auth(_)
             | Self::Alarm(_)
             | Self::RaiseClusterVersion { .. } => CLUSTER,
-            Self::RecordRun { .. } => CommandRules { needs_intact_state: true, ..CLUSTER },
+            Self::RecordIncarnation { .. } => CommandRules { needs_intact_state: true, ..CLUSTER },
             Self::Noop => CommandRules { is_for_witness: true, ..PLAIN },
             #[cfg(any(test, feature = "test-hooks"))]
             Self::FutureCommand { .. } => {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::{
-    Annotation, AuthChange, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId,
+    Annotation, AuthChange, Compare, CompareTarget, Incarnation, KeyRange, LeaseId, NodeId,
     PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
@@ -41,7 +41,7 @@ impl Command {
                 Self::Retention(RetentionChange::Options { member, .. }) => member.len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::RaiseClusterVersion { counted, .. } => {
-                    counted.len() * size_of::<(NodeId, MemberRun)>()
+                    counted.len() * size_of::<(NodeId, Incarnation)>()
                 }
                 #[cfg(any(test, feature = "test-hooks"))]
                 Self::FutureCommand { .. } => 0,
@@ -53,7 +53,7 @@ impl Command {
                 | Self::Quota { .. }
                 | Self::Retention(_)
                 | Self::Noop
-                | Self::RecordRun { .. } => 0,
+                | Self::RecordIncarnation { .. } => 0,
                 Self::ResetFence { key } => key.len(),
             }
     }
@@ -109,7 +109,7 @@ fn trust_change_size(change: &TrustChange) -> usize {
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
         | TrustChange::MemberRequest { .. }
-        | TrustChange::Tidy { .. } => 0,
+        | TrustChange::RemoveExpired { .. } => 0,
     }
 }
 
@@ -120,7 +120,7 @@ fn point_change_size(change: &PointChange) -> usize {
         }
         PointChange::Remove { name } | PointChange::RemoveSchedule { name } => name.len(),
         PointChange::SetSchedule(schedule) => schedule.name.len(),
-        PointChange::Tidy { .. } => 0,
+        PointChange::ExpirePoints { .. } => 0,
         PointChange::Rollback { point, prefix, author, .. } => {
             point.len() + prefix.as_ref().map_or(0, Bytes::len) + author.len()
         }

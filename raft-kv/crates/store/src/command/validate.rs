@@ -62,7 +62,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::Alarm(_)
         | Command::Quota { .. }
         | Command::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
-        | Command::RecordRun { .. }
+        | Command::RecordIncarnation { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Noop => Ok(()),
     }

@@ -296,14 +296,14 @@ impl<'a> RangeCollector<'a> {
         let many = self.limit.saturating_mul(2).max(1024);
         let first = sorts_first(self.request) && self.found.len() > self.limit;
         if first || self.found.len() >= many || self.bytes > budget {
-            self.cut();
+            self.truncate();
         }
         // Rejected early, so that memory use never exceeds the budget.
         if self.bytes > budget { Err(too_large().into()) } else { Ok(()) }
     }
 
     /// Sorts the collected keys and applies the limit.
-    fn cut(&mut self) {
+    fn truncate(&mut self) {
         if !self.request.in_key_order() {
             let descend = self.request.sort_order == SortOrder::Descend;
             let target = self.request.sort_target;
@@ -321,7 +321,7 @@ impl<'a> RangeCollector<'a> {
 
     /// Returns the response. Values are read only now, so only for keys in the response.
     fn finish(mut self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
-        self.cut();
+        self.truncate();
         let response = |one: Candidate| match self.request {
             RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
             RangeRequest { sort_target: SortTarget::Value, .. } => {

@@ -8,7 +8,7 @@ use raft_kv_types::{
     ConfChange, ConfState, MemberKind, MemberKinds, MemberRecord, NodeId, SnapshotMeta,
 };
 
-use super::{kinds, runs};
+use super::{incarnations, kinds};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, field_limits};
@@ -53,7 +53,7 @@ pub fn config(
             batch.overlay.remove(Table::Members, member_key(record.id));
             trust::revoke_member(batch, record.id, &record.name)?;
             alarm::forget(batch, record.id)?;
-            runs::forget(batch, record.id)?;
+            incarnations::forget(batch, record.id)?;
         }
     }
     batch.output.members_changed = true;

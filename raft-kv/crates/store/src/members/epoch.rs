@@ -16,7 +16,7 @@ use raft_kv_types::{
     SnapshotMeta, Term,
 };
 
-use super::{changes, runs};
+use super::{changes, incarnations};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::points;
@@ -64,7 +64,7 @@ impl<S: StateStore> StateMachine<S> {
 
     /// Like [`begin_epoch`](Self::begin_epoch), together with a purge that trusts the member with
     /// the previous ID `old_id`. If that is rejected, nothing is changed.
-    pub fn begin_epoch_after_theft(
+    pub fn begin_epoch_after_compromise(
         &mut self,
         new: &NewEpoch,
         purge: &Purge,
@@ -117,7 +117,7 @@ fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
         batch.overlay.remove(Table::Members, member_key(record.id));
         trust::revoke_member(batch, record.id, &record.name)?;
         alarm::forget(batch, record.id)?;
-        runs::forget(batch, record.id)?;
+        incarnations::forget(batch, record.id)?;
     }
     changes::change_kinds(batch, MemberKinds::clear)?;
     trust::revoke_remaining_managers(batch)

@@ -11,7 +11,7 @@ use crate::command::{CommandResponse, FutureValue};
 use crate::tables::Table;
 use crate::tables::format::load;
 
-/// The key of the value, after the members, alarms and runs.
+/// The key of the value, after the members, alarms and incarnations.
 const KEY: &[u8] = &[9];
 
 /// Executes the new command.

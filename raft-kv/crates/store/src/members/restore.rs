@@ -18,7 +18,7 @@ use raft_kv_types::{
 };
 
 use super::genesis::RestoreOptions;
-use super::{changes, epoch, runs};
+use super::{changes, epoch, incarnations};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::{points, raise_revision};
@@ -162,8 +162,8 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     for (id, _) in active_alarms::alarms(batch.view())? {
         alarm::forget(batch, id)?;
     }
-    for (id, _) in runs::runs(batch.view())? {
-        runs::forget(batch, id)?;
+    for (id, _) in incarnations::incarnations(batch.view())? {
+        incarnations::forget(batch, id)?;
     }
     changes::change_kinds(batch, MemberKinds::clear)?;
     batch.state.applied.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };

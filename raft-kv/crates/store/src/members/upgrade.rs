@@ -2,11 +2,11 @@
 //! it.
 
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
+use raft_kv_types::{ClusterVersion, Incarnation, NodeId};
 
 use super::cluster_version::{OLDEST, check_supported};
+use super::incarnations::incarnations;
 use super::records::ids;
-use super::runs::runs;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
@@ -30,20 +30,27 @@ pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Resu
 
 /// Raises the cluster version.
 ///
-/// Rejected unless `counted` contains every member with its newest recorded run. A missing member
-/// has joined or restarted since, possibly with an older build.
+/// Rejected unless `counted` contains every member with its newest recorded incarnation. A missing
+/// member has joined or restarted since, possibly with an older build.
 pub fn raise(
     batch: &mut ApplyBatch,
     to: ClusterVersion,
-    counted: &[(NodeId, MemberRun)],
+    counted: &[(NodeId, Incarnation)],
 ) -> Result<CommandResponse, ApplyError> {
     if to <= batch.state.cluster_version {
         return Ok(CommandResponse::Done);
     }
-    let seen = runs(batch.view())?;
-    let newest =
-        |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
-    let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
+    let seen = incarnations(batch.view())?;
+    let newest = |id| {
+        seen.iter()
+            .find(|(member, _)| *member == id)
+            .map_or(0, |(_, incarnation)| incarnation.number)
+    };
+    let counts = |id| {
+        counted
+            .iter()
+            .any(|(member, incarnation)| *member == id && incarnation.number >= newest(id))
+    };
     let conf = &batch.state.applied.conf;
     let other = ids(conf).into_iter().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {

@@ -7,8 +7,8 @@ use crate::members::newer_build;
 const NEXT: ClusterVersion = NEWEST + 1;
 const OTHER: NodeId = NodeId(8);
 
-fn run(number: u64) -> MemberRun {
-    MemberRun { number, boot: number }
+fn incarnation(number: u64) -> Incarnation {
+    Incarnation { number, boot: number }
 }
 
 /// A state that this build has created, with two members.
@@ -17,16 +17,16 @@ fn two_members() -> Bench {
     let record = member(OTHER, "two");
     let after = ConfState { voters: vec![VOTER], learners: vec![OTHER] };
     bench.configure(ConfChange::AddLearner(record), after);
-    bench.ask(Command::RecordRun { id: OTHER, run: run(3) }).unwrap();
+    bench.ask(Command::RecordIncarnation { id: OTHER, incarnation: incarnation(3) }).unwrap();
     bench
 }
 
 #[test]
-fn the_cluster_version_requires_the_newest_run_of_every_member() {
+fn the_cluster_version_requires_the_newest_incarnation_of_every_member() {
     let check = |counted: &[(NodeId, u64)], rises: bool| {
         let mut bench = two_members();
         let _build = newer_build::enter(true);
-        let counted = counted.iter().map(|(id, number)| (*id, run(*number))).collect();
+        let counted = counted.iter().map(|(id, number)| (*id, incarnation(*number))).collect();
         let result = bench.ask(Command::RaiseClusterVersion { to: NEXT, counted });
         assert_eq!(result.is_ok(), rises, "{result:?}");
         let expect = if rises { NEXT } else { NEWEST };
@@ -47,7 +47,7 @@ fn the_cluster_version_requires_the_newest_run_of_every_member() {
 fn the_cluster_version_never_decreases_or_exceeds_the_build() {
     let mut bench = two_members();
     let _build = newer_build::enter(true);
-    let counted = vec![(VOTER, run(1)), (OTHER, run(3))];
+    let counted = vec![(VOTER, incarnation(1)), (OTHER, incarnation(3))];
     let mut raise = |to| {
         let command = Command::RaiseClusterVersion { to, counted: counted.clone() };
         let entry = CommittedEntry {

@@ -156,7 +156,7 @@ impl Model {
             Command::RaiseClusterVersion { .. } => {
                 unreachable!("cluster versions have tests of their own")
             }
-            Command::RecordRun { .. } => {
+            Command::RecordIncarnation { .. } => {
                 Err(Rejection::Malformed { what: "the model has no members".into() })
             }
             Command::MemberUpdate(_)

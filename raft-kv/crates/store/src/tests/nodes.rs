@@ -41,14 +41,14 @@ fn a_revocation_is_kept_until_the_certificate_ends() {
     assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
     bench.ask(remove(2, 20)).unwrap();
     for now in [20, 10 + LIFE] {
-        bench.trust(TrustChange::Tidy { now }).unwrap();
+        bench.trust(TrustChange::RemoveExpired { now }).unwrap();
         assert_eq!(bench.standing(2), NodeStanding::Removed, "at {now}");
         rejected(bench.ask(issue_of(2, Role::Client, 1, now, true)), "was removed");
         rejected(bench.ask(issue(2, now)), "was removed");
     }
     bench.reopen();
     assert_eq!(bench.standing(2), NodeStanding::Removed);
-    bench.trust(TrustChange::Tidy { now: 11 + LIFE }).unwrap();
+    bench.trust(TrustChange::RemoveExpired { now: 11 + LIFE }).unwrap();
     assert_eq!(bench.standing(2), NodeStanding::Unknown);
     assert!(bench.ask(remove(2, 20)).is_err());
 }
@@ -222,10 +222,10 @@ fn a_clock_that_is_ahead_removes_no_valid_nodes() {
         bench.ask(issue(id, YEAR)).unwrap();
     }
     assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
-    bench.trust(TrustChange::Tidy { now: 20 }).unwrap();
+    bench.trust(TrustChange::RemoveExpired { now: 20 }).unwrap();
     assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
     for day in 0..=100 {
-        bench.trust(TrustChange::Tidy { now: day * 24 * 3600 }).unwrap();
+        bench.trust(TrustChange::RemoveExpired { now: day * 24 * 3600 }).unwrap();
     }
     assert_eq!(bench.standing(2), NodeStanding::Unknown, "its certificate has expired");
 }
@@ -236,14 +236,14 @@ fn a_clock_that_is_ahead_removes_no_valid_nodes() {
 fn a_clock_that_is_behind_keeps_no_expired_nodes() {
     const DAY: i64 = 24 * 3600;
     let mut bench = Bench::new();
-    let tidy = |now| Command::Trust(TrustChange::Tidy { now });
+    let remove_expired = |now| Command::Trust(TrustChange::RemoveExpired { now });
     for day in 0..=10 {
-        bench.ask(tidy(day * DAY)).unwrap();
+        bench.ask(remove_expired(day * DAY)).unwrap();
     }
     bench.ask(issue(2, 10 * DAY)).unwrap();
     bench.ask(issue(3, 0)).unwrap();
     for _ in 0..3 {
-        bench.ask(tidy(12 * DAY)).unwrap();
+        bench.ask(remove_expired(12 * DAY)).unwrap();
     }
     assert_eq!(bench.standing(2), NodeStanding::Unknown);
 }

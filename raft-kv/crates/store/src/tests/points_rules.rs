@@ -121,7 +121,7 @@ fn invalid_points_are_rejected() {
     check(bench, with(None, 5, "", &"c".repeat(MAX_POINT_COMMENT_BYTES + 1)), Err("comment"));
     check(bench, PointChange::Remove { name: "none".into() }, Err("rollback point ls"));
     check(bench, PointChange::RemoveSchedule { name: "none".into() }, Err("rollback point ls"));
-    check(bench, PointChange::Tidy { now: -1 }, Err("1970"));
+    check(bench, PointChange::ExpirePoints { now: -1 }, Err("1970"));
     let unknown = bench.ask(rollback("none", None, 1)).unwrap_err();
     assert!(matches!(&unknown, Rejection::ObjectNotFound { .. }), "{unknown}");
     let prefix = Some(Bytes::from(vec![b'x'; MAX_KEY_BYTES + 1]));
@@ -179,20 +179,20 @@ fn a_schedule_waits_for_a_free_point() {
         PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 1 };
     check(bench, PointChange::SetSchedule(schedule), Ok(()));
     let state = |bench: &Bench, now| {
-        let read::PointsDue { needs_tidy, blocked } =
+        let read::PointsDue { is_due, blocked } =
             bench.view(|view| read::points_due(view, now)).unwrap();
-        (needs_tidy, blocked, bench.view(read::schedules).unwrap()[0].last)
+        (is_due, blocked, bench.view(read::schedules).unwrap()[0].last)
     };
-    check(bench, PointChange::Tidy { now: 1_000 }, Ok(()));
+    check(bench, PointChange::ExpirePoints { now: 1_000 }, Ok(()));
     assert_eq!(state(bench, 1_000), (false, vec!["hourly".to_owned()], None));
     check(bench, PointChange::Remove { name: "p7".into() }, Ok(()));
     assert_eq!(state(bench, 2_000), (true, vec![], None));
-    check(bench, PointChange::Tidy { now: 2_000 }, Ok(()));
+    check(bench, PointChange::ExpirePoints { now: 2_000 }, Ok(()));
     assert_eq!(state(bench, 2_000), (false, vec![], Some(from_millis(2_000))));
     // There is no free point again, but the schedule replaces its own one.
     let next = 2_000 + 3_600_000;
     assert!(state(bench, next).0);
-    check(bench, PointChange::Tidy { now: next }, Ok(()));
+    check(bench, PointChange::ExpirePoints { now: next }, Ok(()));
     assert_eq!(state(bench, next), (false, vec![], Some(from_millis(next))));
     assert_eq!(names(bench).len(), MAX_POINTS);
 }
@@ -232,14 +232,14 @@ fn undo_points_are_limited_for_each_author() {
 #[test]
 fn a_point_expires_and_schedules_make_new_ones() {
     let bench = &mut Bench::new();
-    let due =
-        |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().needs_tidy;
-    let tidy = |bench: &mut Bench, now| change(bench, PointChange::Tidy { now }).unwrap();
+    let due = |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().is_due;
+    let expire_points =
+        |bench: &mut Bench, now| change(bench, PointChange::ExpirePoints { now }).unwrap();
     check(bench, creation("short", Some(5_000), 1, "", ""), Ok(()));
     assert!(!due(bench, 4_999) && due(bench, 5_000));
-    tidy(bench, 4_999);
+    expire_points(bench, 4_999);
     assert_eq!(names(bench), ["short"]);
-    tidy(bench, 5_000);
+    expire_points(bench, 5_000);
     assert!(names(bench).is_empty() && !due(bench, 9_000));
 
     let schedule =
@@ -248,21 +248,21 @@ fn a_point_expires_and_schedules_make_new_ones() {
     // The time 2026-11-22T10:00:00Z.
     let start = 1_795_341_600_000;
     assert!(due(bench, start));
-    tidy(bench, start);
+    expire_points(bench, start);
     assert_eq!(names(bench), ["hourly-20261122T100000Z"]);
     let origin = PointOrigin::Schedule { name: "hourly".into() };
     assert_eq!(point(bench, "hourly-20261122T100000Z").unwrap().origin, origin);
     // Two leaders propose the same time: the change is made once. A slightly earlier time from
     // another clock has no effect.
-    tidy(bench, start);
+    expire_points(bench, start);
     assert!(!due(bench, start + 3_599_999) && !due(bench, start - 5_000));
     for hour in 1..4 {
         bench.put("k", &hour.to_string()).unwrap();
-        tidy(bench, start + hour * 3_600_000);
+        expire_points(bench, start + hour * 3_600_000);
     }
     assert_eq!(names(bench), ["hourly-20261122T120000Z", "hourly-20261122T130000Z"]);
     // A clock that was far ahead must not stop the schedule.
-    tidy(bench, start + 365 * 24 * 3_600_000);
+    expire_points(bench, start + 365 * 24 * 3_600_000);
     assert!(due(bench, start + 4 * 3_600_000));
     let status = bench.view(read::schedules).unwrap();
     assert_eq!((status.len(), &status[0].schedule), (1, &schedule));
@@ -453,7 +453,7 @@ fn the_point_of_a_rollback_expires() {
     for (after, left) in [(4, 2), (5, 1)] {
         check(
             bench,
-            PointChange::Tidy { now: UNDO_POINT_LIFETIME.as_millis() as i64 + after },
+            PointChange::ExpirePoints { now: UNDO_POINT_LIFETIME.as_millis() as i64 + after },
             Ok(()),
         );
         assert_eq!(names(bench).len(), left);

@@ -1,5 +1,5 @@
-//! The purge: nothing that a thief had or has added gives access afterwards, and no new secret is
-//! sealed with a key that the thief knows.
+//! The purge: nothing that an attacker had or has added gives access afterwards, and no new secret
+//! is sealed with a key that the attacker knows.
 
 use raft_kv_types::error::AuthRejection;
 use raft_kv_types::time::from_millis;
@@ -54,8 +54,9 @@ impl Bench {
     }
 }
 
-/// A cluster after a theft, and the purge for it. The clients 20 to 24 are older than the theft.
-fn after_a_theft() -> (Bench, Purge) {
+/// A cluster after a key compromise, and the purge for it. The clients 20 to 24 are older than the
+/// compromise.
+fn after_a_compromise() -> (Bench, Purge) {
     let mut bench = three_voters();
     bench.add_user("root", true);
     bench.add_user("app", false);
@@ -75,8 +76,8 @@ fn after_a_theft() -> (Bench, Purge) {
 }
 
 #[test]
-fn a_purge_leaves_the_thief_no_credential() {
-    let (mut bench, purge) = after_a_theft();
+fn a_purge_leaves_the_attacker_no_credential() {
+    let (mut bench, purge) = after_a_compromise();
     let login =
         Caller::User { name: "app".into(), revision: bench.view(auth::status).unwrap().revision };
     let planned = bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap().unwrap();
@@ -115,7 +116,7 @@ fn a_purge_leaves_the_thief_no_credential() {
 
 #[test]
 fn until_the_root_is_replaced_nodes_only_renew() {
-    let (mut bench, purge) = after_a_theft();
+    let (mut bench, purge) = after_a_compromise();
     bench.purge(&purge).unwrap();
     bench.trust(certificate(24, IssuedFor::Anyone, true)).unwrap();
     let added = bench.trust(certificate(31, IssuedFor::Anyone, false));
@@ -123,8 +124,8 @@ fn until_the_root_is_replaced_nodes_only_renew() {
 }
 
 #[test]
-fn new_secrets_wait_for_a_data_key_that_the_thief_does_not_have() {
-    let (mut bench, purge) = after_a_theft();
+fn new_secrets_wait_for_a_data_key_that_the_attacker_does_not_have() {
+    let (mut bench, purge) = after_a_compromise();
     bench.trust(TrustChange::KeyNext { id: 2, now: 1 }).unwrap();
     let store = |bench: &mut Bench, id| {
         for node in [VOTER, NodeId(8)] {
@@ -133,7 +134,7 @@ fn new_secrets_wait_for_a_data_key_that_the_thief_does_not_have() {
     };
     store(&mut bench, 2);
     bench.purge(&purge).unwrap();
-    assert!(bench.trust(activation(2)).is_err(), "the thief may have fetched it");
+    assert!(bench.trust(activation(2)).is_err(), "the attacker may have fetched it");
     let rotate = |key| {
         let authority =
             CertificateAuthority { key: Some(with_key(key, "root key")), ..authority(2) };
@@ -153,7 +154,7 @@ fn new_secrets_wait_for_a_data_key_that_the_thief_does_not_have() {
 
 #[test]
 fn a_rejected_purge_changes_nothing() {
-    let (mut bench, purge) = after_a_theft();
+    let (mut bench, purge) = after_a_compromise();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let before = (bench.view(read::nodes).unwrap(), bench.view(read::sealing).unwrap());
     for (purge, expect) in [
@@ -174,7 +175,7 @@ fn a_rejected_purge_changes_nothing() {
 /// A changed program on the stolen member can propose more than a client can ask for.
 #[test]
 fn a_stolen_member_leaves_no_other_member_or_key_behind() {
-    let (mut bench, purge) = after_a_theft();
+    let (mut bench, purge) = after_a_compromise();
     let after = ConfState { learners: vec![NodeId(40)], ..bench.machine.applied().conf };
     bench.configure(ConfChange::AddLearner(member(NodeId(40), "without-record")), after);
     let plan = |bench: &Bench| bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap();
@@ -192,5 +193,5 @@ fn a_stolen_member_leaves_no_other_member_or_key_behind() {
     bench
         .proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 })
         .unwrap();
-    assert!(plan(&bench).unwrap_err().to_string().contains("the thief may have its key"));
+    assert!(plan(&bench).unwrap_err().to_string().contains("the attacker may have its key"));
 }

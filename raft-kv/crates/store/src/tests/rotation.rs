@@ -219,7 +219,10 @@ impl RotationTest {
         assert!(rotation.aborting || secret(self) != old, "tokens have new secrets");
         (0..self.members.len()).for_each(|at| self.update_excluded(at));
         let mut pending = self.members.iter().filter(|member| member.leaf.root != rotation.target);
-        assert!(!rotation.stolen || pending.all(|member| member.excluded), "a theft excludes them");
+        assert!(
+            !rotation.stolen || pending.all(|member| member.excluded),
+            "a key compromise excludes them"
+        );
     }
 
     fn step(&mut self) {

@@ -140,7 +140,7 @@ impl Model {
         moved >= 2 && (pending.is_empty() || moving.stolen || now >= moving.deadline)
     }
 
-    fn tidy(&mut self, now: i64) {
+    fn remove_expired(&mut self, now: i64) {
         self.nodes.retain(|id, node| node.ends >= now || VOTERS.contains(id));
         self.revoked.retain(|_, until| *until >= now);
     }
@@ -248,7 +248,7 @@ impl Model {
             }
             TrustChange::TokenRevoke { id } => self.tokens.remove(id).is_some(),
             TrustChange::NodeRemove { id, now } => {
-                self.tidy(*now);
+                self.remove_expired(*now);
                 if VOTERS.contains(&id.0) {
                     return false;
                 }
@@ -261,8 +261,8 @@ impl Model {
             TrustChange::Readmit { id, until } => {
                 self.nodes.get_mut(&id.0).map(|node| node.readmit = *until).is_some()
             }
-            TrustChange::Tidy { now } => {
-                self.tidy(*now);
+            TrustChange::RemoveExpired { now } => {
+                self.remove_expired(*now);
                 true
             }
             _ => false,
@@ -305,7 +305,7 @@ impl Model {
         if issuer != self.issuing() || self.revoked.contains_key(&id) {
             return false;
         }
-        self.tidy(now);
+        self.remove_expired(now);
         let known = self.nodes.get(&id).cloned();
         let fits = match &known {
             Some(known) => renewal && known.role == node.role,
@@ -459,7 +459,7 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
         28 => TrustChange::NodeRemove { id, now },
         29 => TrustChange::NodeRole { id, role: [Role::Client, Role::Worker][pick(b, 2)] },
         30 => TrustChange::Readmit { id, until: now + i64::from(b) },
-        _ => TrustChange::Tidy { now },
+        _ => TrustChange::RemoveExpired { now },
     }
 }
 
@@ -568,7 +568,7 @@ fn settles(moved: &[u64], stolen: bool, now: i64, expect: bool) {
 }
 
 #[test]
-fn a_witness_does_not_count_after_a_theft() {
+fn a_witness_does_not_count_after_a_compromise() {
     let mut bench = three_voters();
     let mut conf = bench.machine.applied().conf;
     let [first, missing, witness] = conf.voters[..] else { panic!("{conf:?}") };
@@ -630,7 +630,7 @@ fn only_a_stolen_key_excludes_nodes() {
 }
 
 #[test]
-fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_theft() {
+fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_compromise() {
     let mut bench = three_voters();
     begin(&mut bench, 2, true, 50);
     for id in [7, 8] {
@@ -655,9 +655,9 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_theft() 
     assert_eq!(bench.node(9).unwrap().verified, Some(root(2)));
 }
 
-/// A second rotation on top of one because of a stolen key must not forget the theft.
+/// A second rotation on top of one because of a stolen key must not forget the compromise.
 #[test]
-fn a_rotation_on_top_keeps_the_theft() {
+fn a_rotation_on_top_keeps_the_compromise() {
     let mut bench = three_voters();
     begin(&mut bench, 2, true, 50);
     let id = bench.trusted().trust_revision + 1;
@@ -798,7 +798,7 @@ fn ten_thousand_joins_and_removals_leave_the_state_bounded() {
         ROUNDS * EACH
     );
     for step in 0..=(bound / 64) as i64 {
-        bench.trust(TrustChange::Tidy { now: 5000 + step }).unwrap();
+        bench.trust(TrustChange::RemoveExpired { now: 5000 + step }).unwrap();
     }
     // Apart from the number of nodes and the expiry index, nothing was added or removed.
     let left = bench.records(Table::Trust);

@@ -489,7 +489,7 @@ fn a_rollback_requires_read_and_write_permission() {
     for rejected in [
         points::create("q", None, 1),
         Command::Point(PointChange::Remove { name: "p".into() }),
-        Command::Point(PointChange::Tidy { now: 1 }),
+        Command::Point(PointChange::ExpirePoints { now: 1 }),
     ] {
         check(bench.ask_as("user", rejected), AuthRejection::Denied);
     }

@@ -49,7 +49,7 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::NodeRemove { id, now } => nodes::remove(batch, *id, *now),
         TrustChange::NodeRole { id, role } => nodes::set_role(batch, *id, *role),
         TrustChange::Readmit { id, until } => nodes::readmit(batch, *id, *until),
-        TrustChange::Tidy { now } => nodes::remove_expired(batch, *now),
+        TrustChange::RemoveExpired { now } => nodes::remove_expired(batch, *now),
         TrustChange::KeyNext { id, now } => sealing::next(batch, *id, *now),
         TrustChange::KeyStored { id, node } => sealing::stored(batch, *id, *node),
         TrustChange::KeyActivate { id, token_key } => sealing::activate(batch, *id, token_key),

@@ -1,12 +1,12 @@
-//! The purge: one entry after which no credential of a thief is valid.
+//! The purge: one entry after which no credential of an attacker is valid.
 //!
 //! It revokes nodes, deletes all tokens, ends all logins, and marks the data keys as stolen. From
 //! then on, those keys seal nothing new. The leader does the rest: it removes the revoked members
 //! from the configuration, replaces the data key, and only then the root. So no new secret reaches
 //! a node that the purge has removed.
 //!
-//! Whatever the thief has added is newer than the theft, so no record needs to name its creator.
-//! The times are those of the log entries, which only the leader sets.
+//! Whatever the attacker has added is newer than the compromise, so no record needs to name its
+//! creator. The times are those of the log entries, which only the leader sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -74,7 +74,7 @@ pub(crate) fn purge(
                    that you trust";
         return Err(Rejection::invalid("members to remove", why).into());
     }
-    // The thief may have allowed a node to return, and can make a certificate that looks like a
+    // The attacker may have allowed a node to return, and can make a certificate that looks like a
     // later one.
     for record in
         nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored)
@@ -164,7 +164,7 @@ fn plan(
                 report.kept.push(reported("its user is kept"))
             }
             None if is_renewed => {
-                report.kept.push(reported("renewed its certificate since the theft"))
+                report.kept.push(reported("renewed its certificate since the compromise"))
             }
             None if orchestrates => report.kept.push(reported("orchestrator")),
             None => report.other_nodes += 1,
@@ -253,12 +253,13 @@ impl<'a> Suspects<'a> {
         let mut trusted = BTreeSet::from_iter([sender].into_iter().chain(former));
         for given in &purge.keep {
             let id = select(given, all)?.ok_or_else(|| not_found(given))?;
-            // The thief may have replaced the node by one with the same name.
+            // The attacker may have replaced the node by one with the same name.
             let is_new =
                 node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
             if is_new && *given != id.to_string() {
                 let why = format!(
-                    "{given:?} has joined since the theft; if you are sure of it, give its ID {id}"
+                    "{given:?} has joined since the compromise; if you are sure of it, give its ID \
+                     {id}"
                 );
                 return Err(Rejection::invalid("node to keep", why).into());
             }
@@ -302,16 +303,17 @@ impl<'a> Suspects<'a> {
         Ok(())
     }
 
-    /// Rejects a purge that would keep a member or an administrator whose key may be the thief's.
+    /// Rejects a purge that would keep a member or an administrator whose key may be the
+    /// attacker's.
     fn check_trusted(&self, all: &[CertifiedNode]) -> Result<(), ApplyError> {
         for node in all.iter().filter(|node| self.trusted.contains(&node.id)) {
             let administers =
                 node.role == Role::Manager || auth::administers(self.view, &node.issued_for)?;
             if administers && self.is_certified_by_suspect(node)? {
                 let why = format!(
-                    "{:?} got a certificate from a removed member since the theft, so the thief \
-                     may have its key; do not keep it, and run the command on another member, or \
-                     run `raft-kv recover --stolen`",
+                    "{:?} got a certificate from a removed member since the compromise, so the \
+                     attacker may have its key; do not keep it, and run the command on another \
+                     member, or run `raft-kv recover --stolen`",
                     node.name
                 );
                 return Err(Rejection::invalid("node to keep", why).into());
@@ -326,11 +328,11 @@ impl<'a> Suspects<'a> {
             IssuedFor::Anyone | IssuedFor::Administrator | IssuedFor::Orchestrator => false,
         };
         Ok(if is_since(self.purge, to_millis(record.enrolled)) {
-            Some("joined since the theft")
+            Some("joined since the compromise")
         } else if record.role.is_member() != members::is_member(self.view, record.id)? {
             Some("has not joined in the regular way")
         } else if self.is_certified_by_suspect(record)? {
-            Some("got a certificate from a removed member since the theft")
+            Some("got a certificate from a removed member since the compromise")
         } else if !is_kept_user && auth::administers(self.view, &record.issued_for)? {
             Some("administrator")
         } else {
@@ -350,7 +352,7 @@ impl<'a> Suspects<'a> {
     }
 }
 
-/// Whether the thief may have had access at this time, which is in milliseconds since 1970.
+/// Whether the attacker may have had access at this time, which is in milliseconds since 1970.
 fn is_since(purge: &Purge, at: i64) -> bool {
     purge.since.is_some_and(|since| at >= to_millis(since))
 }

@@ -33,8 +33,9 @@ use crate::tables::{StateView, Table};
 /// certificates are never issued for longer.
 const MAX_REMAINING_VALIDITY: i64 = 366 * 24 * 3600;
 
-/// After how many rotations because of a theft an excluded worker still recognizes its cluster.
-const MAX_MISSED_THEFTS: usize = 3;
+/// After how many rotations because of a key compromise an excluded worker still recognizes its
+/// cluster.
+const MAX_MISSED_COMPROMISES: usize = 3;
 
 /// What the leader should do next about a rotation.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -116,7 +117,7 @@ pub(super) fn rotate(
     if trusted.revoked_keys.iter().any(|(key, _)| *key == authority.signer) {
         return Err(reject("the key of this root was revoked recently; use another one"));
     }
-    // A thief must not prevent the rotation after a purge by using up the limits.
+    // An attacker must not prevent the rotation after a purge by using up the limits.
     let is_after_purge = std::mem::take(&mut trusted.rotation_requested);
     let is_full =
         trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS;
@@ -224,7 +225,7 @@ pub(super) fn settle(
         trusted
             .stolen_cross
             .splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
-        trusted.stolen_cross.truncate(MAX_MISSED_THEFTS);
+        trusted.stolen_cross.truncate(MAX_MISSED_COMPROMISES);
     } else {
         keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
     }
@@ -235,8 +236,8 @@ pub(super) fn settle(
     }
     // The old join tokens pin a root that is no longer trusted.
     for (token, record) in tokens(batch.view())? {
-        // A cluster token pins no root, and the members' machines have copies of it. But the thief
-        // of a root's key has probably found it in the same place.
+        // A cluster token pins no root, and the members' machines have copies of it. But the
+        // attacker of a root's key has probably found it in the same place.
         if token == CLUSTER_TOKEN_ID && !stolen {
             continue;
         }

@@ -65,8 +65,8 @@ fn reject(why: &str) -> ApplyError {
     Rejection::invalid("data key", why).into()
 }
 
-/// Rejects a new secret that is sealed with a key which is no longer in use, or which a thief may
-/// know.
+/// Rejects a new secret that is sealed with a key which is no longer in use, or which an attacker
+/// may know.
 pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
     let stolen = sealing(batch.view())?.stolen;
     if secret.key().is_some_and(|key| key <= stolen) {
@@ -130,7 +130,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::NodeRemove { .. }
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
-        | TrustChange::Tidy { .. }
+        | TrustChange::RemoveExpired { .. }
         | TrustChange::Purge(_)
         | TrustChange::MemberRequest { .. }
         | TrustChange::KeyNext { .. }
@@ -202,7 +202,7 @@ pub(super) fn activate(
     if token_key.key() != Some(id) {
         return Err(reject("it does not seal the new token key"));
     }
-    // The previous data key has sealed the key for tokens, so a thief of one has both.
+    // The previous data key has sealed the key for tokens, so an attacker with one has both.
     let mut status = auth::status(batch.view())?;
     if status.enabled || !status.token_key.0.is_empty() {
         status.token_key = token_key.clone();

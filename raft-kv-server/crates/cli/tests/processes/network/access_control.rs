@@ -298,7 +298,7 @@ fn certificates(
     let now = SystemTime::now();
     let keys = vec![(one.node, &member.key[..]), (alice.node, &tester.key[..])];
     let ours = CertificateIssuer { root, now, keys };
-    let thief = CertificateIssuer { root, now, keys: Vec::new() };
+    let attacker = CertificateIssuer { root, now, keys: Vec::new() };
     let same_names = RootKey::generate(ClusterId(0xc1), now);
     let foreign = CertificateIssuer { root: &same_names, now, keys: Vec::new() };
     let with = |shown: &PresentedCertificate, more: &[u8]| PresentedCertificate {
@@ -384,8 +384,8 @@ fn certificates(
             Some(ours.issue_with(&one, |it| it.is_ca = IsCa::Ca(BasicConstraints::Unconstrained))),
             NO_ACCESS,
         ),
-        ("a stolen key's, a client's names", Some(thief.issue(&alice)), JOIN_ACCESS),
-        ("a stolen key's, a member's names", Some(thief.issue(&one)), JOIN_ACCESS),
+        ("a stolen key's, a client's names", Some(attacker.issue(&alice)), JOIN_ACCESS),
+        ("a stolen key's, a member's names", Some(attacker.issue(&one)), JOIN_ACCESS),
         ("a stolen key's, unknown id", Some(ours.issue(&unknown)), JOIN_ACCESS),
         (
             "a stolen key's, a client as a manager",

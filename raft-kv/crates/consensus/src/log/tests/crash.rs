@@ -6,7 +6,7 @@ use proptest::test_runner::{TestCaseError, TestRunner};
 use super::super::*;
 use super::model::*;
 
-/// A run that covers everything: several segments, oversized records, cuts and a snapshot.
+/// A run that covers everything: several segments, oversized records, truncations and a snapshot.
 fn script() -> Vec<Op> {
     use Op::*;
     let mut script = vec![Append(vec![10, 200, 3]), Write(1), Vote(2), Write(1)];
@@ -25,7 +25,7 @@ fn script() -> Vec<Op> {
             Commit(200),
             Append(vec![1200]),
             Write(2),
-            Cut(5 + round),
+            Truncate(5 + round),
             Write(2),
         ]);
     }

@@ -6,7 +6,7 @@ use super::model::*;
 use crate::files::sim_disk::SimDisk;
 use crate::files::{File, Files};
 
-/// A small log in two segments with one spare, cut once.
+/// A small log in two segments with one spare, truncated once.
 fn small() -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
     small_with(Vec::new())
 }
@@ -21,7 +21,7 @@ fn small_with(more: Vec<Op>) -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta)
         Append(vec![900, 900, 900]),
         Write(1),
     ]);
-    runner.run_all([Commit(3), Cut(2), Vote(2), Vote(3), Write(1)]);
+    runner.run_all([Commit(3), Truncate(2), Vote(2), Vote(3), Write(1)]);
     runner.run_all(more);
     (runner.disk.restart(), runner.model.clone(), runner.state.clone())
 }

@@ -29,7 +29,7 @@ pub enum Op {
     /// Raises the commit index by this number.
     Commit(u8),
     /// Cuts this many entries.
-    Cut(u8),
+    Truncate(u8),
     /// Installs a snapshot this far after the end.
     Snapshot(u8),
     /// Writes everything staged to disk, in groups of this many writes.
@@ -49,7 +49,7 @@ pub fn op() -> impl Strategy<Value = Op> {
         2 => (any::<u8>(), sizes()).prop_map(|(back, sizes)| Op::Overwrite { back, sizes }),
         2 => any::<u8>().prop_map(Op::Vote),
         2 => any::<u8>().prop_map(Op::Commit),
-        3 => any::<u8>().prop_map(Op::Cut),
+        3 => any::<u8>().prop_map(Op::Truncate),
         1 => any::<u8>().prop_map(Op::Snapshot),
         8 => (1_u8..5).prop_map(Op::Write),
         2 => Just(Op::Prepare),
@@ -206,8 +206,8 @@ impl Runner {
                 assert_eq!(write.bytes() > 0, by > 0, "what is known already needs no sync");
                 self.staged.push(write);
             }
-            Op::Cut(by) => {
-                // Only durable and committed entries are applied, flushed and cut.
+            Op::Truncate(by) => {
+                // Only durable and committed entries are applied, flushed and truncated.
                 self.write(9)?;
                 let room = self.model.hard.commit.saturating_sub(self.model.boundary.index);
                 let index = self.model.boundary.index + *by as u64 % (room + 1);
@@ -222,7 +222,7 @@ impl Runner {
                     self.note();
                 }
                 let write = match by % 2 {
-                    0 => self.log.stage_cut(self.number, &meta),
+                    0 => self.log.stage_truncate(self.number, &meta),
                     _ => self.log.stage_erase(self.number, &meta),
                 };
                 self.staged.push(write);

@@ -24,7 +24,7 @@ fn a_log_in_a_real_directory_is_read_back() {
             .expect("writes");
         if index % 100 == 0 {
             number += 1;
-            writer.write(log.stage_cut(number, &boundary(index - 50, 1))).expect("cuts");
+            writer.write(log.stage_truncate(number, &boundary(index - 50, 1))).expect("truncates");
         }
     }
     let before = view(&log);
@@ -56,17 +56,17 @@ fn erased_entries_leave_the_disk() {
     };
     let commit = |commit| Some(HardState { commit, ..hard });
     writer.write(log.stage(1, commit(1), &[entry(1, "sealed with an old key")])).expect("writes");
-    // A normal cut leaves the bytes on disk.
+    // A normal truncation leaves the bytes on disk.
     writer.write(log.stage(2, commit(2), &[entry(2, "so is this one")])).expect("writes");
-    writer.write(log.stage_cut(3, &boundary(1, 1))).expect("cuts");
+    writer.write(log.stage_truncate(3, &boundary(1, 1))).expect("truncates");
     assert!(lies("sealed with an old key"));
-    // An entry that arrives in the meantime keeps its file until it is cut too.
+    // An entry that arrives in the meantime keeps its file until it is truncated too.
     writer.write(log.stage(4, commit(3), &[entry(3, "this one is not")])).expect("writes");
-    writer.write(log.stage_erase(5, &boundary(2, 1))).expect("cuts");
+    writer.write(log.stage_erase(5, &boundary(2, 1))).expect("truncates");
     writer.write(log.stage(6, commit(4), &[entry(4, "nor is the last")])).expect("writes");
     assert!(lies("this one is not") && lies("sealed with an old key"));
     assert!(log.erased_to() < 2);
-    writer.write(log.stage_erase(7, &boundary(3, 1))).expect("cuts");
+    writer.write(log.stage_erase(7, &boundary(3, 1))).expect("truncates");
     assert!(!lies("sealed with an old key") && !lies("so is this one") && lies("nor is the last"));
     assert_eq!(log.erased_to(), 2);
     // Files that are reused still contain old entries, also the one that is ready to be written.
@@ -82,10 +82,10 @@ fn erased_entries_leave_the_disk() {
         .min()
         .expect("a segment");
     let old_bytes = std::fs::read(&oldest).expect("reads");
-    writer.write(log.stage_cut(204, &boundary(199, 1))).expect("cuts");
+    writer.write(log.stage_truncate(204, &boundary(199, 1))).expect("truncates");
     writer.prepare().expect("reuses a file");
     assert!(lies("sealed with another old key"));
-    writer.write(log.stage_erase(205, &boundary(200, 1))).expect("cuts");
+    writer.write(log.stage_erase(205, &boundary(200, 1))).expect("truncates");
     assert!(!lies("sealed with another old key"));
     let before = view(&log);
     drop((log, writer));

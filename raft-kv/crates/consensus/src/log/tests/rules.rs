@@ -239,7 +239,7 @@ fn segments_are_reused_and_few() {
             Op::Write(1),
             Op::Prepare,
             Op::Commit(255),
-            Op::Cut(255),
+            Op::Truncate(255),
         ]);
         assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
     }
@@ -248,7 +248,7 @@ fn segments_are_reused_and_few() {
         Op::Append(vec![6000, 6000]),
         Op::Write(1),
         Op::Commit(255),
-        Op::Cut(255),
+        Op::Truncate(255),
         Op::Write(1),
     ]);
     runner.run_all([
@@ -258,7 +258,7 @@ fn segments_are_reused_and_few() {
         Op::Write(1),
         Op::Commit(255),
     ]);
-    runner.run_all([Op::Cut(255), Op::Write(1)]);
+    runner.run_all([Op::Truncate(255), Op::Write(1)]);
     runner.crash().expect("opens").expect("equal");
     assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
 }
@@ -414,7 +414,7 @@ fn damage_after_the_marker_is_found_in_a_truncated_log() {
         let hard = HardState { term: 3, vote: NodeId(7), commit: index - 1 };
         writer.write(log.stage(index, Some(hard), &[entry(index, 3, 300)])).expect("writes");
     }
-    writer.write(log.stage_cut(41, &boundary(39, 3))).expect("writes");
+    writer.write(log.stage_truncate(41, &boundary(39, 3))).expect("writes");
     writer.mark().expect("writes");
     for index in 41..=44 {
         writer.write(log.stage(index + 1, None, &[entry(index, 3, 300)])).expect("writes");

@@ -18,7 +18,7 @@ struct RunCounts {
     installs: usize,
     changes: usize,
     leaders: u64,
-    cuts: usize,
+    truncations: usize,
     gone: usize,
 }
 
@@ -95,8 +95,8 @@ fn run(seed: u64, steps: usize) -> RunCounts {
                 let applied = cluster.members[&some].applied;
                 if applied > 1 {
                     let meta = cluster.meta(applied);
-                    cluster.step(some, RaftInput::Cut(meta));
-                    counts.cuts += 1;
+                    cluster.step(some, RaftInput::Truncate(meta));
+                    counts.truncations += 1;
                 }
             }
             _ => {}
@@ -190,13 +190,13 @@ fn random_faults_break_no_property() {
         sum.crashes += counts.crashes;
         sum.installs += counts.installs;
         sum.changes += counts.changes;
-        sum.cuts += counts.cuts;
+        sum.truncations += counts.truncations;
         sum.gone += counts.gone;
         sum.leaders = sum.leaders.max(counts.leaders);
     }
     println!("{sum:?}");
     assert!(sum.committed > 5_000 && sum.reads > 500 && sum.crashes > 300, "{sum:?}");
-    assert!(sum.installs > 100 && sum.changes > 50 && sum.cuts > 300, "{sum:?}");
+    assert!(sum.installs > 100 && sum.changes > 50 && sum.truncations > 300, "{sum:?}");
     assert!(sum.gone > 100, "{sum:?}");
 }
 

@@ -90,7 +90,7 @@ impl Story {
             ["compact", member, index] => {
                 let meta = cluster.meta(index.parse().expect("an index"));
                 cluster.step(id(member), RaftInput::SnapshotMade(meta.clone()));
-                cluster.step(id(member), RaftInput::Cut(meta));
+                cluster.step(id(member), RaftInput::Truncate(meta));
             }
             // Completes the first writes of a member.
             ["sync", member, count] => cluster.sync(id(member), count.parse().expect("a number")),

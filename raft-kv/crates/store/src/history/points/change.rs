@@ -24,7 +24,7 @@ pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandRes
         PointChange::Remove { name } => PointChangeResponse::Removed(edit::remove(batch, name)?),
         PointChange::SetSchedule(schedule) => schedule::set(batch, schedule)?,
         PointChange::RemoveSchedule { name } => schedule::remove(batch, name)?,
-        PointChange::Tidy { now } => schedule::tidy(batch, *now)?,
+        PointChange::ExpirePoints { now } => schedule::expire_points(batch, *now)?,
         PointChange::Rollback { .. } => {
             let why = "a rollback must be the only command in its log entry";
             return Err(Rejection::invalid("command", why).into());
@@ -102,7 +102,7 @@ pub fn validate(change: &PointChange) -> Result<(), Rejection> {
             }
             Ok(())
         }
-        PointChange::Tidy { now } => time("time", *now),
+        PointChange::ExpirePoints { now } => time("time", *now),
         PointChange::Rollback { prefix, author, now, .. } => {
             validate_prefix(prefix.as_ref().map_or(b"", |prefix| prefix))?;
             person(author)?;

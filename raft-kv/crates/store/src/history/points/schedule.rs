@@ -21,8 +21,8 @@ use crate::tables::{StateView, Table};
 /// What is due at some time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PointsDue {
-    /// Whether a [`Tidy`](raft_kv_types::PointChange::Tidy) would change anything.
-    pub needs_tidy: bool,
+    /// Whether a [`ExpirePoints`](raft_kv_types::PointChange::ExpirePoints) would change anything.
+    pub is_due: bool,
     /// The names of the schedules that are due but cannot create their points, because there are
     /// too many.
     pub blocked: Vec<String>,
@@ -36,7 +36,7 @@ pub fn due(view: &dyn StateView, now: i64) -> Result<PointsDue, StorageFailure> 
         .filter(|status| is_due(status, now))
         .partition(|status| has_room(&points, &status.schedule));
     Ok(PointsDue {
-        needs_tidy: !ready.is_empty() || points.iter().any(|point| has_expired(point, now)),
+        is_due: !ready.is_empty() || points.iter().any(|point| has_expired(point, now)),
         blocked: blocked.into_iter().map(|status| status.schedule.name).collect(),
     })
 }
@@ -95,7 +95,10 @@ pub(super) fn remove(
 }
 
 /// Removes expired points and creates those that are due.
-pub(super) fn tidy(batch: &mut ApplyBatch, now: i64) -> Result<PointChangeResponse, ApplyError> {
+pub(super) fn expire_points(
+    batch: &mut ApplyBatch,
+    now: i64,
+) -> Result<PointChangeResponse, ApplyError> {
     for point in list(batch.view())?.iter().filter(|point| has_expired(point, now)) {
         edit::remove(batch, &point.name)?;
     }

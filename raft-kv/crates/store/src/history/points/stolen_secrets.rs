@@ -1,5 +1,5 @@
-//! **Property:** no rollback brings back the content of a secret from before a theft, unless it
-//! asks for that.
+//! **Property:** no rollback brings back the content of a secret from before a key compromise,
+//! unless it asks for that.
 
 use raft_kv_types::codec::{Reader, Wire};
 use raft_kv_types::error::{Rejection, StorageFailure};
@@ -66,8 +66,8 @@ pub fn check_stolen_secrets(
         return Ok(());
     }
     let why = format!(
-        "it would bring back secrets from before the theft: {}; add --keep-secrets to leave all \
-         secrets as they are, or --revert-secrets and replace these afterwards",
+        "it would bring back secrets from before the compromise: {}; add --keep-secrets to leave \
+         all secrets as they are, or --revert-secrets and replace these afterwards",
         names.join(", ")
     );
     Err(Rejection::invalid("rollback", why).into())

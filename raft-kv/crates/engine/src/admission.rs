@@ -1,0 +1,127 @@
+//! Admission: a client's request is checked against the limits and queued for its stage.
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::LogView;
+use raft_kv_store::{check_command, witness};
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{NodeId, RequestId};
+
+use crate::engine::{Engine, EngineOutput, PendingTransfer};
+use crate::lease_calls::LeaseCall;
+use crate::reads::{IndexWaiter, LeaseCaller};
+use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
+use crate::wire::PeerFrame;
+use crate::{limits, request};
+
+impl<L: LogView> Engine<L> {
+    pub(crate) fn admit_request(
+        &mut self,
+        now: Duration,
+        local: LocalRequest,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        let LocalRequest { ticket, deadline, request } = local;
+        if self.stopping.is_some() {
+            out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
+            return;
+        }
+        if let Err(error) = request::admit(&request) {
+            out.answers.push((ticket, Err(error)));
+            return;
+        }
+        // A cluster version that is applied here precedes in the log everything proposed from now
+        // on.
+        let version = self.supported_versions.cluster;
+        let admitted = match &request {
+            // It would never learn the result.
+            NodeRequest::Command { command, .. }
+                if self.is_witness() && !witness::applies(command) =>
+            {
+                Err(Error::NotDone(NotDone::Witness))
+            }
+            NodeRequest::Command { command, origin } => check_command(command, version)
+                .map_err(Error::Rejected)
+                .and_then(|()| self.leases.admit(origin.node, command)),
+            NodeRequest::Conf(_)
+            | NodeRequest::Barrier
+            | NodeRequest::Lease { .. }
+            | NodeRequest::Transfer { .. } => Ok(()),
+        };
+        if let Err(error) = admitted {
+            out.answers.push((ticket, Err(error)));
+            return;
+        }
+        let waiting = self.pending_reads.len() + self.transfers.len();
+        if waiting >= limits::MAX_WAITING_REQUESTS {
+            out.answers.push((ticket, Err(Error::NotDone(NotDone::Busy))));
+            return;
+        }
+        match request {
+            NodeRequest::Command { .. } | NodeRequest::Conf(_) => {
+                if let Err(error) = self.pending.add(LocalRequest { ticket, deadline, request }) {
+                    out.answers.push((ticket, Err(error)));
+                }
+            }
+            NodeRequest::Barrier => {
+                self.pending_reads.insert(ticket, deadline);
+                self.reads.add(IndexWaiter::Local(ticket));
+            }
+            NodeRequest::Lease { id, renew } => {
+                self.pending_reads.insert(ticket, deadline);
+                self.send_lease_request(now, LeaseCall { ticket, id, renew }, out);
+            }
+            NodeRequest::Transfer { to } => self.start_transfer(now, ticket, deadline, to, out),
+        }
+    }
+
+    pub(crate) fn send_lease_request(
+        &mut self,
+        now: Duration,
+        call: LeaseCall,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        let LeaseCall { ticket, id, renew } = call;
+        match self.leadership.leader {
+            Some(leader) if leader != self.me => {
+                let seq = self.lease_calls.send(now, call);
+                let request = RequestId { member: self.me, boot: self.boot, seq };
+                out.frames.push((leader, PeerFrame::LeaseCall { request, id, renew }));
+            }
+            _ => self.reads.add(IndexWaiter::Lease { to: LeaseCaller::Local(ticket), id, renew }),
+        }
+    }
+
+    fn start_transfer(
+        &mut self,
+        now: Duration,
+        ticket: Ticket,
+        deadline: Duration,
+        to: Option<NodeId>,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        let voter =
+            |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
+        if let Some(id) = to.filter(|id| !voter(*id)) {
+            let why = "is not a voter with data, so it can't lead; choose another member".into();
+            out.answers.push((ticket, Err(Rejection::InvalidMemberChange { id, why }.into())));
+            return;
+        }
+        match self.leadership.leader {
+            None => out.answers.push((ticket, Err(Error::NotDone(NotDone::NoLeader)))),
+            Some(leader) if Some(leader) == to => {
+                out.answers.push((ticket, Ok(NodeResponse::Done)))
+            }
+            Some(leader) if leader != self.me => {
+                out.frames.push((leader, PeerFrame::Transfer { to }));
+                self.transfers.push(PendingTransfer { ticket, deadline, to });
+            }
+            Some(_) => {
+                self.transfers.push(PendingTransfer { ticket, deadline, to });
+                // If the log has failed, the next step reports that too, so the error can be
+                // ignored here.
+                let _ = self.transfer_to(now, to, out);
+            }
+        }
+    }
+}

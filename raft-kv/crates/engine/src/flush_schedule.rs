@@ -1,0 +1,108 @@
+//! When the state is flushed: after enough bytes or time, after a change that must survive a crash,
+//! and to erase data that is sealed with a retired key.
+
+use std::time::Duration;
+
+use raft_kv_types::{Index, SnapshotMeta, setters};
+
+/// The interval between two attempts to erase data sealed with a retired key.
+const ERASE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// When the state is flushed, and how many log entries are kept after that. Tests and the simulator
+/// use small values; production uses the default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogRetention {
+    /// Bytes of unflushed log entries that trigger a flush.
+    pub flush_bytes: usize,
+    /// The longest time before unflushed entries are flushed.
+    pub flush_after: Duration,
+    /// Log entries kept behind the flushed state, for followers that lag slightly. The quota limits
+    /// their size.
+    pub keep_for_followers: Index,
+    /// The most entries kept for a follower that is far behind but responds.
+    pub keep_at_most: Index,
+    /// The most bytes of entries kept, regardless of followers.
+    pub keep_at_most_bytes: u64,
+}
+
+setters!(LogRetention {
+    flush_bytes: usize,
+    flush_after: Duration,
+    keep_for_followers: Index,
+    keep_at_most: Index,
+    keep_at_most_bytes: u64,
+});
+
+impl Default for LogRetention {
+    fn default() -> Self {
+        Self {
+            flush_bytes: 64 * 1024 * 1024,
+            flush_after: Duration::from_secs(60),
+            keep_for_followers: 5_000,
+            keep_at_most: 200_000,
+            keep_at_most_bytes: 2 * 1024 * 1024 * 1024,
+        }
+    }
+}
+
+/// What was applied since the last flush, and the flush in progress.
+#[derive(Debug, Default)]
+pub(crate) struct FlushSchedule {
+    pub(crate) retention: LogRetention,
+    /// The quota of the applied state.
+    pub(crate) quota: Option<u64>,
+    /// What the last flush of this incarnation has covered.
+    pub(crate) flushed: SnapshotMeta,
+    unflushed_bytes: usize,
+    last_flush: Duration,
+    pub(crate) running: Option<Flush>,
+    /// Since the last flush began, something was applied that must be flushed at the next tick.
+    is_requested: bool,
+}
+
+/// One flush of the state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Flush {
+    Plain,
+    /// It also erases data sealed with a retired key from the state's files.
+    Rewrite,
+}
+
+impl FlushSchedule {
+    /// Counts applied entries. A running flush may already relieve the memory for writes.
+    pub(crate) fn applied(&mut self, bytes: usize, is_memory_short: bool) {
+        self.unflushed_bytes += bytes;
+        self.is_requested |= is_memory_short && self.running.is_none();
+    }
+
+    /// Flushes as soon as no other flush runs.
+    pub(crate) fn request(&mut self) {
+        self.is_requested = true;
+    }
+
+    pub(crate) fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    /// Starts a flush if it is time for one.
+    pub(crate) fn start_if_due(&mut self, now: Duration, must_erase: bool) -> Option<Flush> {
+        let since = now.saturating_sub(self.last_flush);
+        let is_due = self.unflushed_bytes >= self.retention.flush_bytes
+            || (since >= self.retention.flush_after && self.unflushed_bytes > 0);
+        // The last attempt left something, or this member restarted before it was complete.
+        let retries = must_erase && since >= ERASE_RETRY_INTERVAL;
+        if self.running.is_some() || !(is_due || self.is_requested || retries) {
+            return None;
+        }
+        self.is_requested = false;
+        self.running = Some(if must_erase { Flush::Rewrite } else { Flush::Plain });
+        self.running
+    }
+
+    /// Ends the running flush, and returns it.
+    pub(crate) fn finish(&mut self, now: Duration) -> Option<Flush> {
+        self.unflushed_bytes = 0;
+        self.last_flush = now;
+        self.running.take()
+    }
+}

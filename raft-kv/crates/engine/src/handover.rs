@@ -1,0 +1,166 @@
+//! A leader whose disk, state machine or threads for clients stall still sends heartbeats, so
+//! nobody would replace it. It hands over by itself, to a member whose [health](crate::health) is
+//! better.
+//!
+//! If all members are slow, or all apply a large entry, it stays: an election would only add to the
+//! delay.
+//!
+//! A planned handover also passes on the [times of leases](crate::lease_handover).
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::{LogView, RaftInput};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{LeaseId, MemberKind, NodeId, Term};
+
+use crate::engine::{Engine, EngineOutput};
+use crate::health::Health;
+use crate::lease_handover::{LEASES_PER_FRAME, LeaseTimes};
+use crate::wire::PeerFrame;
+use crate::{limits, mutation};
+
+impl<L: LogView> Engine<L> {
+    /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or
+    /// votes.
+    pub(crate) fn report_health(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
+        if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
+            && (self.kinds.get(&self.me) != Some(&MemberKind::Replica) || mutation!(PromoteReplica))
+            && let Some(health) = self.health.report(now, self.applied.index)
+        {
+            out.frames.push((leader, PeerFrame::Health(health)));
+        }
+    }
+
+    pub(crate) fn handle_health(&mut self, now: Duration, from: NodeId, health: Health) {
+        if self.leads() && self.members.iter().any(|member| member.record.id == from) {
+            self.health_reports.insert(from, (now, health));
+            self.flow_control.report(
+                now,
+                from,
+                health,
+                self.health.apply_delay(now),
+                self.core.last_index(),
+            );
+        }
+    }
+
+    /// The last report of a member, unless it is old.
+    fn health_of(&self, now: Duration, id: NodeId) -> Option<Health> {
+        let (at, health) = self.health_reports.get(&id)?;
+        (now < *at + self.election_timeout / 2).then_some(*health)
+    }
+
+    /// Whether a vote for this member makes nothing worse. With a full disk, it would stop all
+    /// writes.
+    pub(crate) fn may_get_vote(&self, now: Duration, id: NodeId) -> bool {
+        let is_fit =
+            |health: Health| !health.is_disk_low && health.apply_delay < self.election_timeout;
+        self.health_of(now, id).is_some_and(is_fit)
+    }
+
+    /// Of the voters with data whose health is `accepted`, the one that has the most of the log.
+    fn best_successor(&self, now: Duration, accepted: impl Fn(&Health) -> bool) -> Option<NodeId> {
+        let voters = self.other_leaders().filter(|id| self.applied.conf.voters.contains(id));
+        let healthy =
+            voters.filter_map(|id| Some((id, self.health_of(now, id).filter(&accepted)?)));
+        healthy
+            .max_by_key(|(id, health)| (self.core.matched(*id), health.applied))
+            .map(|(id, _)| id)
+    }
+
+    /// Moves the leadership to `to`, or else to the best successor. Without reports, Raft chooses
+    /// by the logs.
+    pub(crate) fn transfer_to(
+        &mut self,
+        now: Duration,
+        to: Option<NodeId>,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let is_fit = |health: &Health| health.worst_delay < self.election_timeout / 2;
+        let best = || self.best_successor(now, is_fit);
+        self.step(now, RaftInput::Transfer { to: to.or_else(best) }, out)?;
+        self.lease_handover.successor = self.core.status().transfer_to;
+        Ok(())
+    }
+
+    /// On each tick: measures this member's delays. A leader hands over if they exceed the election
+    /// timeout.
+    pub(crate) fn check_health(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        static STALLED: LogLimit = LogLimit::new();
+        static HANDED_OVER: LogLimit = LogLimit::new();
+        let sync_delay = limits::TICK * self.core.sync_delay() as u32;
+        let apply_delay = self.health.apply_delay(now);
+        let client_delay = self.health.client_delay(now);
+        let delay = sync_delay.max(apply_delay).max(client_delay);
+        self.health.note_delay(now, delay, self.election_timeout);
+        if !self.leads()
+            || delay <= self.election_timeout
+            || self.core.status().transfer_to.is_some()
+        {
+            return Ok(());
+        }
+        // The successor can't count on a vote that this member would have to sync.
+        let can_be_elected =
+            sync_delay < self.election_timeout / 2 || self.core.others_are_quorum();
+        // While this member still applies the writes of others, every report is behind it.
+        let least_applied =
+            if client_delay > self.election_timeout { 0 } else { self.applied.index };
+        let is_better =
+            |health: &Health| health.worst_delay < delay / 2 && health.applied >= least_applied;
+        let successor = self.best_successor(now, is_better).filter(|_| can_be_elected);
+        let Some(to) = successor.filter(|_| !mutation!(StalledLeaderStays)) else {
+            if let Some(omitted) = STALLED.admit() {
+                tracing::warn!(
+                    ?sync_delay,
+                    ?apply_delay,
+                    ?client_delay,
+                    omitted,
+                    "this leader has stalled, and no other member does better"
+                );
+            }
+            return Ok(());
+        };
+        if let Some(omitted) = HANDED_OVER.admit() {
+            tracing::warn!(
+                ?sync_delay, ?apply_delay, ?client_delay, %to, omitted,
+                "this leader has stalled, and hands over to another member; check its disk and its \
+                 load"
+            );
+        }
+        // Leases get their full time, because the clients of this member have to find another one.
+        self.step(now, RaftInput::Transfer { to: Some(to) }, out)
+    }
+
+    /// This member has just ceased to be the leader of `term`.
+    pub(crate) fn send_lease_times(&mut self, term: Term, out: &mut EngineOutput<L::Write>) {
+        let Some(to) = self.lease_handover.successor.take() else { return };
+        let in_millis =
+            |(id, left): (LeaseId, Duration)| (id, left.as_nanos().div_ceil(1_000_000) as u64);
+        let all: Vec<_> = self.leases.remaining(self.lease_clock.now()).map(in_millis).collect();
+        for some in all.chunks(LEASES_PER_FRAME) {
+            let times = LeaseTimes { term, applied: self.applied.index, remaining: some.to_vec() };
+            out.frames.push((to, PeerFrame::LeaseTimes(times)));
+        }
+    }
+
+    /// Uses the times that have arrived, as soon as it can.
+    pub(crate) fn adopt_lease_times(&mut self) {
+        let previous = self.leadership.term.saturating_sub(1);
+        self.lease_handover.received.retain(|times| times.term == previous);
+        if !self.has_applied_own_term() {
+            return;
+        }
+        for times in std::mem::take(&mut self.lease_handover.received) {
+            for (id, millis) in times.remaining {
+                // A renewal that the handover has delayed still arrives in time.
+                let left = Duration::from_millis(millis).max(self.election_timeout);
+                self.leases.shorten(id, times.applied, self.lease_clock.now() + left);
+            }
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Which entries the Raft log keeps after a flush of the state.
+//!
+//! No entry is removed before the state that contains it is flushed. A follower that responds gets
+//! the entries that it lacks from the log, up to a limit; beyond it, it gets a snapshot.
+//! [`LogRetention`] has the limits.
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::{LogView, RaftInput};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Index, SnapshotMeta};
+
+use crate::engine::{Engine, EngineOutput};
+use crate::flush_schedule::{Flush, LogRetention};
+use crate::limits::MIN_KEPT_LOG_BYTES;
+
+/// The log keeps entries for a follower that was heard from within this time.
+const ACTIVE_FOLLOWER_WINDOW: Duration = Duration::from_secs(10);
+
+impl<L: LogView> Engine<L> {
+    /// On each tick: requests a flush of the state if it is time for one.
+    pub(crate) fn flush_if_due(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
+        if let Some(flush) = self.flushes.start_if_due(now, self.must_erase()) {
+            out.flush = true;
+            out.rewrite = flush == Flush::Rewrite;
+        }
+    }
+
+    /// Whether a file of the log may hold data sealed with a retired key.
+    pub(crate) fn must_erase(&self) -> bool {
+        self.core.log().erased_to() < self.erase_to
+    }
+
+    /// The state is flushed up to `meta`: removes the log entries that no member needs any more.
+    pub(crate) fn flushed(
+        &mut self,
+        now: Duration,
+        meta: &SnapshotMeta,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let is_rewritten = self.flushes.finish(now) == Some(Flush::Rewrite);
+        self.flushes.flushed = meta.clone();
+        self.truncate_log(now, is_rewritten, out)
+    }
+
+    /// While the disk is nearly full, the log keeps nothing for members that are off. The state is
+    /// not flushed for this, because that needs space.
+    pub(crate) fn set_disk_low(
+        &mut self,
+        now: Duration,
+        is_low: bool,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.health.is_disk_low = is_low;
+        if is_low { self.truncate_log(now, false, out) } else { Ok(()) }
+    }
+
+    /// Removes the entries that no member needs any more. `is_rewritten`: see [`Flush::Rewrite`].
+    fn truncate_log(
+        &mut self,
+        now: Duration,
+        is_rewritten: bool,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let meta = self.flushes.flushed.clone();
+        let truncate_to = self.last_unneeded(now, meta.index);
+        let first = self.core.log().first_index();
+        let erases = self.must_erase() && truncate_to >= self.erase_to && truncate_to + 1 >= first;
+        // The state's files are first: after a restart, only the log shows whether this was done.
+        if (truncate_to < first && !erases) || (erases && !is_rewritten) {
+            return Ok(());
+        }
+        // The configuration at the boundary is kept by the state. The log keeps the newest one it
+        // knows.
+        let term = self
+            .core
+            .log()
+            .term(truncate_to)?
+            .expect("a flushed entry that is not truncated is in the log");
+        let boundary = SnapshotMeta { index: truncate_to, term, conf: meta.conf };
+        // Entries that arrived in the meantime keep their files until the next attempt.
+        self.step(
+            now,
+            if erases { RaftInput::Erase(boundary) } else { RaftInput::Truncate(boundary) },
+            out,
+        )?;
+        out.truncated_to = Some(truncate_to);
+        Ok(())
+    }
+
+    /// The last entry that neither this member nor a follower needs, if the state is flushed up to
+    /// the entry `flushed`.
+    fn last_unneeded(&self, now: Duration, flushed: Index) -> Index {
+        let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
+            self.flushes.retention;
+        // Entries are not kept for members that might return if their key is retired, or the disk
+        // is nearly full.
+        let keeps_little = self.must_erase() || self.health.is_disk_low;
+        let keep = if keeps_little { 0 } else { keep_for_followers };
+        let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
+        // A member that has missed more than the quota is served as well by a snapshot. Followers
+        // that respond get more: they may be catching up from a snapshot, and would need the next
+        // one.
+        let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
+        let mut unneeded = flushed.saturating_sub(keep).max(beyond(quota));
+        for (id, progress) in self.core.status().progress {
+            if progress.recent_active
+                || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW)
+            {
+                unneeded = unneeded.min(progress.matched);
+            }
+        }
+        if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
+            unneeded = unneeded.min(checkpoint);
+        }
+        // The limits apply to everyone.
+        let max_bytes = if self.health.is_disk_low {
+            MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes)
+        } else {
+            keep_at_most_bytes
+        };
+        unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes))
+    }
+}

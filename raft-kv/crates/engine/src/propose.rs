@@ -1,0 +1,362 @@
+//! Proposals: the leader batches pending requests into log entries, and other members forward them
+//! to it.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
+use raft_kv_store::{Command, EntryData, Proposal, check_one_witness};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_types::{ConfChange, ConfProposal, NodeId, RequestId, Txn, TxnOp};
+
+use crate::engine::{Engine, EngineOutput};
+use crate::pending_requests::Attempt;
+use crate::wire::PeerFrame;
+use crate::{limits, membership};
+
+impl<L: LogView> Engine<L> {
+    /// Batches pending requests into entries, or forwards them to the leader. They stay in the
+    /// queue while they can't be committed or applied. If they time out there, they were certainly
+    /// not done.
+    pub(crate) fn propose(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        match self.leadership.leader {
+            Some(_) if self.leads() => self.propose_as_leader(now, out),
+            Some(leader) if !self.core.is_cut_off() && !self.core.is_apply_queue_full() => {
+                self.forward_pending(now, leader, out);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn propose_as_leader(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let limit = if self.core.is_apply_queue_full() {
+            0
+        } else {
+            self.flow_control.limit(now, self.other_leaders())
+        };
+        let room = limit.saturating_sub(self.core.last_index());
+        let term = self.leadership.term;
+        let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
+        // Expiries wait like writes. In entries of their own, they could take all room from the
+        // clients.
+        if room > 0 {
+            let ids = self.leases.expire(self.lease_clock.now());
+            if !ids.is_empty() {
+                batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
+            }
+        }
+        // These can't wait: they must precede the next change of the membership, which needs no
+        // room.
+        for (id, incarnation) in self.take_due_incarnations(now) {
+            batcher.push(self.internal(Command::RecordIncarnation { id, incarnation }), 0);
+        }
+        if let Some(proposal) = self.propose_cluster_version(now) {
+            batcher.push(proposal, 0);
+        }
+        let forwarded = !self.forwarded.is_empty() && room > 0;
+        let is_cut_off = self.core.is_cut_off();
+        let mut confs = Vec::new();
+        let mut revoked = Vec::new();
+        loop {
+            let is_full = batcher.entries.len() as u64 >= room;
+            let next =
+                if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
+            match next {
+                Some((Attempt::Proposal(proposal), size)) => {
+                    if let Command::LeaseRevoke { id } = proposal.command {
+                        revoked.push(id);
+                    }
+                    batcher.push(proposal, size);
+                }
+                Some((Attempt::Conf(proposal), _)) => confs.push(proposal),
+                None if batcher.batch.is_empty() => break,
+                None => batcher.close(),
+            }
+        }
+        if !batcher.entries.is_empty() {
+            self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
+            self.leases.revoking(revoked, self.core.last_index());
+            if forwarded {
+                self.commit_announcer.forwarded = self.core.last_index();
+            }
+        }
+        for proposal in confs {
+            self.propose_conf(now, proposal, out)?;
+        }
+        Ok(())
+    }
+
+    /// Announces the commit index to the followers. This happens at once if a client of a follower
+    /// may wait for it. Otherwise the next entries carry the index if they come soon, which saves
+    /// each follower a message and a response.
+    pub(crate) fn announce_commit(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let Some(announced) = self.core.unannounced_commit() else {
+            self.commit_announcer.deadline = None;
+            return Ok(());
+        };
+        let deadline = *self
+            .commit_announcer
+            .deadline
+            .get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
+        let awaited = self.commit_announcer.forwarded > announced;
+        if awaited || now >= deadline {
+            self.commit_announcer.deadline = None;
+            return self.step(now, RaftInput::AnnounceCommit, out);
+        }
+        out.wake = Some(deadline);
+        Ok(())
+    }
+
+    /// The next request that fits, and its size. Forwarded requests go first, because they have
+    /// waited longer.
+    fn next_proposal(
+        &mut self,
+        now: Duration,
+        room: usize,
+        is_cut_off: bool,
+    ) -> Option<(Attempt, usize)> {
+        if let Some(proposal) = self.forwarded.front() {
+            let size = proposal.origin.size() + proposal.command.size();
+            if size > room {
+                return None;
+            }
+            return self.forwarded.pop_front().map(|proposal| (Attempt::Proposal(proposal), size));
+        }
+        if is_cut_off { None } else { self.pending.next_attempt(now, self.leadership.term, room) }
+    }
+
+    pub(crate) fn propose_conf(
+        &mut self,
+        now: Duration,
+        proposal: ConfProposal,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let status = self.status_with_recent_responses(now);
+        let checked = if self.leadership.ready {
+            let checked = self.check_conf(&proposal.change, status);
+            match checked {
+                // A new leader has not heard from every member yet.
+                Err(Error::Rejected(Rejection::MemberRequired { .. }))
+                    if self.responders.time_as_leader(now) < membership::SILENCE =>
+                {
+                    Err(Error::NotDone(NotDone::ChangeInProgress))
+                }
+                checked => checked,
+            }
+        } else {
+            Err(Error::NotDone(NotDone::ChangeInProgress))
+        };
+        if let Err(error) = checked {
+            if proposal.change == ConfChange::Remove(self.me)
+                && error == Error::NotDone(NotDone::NotLeader)
+            {
+                self.transfer_to(now, None, out)?;
+            }
+            self.decline(proposal.request, error, out);
+            return Ok(());
+        }
+        self.step(now, RaftInput::ProposeConf { proposal }, out)
+    }
+
+    /// Like [`membership::check`], but a removal must also leave enough members that accept each
+    /// other's certificates. Members left behind by a CA rotation may be reachable for a moment
+    /// longer. After that they need a quorum to get a new certificate.
+    fn check_conf(&self, change: &ConfChange, mut status: RaftStatus) -> Result<(), Error> {
+        membership::check(change, &self.members, &status, self.me)?;
+        check_one_witness(change, &self.kinds)?;
+        if self.stranded.ids.is_empty() || !matches!(change, ConfChange::Remove(_)) {
+            return Ok(());
+        }
+        for id in &self.stranded.ids {
+            status.progress.entry(*id).and_modify(|progress| progress.recent_active = false);
+        }
+        match membership::check(change, &self.members, &status, self.me) {
+            // These members get their certificates in the meantime, so the change is retried.
+            Err(_) if self.stranded.is_rotating => Err(Error::NotDone(NotDone::ChangeInProgress)),
+            checked => checked,
+        }
+    }
+
+    /// Tells the origin of a request that it was not proposed.
+    pub(crate) fn decline(
+        &mut self,
+        request: Option<RequestId>,
+        error: Error,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        let Some(request) = request else {
+            return;
+        };
+        if request.member != self.me {
+            out.frames.push((
+                request.member,
+                PeerFrame::Declined { requests: vec![request], why: error },
+            ));
+        } else if matches!(error, Error::NotDone(_)) {
+            self.pending.declined(&request);
+        } else if let Some(ticket) = self.pending.finish(&request) {
+            out.answers.push((ticket, Err(error)));
+        }
+    }
+
+    /// Forwards pending requests to the leader, to be proposed in its current term or never.
+    fn forward_pending(&mut self, now: Duration, leader: NodeId, out: &mut EngineOutput<L::Write>) {
+        let term = self.leadership.term;
+        let mut proposals = Vec::new();
+        let mut room = limits::MAX_ENTRY_BATCH_BYTES;
+        loop {
+            let fits = if proposals.is_empty() { usize::MAX } else { room };
+            match self.pending.next_attempt(now, term, fits) {
+                Some((Attempt::Proposal(proposal), size))
+                    if proposals.len() < limits::MAX_ENTRY_BATCH_REQUESTS =>
+                {
+                    room = room.saturating_sub(size);
+                    proposals.push(proposal);
+                }
+                Some((Attempt::Proposal(proposal), size)) => {
+                    let full = std::mem::replace(&mut proposals, vec![proposal]);
+                    out.frames.push((leader, PeerFrame::Forward { term, proposals: full }));
+                    room = limits::MAX_ENTRY_BATCH_BYTES.saturating_sub(size);
+                }
+                Some((Attempt::Conf(proposal), _)) => {
+                    out.frames.push((leader, PeerFrame::ForwardConf { term, proposal }));
+                }
+                None if proposals.is_empty() => break,
+                None => {
+                    let full = std::mem::take(&mut proposals);
+                    out.frames.push((leader, PeerFrame::Forward { term, proposals: full }));
+                    room = limits::MAX_ENTRY_BATCH_BYTES;
+                }
+            }
+        }
+    }
+
+    /// A proposal without a client.
+    pub(crate) fn internal(&mut self, command: Command) -> Proposal {
+        // The numbers of clients' attempts count up from 1 and these count down, so they never
+        // collide.
+        self.internal_seq += 1;
+        let seq = u64::MAX - self.internal_seq;
+        Proposal { request: RequestId { member: self.me, boot: self.boot, seq }, ..command.into() }
+    }
+
+    /// Takes back proposals that Raft did not accept, because leadership is moving or too much is
+    /// uncommitted.
+    pub(crate) fn take_back(&mut self, entries: Vec<Bytes>, out: &mut EngineOutput<L::Write>) {
+        for entry in entries {
+            let data = EntryData::from_bytes(entry).expect("encoded by this member just now");
+            for proposal in data.proposals {
+                self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
+            }
+        }
+    }
+}
+
+/// Batches proposals into entries.
+#[derive(Default)]
+struct EntryBatcher {
+    entries: Vec<Bytes>,
+    batch: Vec<Proposal>,
+    /// The time of the entries.
+    time: i64,
+    used: usize,
+    /// The number of operations in the current entry. Each can replace a large value, and members
+    /// hold those of an entry in memory together.
+    operations: usize,
+}
+
+/// The number of operations in a command.
+fn operations(command: &Command) -> usize {
+    fn in_txn(request: &Txn) -> usize {
+        let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
+        request.success.iter().chain(&request.failure).map(of).sum()
+    }
+    if let Command::Txn(request) = command { in_txn(request).max(1) } else { 1 }
+}
+
+impl EntryBatcher {
+    /// Bytes that still fit into the current entry. Any size fits into an empty one.
+    fn room(&self) -> usize {
+        if self.batch.is_empty() {
+            usize::MAX
+        } else {
+            limits::MAX_ENTRY_BATCH_BYTES.saturating_sub(self.used)
+        }
+    }
+
+    fn push(&mut self, proposal: Proposal, size: usize) {
+        let alone = proposal.command.must_apply_alone();
+        if alone && !self.batch.is_empty() {
+            self.close();
+        }
+        self.used += size;
+        self.operations += operations(&proposal.command);
+        self.batch.push(proposal);
+        if alone || self.operations >= limits::MAX_ENTRY_BATCH_REQUESTS {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        self.used = 0;
+        self.operations = 0;
+        self.entries.push(
+            EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes(),
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::{PointChange, PutRequest};
+
+    use super::*;
+
+    #[test]
+    fn a_rollback_has_its_own_entry() {
+        let rollback = PointChange::Rollback {
+            point: "p".into(),
+            prefix: None,
+            author: String::new(),
+            now: 1,
+            secrets: Default::default(),
+        };
+        let mut batcher = EntryBatcher::default();
+        let commands = [Command::Noop, Command::Noop, Command::Point(rollback), Command::Noop];
+        for command in commands {
+            batcher.push(command.into(), 64);
+        }
+        batcher.close();
+        let entries = batcher
+            .entries
+            .into_iter()
+            .map(|entry| EntryData::from_bytes(entry).unwrap().proposals);
+        assert_eq!(entries.map(|entry| entry.len()).collect::<Vec<_>>(), [2, 1, 1]);
+    }
+
+    #[test]
+    fn transactions_in_an_entry_have_few_operations() {
+        let put = |key: usize| TxnOp::Put(PutRequest::new(key.to_string(), ""));
+        let nested = TxnOp::Txn(Txn { failure: (1..100).map(put).collect(), ..Txn::default() });
+        let command = Command::Txn(Txn { success: vec![put(0), nested], ..Txn::default() });
+        let mut batcher = EntryBatcher::default();
+        for _ in 0..6 {
+            let command = command.clone();
+            batcher.push(command.into(), 64);
+        }
+        assert_eq!((batcher.entries.len(), batcher.batch.len()), (2, 0));
+    }
+}

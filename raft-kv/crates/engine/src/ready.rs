@@ -1,0 +1,460 @@
+//! Distributes what Raft returns, and does what is due: deadlines, changes of leadership, reads,
+//! promotions and shutdown.
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
+use raft_kv_store::{CommandResponse, ProposalResult};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
+use raft_kv_types::{
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, witness_in,
+};
+
+use crate::apply::{ApplyReport, ApplyWork};
+use crate::engine::{Engine, EngineOutput, PendingTransfer};
+use crate::flow_control::FlowControl;
+use crate::lease_calls::LeaseCall;
+use crate::leases::LeaseLookup;
+use crate::reads::{IndexWaiter, LeaseCaller};
+use crate::request::NodeResponse;
+use crate::responders::Responders;
+use crate::wire::PeerFrame;
+use crate::witness_gate::WitnessGate;
+use crate::{membership, mutation};
+
+/// How long a clean shutdown waits for leadership to move and for requests to be answered.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl<L: LogView> Engine<L> {
+    /// Passes an input to Raft and distributes what comes out.
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        input: RaftInput<L::Proof>,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let output = self.core.step(input)?;
+        if self.core.handed_out() > self.applied.index {
+            self.health.committed(now, self.core.handed_out());
+        }
+        self.distribute_output(now, output, out);
+        Ok(())
+    }
+
+    fn distribute_output(
+        &mut self,
+        now: Duration,
+        output: RaftOutput<L::Write>,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        if let Some(leadership) = output.leadership {
+            self.leadership_changed(leadership, out);
+        }
+        out.silent_leader = output.silent_leader.or(out.silent_leader);
+        for (to, message) in output.messages {
+            self.directory_check.note_own_promise(message.promise());
+            if message.is_snapshot() {
+                self.snapshots.start_transfer(to);
+                out.snapshots.push((to, message));
+            } else if let Some(message) = self.pass_gate(now, message) {
+                out.frames.push((to, PeerFrame::Raft(message)));
+            }
+        }
+        if let Some(meta) = output.install {
+            out.apply.push(ApplyWork::Install(meta));
+            self.held_writes.push_back(Vec::new());
+        }
+        match self.held_writes.back_mut() {
+            Some(held_writes) => held_writes.extend(output.writes),
+            None => out.writes.extend(output.writes),
+        }
+        if !output.committed.is_empty() {
+            out.apply.push(ApplyWork::Entries(output.committed));
+        }
+        for (context, index) in output.reads {
+            for (from, context) in self.reads.confirm(self.me, context, index) {
+                out.frames.push((from, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+            }
+        }
+        for context in output.rejected_reads {
+            self.reads.rejected(context);
+        }
+        self.take_back(output.rejected, out);
+        if let Some(rejected) = output.rejected_conf_change {
+            self.decline(rejected.proposal.request, rejected.reason, out);
+        }
+        out.make_checkpoint |=
+            !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
+    }
+
+    fn leadership_changed(&mut self, leadership: Leadership, out: &mut EngineOutput<L::Write>) {
+        let led = self.leads();
+        let leader_before = self.leadership.leader;
+        let term_before = self.leadership.term;
+        let moved = leader_before != leadership.leader || term_before != leadership.term;
+        self.leadership = leadership;
+        if moved {
+            for (from, context) in self.reads.leader_changed() {
+                out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
+            }
+            // The members that forwarded them retry with the new leader, or with this one in its
+            // new term.
+            let forwarded: Vec<_> = self.forwarded.drain(..).collect();
+            for proposal in forwarded {
+                self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
+            }
+            self.forward_retry.leader_changed();
+            self.witness_gate = WitnessGate::default();
+            self.health_reports.clear();
+            self.flow_control = FlowControl::default();
+            self.lease_calls.leader_changed();
+            for reader in std::mem::take(&mut self.deferred_renewals) {
+                self.reads.add(reader);
+            }
+        }
+        if self.leads() && (!led || moved) {
+            self.leases.start_leading(self.lease_clock.now());
+        } else if !self.leads() && led {
+            self.send_lease_times(term_before, out);
+            self.leases.stop_leading();
+        }
+        if self.leadership.leader.is_some() && moved {
+            self.pending.wake();
+        }
+        if self.leadership.leader.is_some() && self.leadership.leader != leader_before {
+            for PendingTransfer { ticket, to, .. } in std::mem::take(&mut self.transfers) {
+                let is_done = to.is_none() || to == self.leadership.leader;
+                let result =
+                    is_done.then_some(NodeResponse::Done).ok_or(Error::NotDone(NotDone::NotLeader));
+                out.answers.push((ticket, result));
+            }
+        }
+        out.leadership = Some(leadership);
+    }
+
+    /// The status of Raft, in which a member is active if it has responded within
+    /// [`membership::SILENCE`].
+    pub(crate) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
+        let mut status = self.core.status();
+        for (id, progress) in &mut status.progress {
+            progress.recent_active |= self.responders.heard_within(now, *id, membership::SILENCE);
+        }
+        status
+    }
+
+    pub(crate) fn tick(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.announce_incarnation(now, out);
+        self.check_cluster_version(now, out);
+        // Raft's clock stands still until the check for a stale directory is over: the member does
+        // not campaign before.
+        if !self.directory_check.is_passive() {
+            self.step(now, RaftInput::Tick, out)?;
+        }
+        if self.leadership.leader.is_none()
+            && self.applied.conf.voters == [self.me]
+            && !self.directory_check.is_passive()
+        {
+            self.step(now, RaftInput::Campaign, out)?;
+        }
+        for to in self.snapshots.take_due_probes(now) {
+            self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
+        }
+        if self.leads() {
+            let status = self.core.status();
+            self.responders.tick(now, &status);
+            // The handover has failed.
+            self.lease_handover.successor.take_if(|_| status.transfer_to.is_none());
+        } else {
+            self.responders = Responders::default();
+        }
+        self.check_health(now, out)?;
+        self.feed_witness(now, true, out);
+        let no_leader = self.leadership.leader.is_none();
+        for (ticket, error) in self.pending.tick(now, no_leader) {
+            out.answers.push((ticket, Err(error)));
+        }
+        self.request_close(now, out);
+        self.expire_reads(now, no_leader, out);
+        let retry_after = self.election_timeout / 2;
+        self.reads.tick(now, self.leadership.leader, retry_after);
+        for call in self.lease_calls.take_due(now, retry_after) {
+            if self.pending_reads.contains_key(&call.ticket) {
+                self.send_lease_request(now, call, out);
+            }
+        }
+        if self.leads() && self.leadership.ready && self.stopping.is_none() {
+            self.promote(now, out)?;
+        }
+        if self.stopping.is_some() {
+            self.transfer_leadership(now, out)?;
+        }
+        self.flush_if_due(now, out);
+        Ok(())
+    }
+
+    fn expire_reads(&mut self, now: Duration, no_leader: bool, out: &mut EngineOutput<L::Write>) {
+        let late: Vec<_> = self
+            .pending_reads
+            .iter()
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(ticket, _)| *ticket)
+            .collect();
+        if late.is_empty() && self.transfers.is_empty() {
+            return;
+        }
+        let why = if no_leader { NotDone::NoLeader } else { NotDone::Deadline };
+        for ticket in &late {
+            self.pending_reads.remove(ticket);
+            out.answers.push((*ticket, Err(Error::NotDone(why.clone()))));
+        }
+        let pending_reads = &self.pending_reads;
+        let gone = |ticket| !pending_reads.contains_key(&ticket);
+        self.reads.forget(gone);
+        self.lease_calls.forget(gone);
+        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., |it| it.deadline <= now)
+        {
+            out.answers.push((ticket, Err(Error::Unknown(Unknown::Deadline))));
+        }
+    }
+
+    fn promote(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let status = self.core.status();
+        let waits = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
+        let learner = membership::to_promote(&self.members, &status)
+            .find(|id| !waits(*id) && self.may_get_vote(now, *id));
+        let Some(id) = learner else { return Ok(()) };
+
+        let proposal = ConfProposal { change: ConfChange::Promote(id), request: None };
+        self.step(now, RaftInput::ProposeConf { proposal }, out)
+    }
+
+    /// Handles a finished piece of work of the apply stage.
+    pub(crate) fn applied(
+        &mut self,
+        now: Duration,
+        report: ApplyReport,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let newer_term = report.applied.term > self.applied.term;
+        self.applied = report.applied.clone();
+        self.health.applied(now, self.applied.index);
+        self.revision = report.revision;
+        self.supported_versions.cluster =
+            self.supported_versions.cluster.max(report.cluster_version);
+        self.flushes.applied(report.bytes, report.flush_due);
+        self.flushes.quota = report.space.usage.quota;
+        for outcome in report.outcomes {
+            self.answer(outcome, out);
+        }
+        if report.installed {
+            for ticket in self.pending.skipped(self.applied.term) {
+                out.answers.push((ticket, Err(Error::Unknown(Unknown::SkippedBySnapshot))));
+            }
+            let held_writes = self.held_writes.pop_front();
+            out.writes.extend(held_writes.expect("writes are held back during each installation"));
+        }
+        if newer_term {
+            self.pending.term_applied(self.applied.term);
+        }
+        self.retry_closed();
+        match report.all_leases {
+            Some(leases) => self.leases.reset(&leases, self.applied.index, self.lease_clock.now()),
+            None => self.leases.applied(&report.leases, self.applied.index, self.lease_clock.now()),
+        }
+        self.leases.forget_revocations(self.applied.index);
+        if let Some(incarnations) = report.incarnations {
+            // The incarnation must be known as soon as this member restarts: see
+            // docs/src/internals/disk-format.md.
+            self.flushes.request();
+            self.incarnations_recorded(incarnations, out);
+        }
+        if let Some(stranded) = report.stranded {
+            self.stranded = stranded;
+        }
+        if let Some(members) = report.members {
+            // A commit index alone is not synced. If all members crashed, they could forget that
+            // the change was committed. They would then use the old configuration and wait for a
+            // member that may be gone for good.
+            self.flushes.request();
+            self.members = members.clone();
+            self.kinds = report.kinds;
+            let witness = witness_in(&self.kinds);
+            if self.core.witness() != witness {
+                self.core.set_witness(witness);
+                self.witness_gate = WitnessGate::default();
+            }
+            self.forget_incarnations();
+            out.members = Some(members);
+        }
+        if report.erase_to > self.erase_to {
+            self.erase_to = report.erase_to;
+            if self.must_erase() {
+                self.flushes.request();
+            }
+        }
+        self.step(now, RaftInput::Applied(self.applied.index), out)
+    }
+
+    fn answer(&mut self, outcome: ProposalResult, out: &mut EngineOutput<L::Write>) {
+        let Some(ticket) = self.pending.finish(&outcome.request) else {
+            return;
+        };
+        let revision = outcome.revision;
+        let term = self.applied.term;
+        let result = match outcome.result {
+            Ok(CommandResponse::TooLarge) => Err(Error::Unknown(Unknown::ResponseTooLarge)),
+            Ok(answer) => Ok(NodeResponse::Applied { revision, term, answer }),
+            Err(rejection) => Err(Error::Rejected(rejection)),
+        };
+        out.answers.push((ticket, result));
+    }
+
+    /// Starts a ReadIndex round for the pending reads.
+    pub(crate) fn confirm_reads(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let Some(leader) = self.leadership.leader else {
+            return Ok(());
+        };
+        if !self.leads() {
+            if let Some(context) = self.reads.start(leader, now) {
+                out.frames.push((leader, PeerFrame::ReadIndex { context }));
+            }
+        } else if self.leadership.ready
+            && let Some(context) = self.reads.start(leader, now)
+        {
+            self.step(now, RaftInput::Read { context }, out)?;
+        }
+        Ok(())
+    }
+
+    /// Serves the reads whose index is applied, and the lease requests that need not wait for that.
+    pub(crate) fn serve_reads(&mut self, out: &mut EngineOutput<L::Write>) {
+        let mut readers = std::mem::take(&mut self.deferred_renewals);
+        // An entry of an earlier leader could end any lease.
+        let knows_leases = self.has_applied_own_term() && !mutation!(RenewAfterApply);
+        readers.extend(self.reads.ready_leases(|id| knows_leases && self.leases.stays(id)));
+        readers.extend(self.reads.ready(self.applied.index));
+        for reader in readers {
+            match reader {
+                IndexWaiter::Local(ticket) => {
+                    if self.pending_reads.remove(&ticket).is_some() {
+                        out.answers.push((ticket, Ok(NodeResponse::MayRead)));
+                    }
+                }
+                IndexWaiter::Lease { to, id, renew } => self.serve_lease(to, id, renew, out),
+                IndexWaiter::Remote { .. } => {
+                    unreachable!("other members' requests wait at those members")
+                }
+            }
+        }
+    }
+
+    fn serve_lease(
+        &mut self,
+        to: LeaseCaller,
+        id: LeaseId,
+        renew: bool,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        let result = if self.leads() {
+            match self.leases.lookup(id, renew, self.lease_clock.now()) {
+                LeaseLookup::Status(status) => Ok(status),
+                LeaseLookup::NotFound if renew => {
+                    Err(Error::Rejected(Rejection::LeaseNotFound { id }))
+                }
+                LeaseLookup::NotFound => Ok(LeaseStatus {
+                    id,
+                    remaining: None,
+                    granted: Duration::ZERO,
+                    keys: Vec::new(),
+                }),
+                LeaseLookup::Expiring => {
+                    self.deferred_renewals.push(IndexWaiter::Lease { to, id, renew });
+                    return;
+                }
+            }
+        } else {
+            Err(Error::NotDone(NotDone::NotLeader))
+        };
+        match to {
+            LeaseCaller::Remote(from, request) => {
+                out.frames.push((from, PeerFrame::LeaseReply { request, result }));
+            }
+            LeaseCaller::Local(ticket) => {
+                self.end_lease_call(LeaseCall { ticket, id, renew }, result, out)
+            }
+        }
+    }
+
+    /// Answers a local client. After a change of the leader, its call is sent again until it times
+    /// out.
+    pub(crate) fn end_lease_call(
+        &mut self,
+        call: LeaseCall,
+        result: Result<LeaseStatus, Error>,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        if result == Err(Error::NotDone(NotDone::NotLeader)) {
+            self.lease_calls.retry(call);
+        } else if self.pending_reads.remove(&call.ticket).is_some() {
+            out.answers.push((call.ticket, result.map(NodeResponse::Lease)));
+        }
+    }
+
+    /// The process is shutting down: transfers leadership, answers pending requests, then stops.
+    pub(crate) fn stop(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if self.stopping.is_none() {
+            self.stopping = Some(now);
+            self.transfer_leadership(now, out)?;
+        }
+        Ok(())
+    }
+
+    /// Transfers leadership, unless a transfer is running. A transfer may fail, and this member may
+    /// win an election while requests are pending, so every tick calls this again.
+    pub(crate) fn transfer_leadership(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if self.leads()
+            && self.other_leaders().next().is_some()
+            && self.core.status().transfer_to.is_none()
+        {
+            self.transfer_to(now, None, out)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_stop(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
+        let Some(since) = self.stopping else {
+            return;
+        };
+        let alone = self.other_leaders().next().is_none();
+        let quiet = self.pending.is_empty() && self.pending_reads.is_empty();
+        if ((!self.leads() || alone) && quiet) || now.saturating_sub(since) >= SHUTDOWN_TIMEOUT {
+            for (ticket, error) in self.pending.stop() {
+                out.answers.push((ticket, Err(error)));
+            }
+            for ticket in std::mem::take(&mut self.pending_reads).into_keys() {
+                out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
+            }
+            out.stopped = true;
+        }
+    }
+}

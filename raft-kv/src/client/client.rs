@@ -95,8 +95,7 @@ pub(crate) enum ClientBackend {
 ///
 /// # Cancellation
 /// Dropping the future of a call leaves the client usable. A cancelled write is like one that has
-/// failed with
-/// [`Error::Unknown`]: it may still take effect, also after later writes.
+/// failed with [`Error::Unknown`]: it may still take effect, also after later writes.
 #[derive(Clone)]
 pub struct Client {
     backend: Opaque<ClientBackend>,
@@ -155,17 +154,17 @@ impl Client {
         let endpoints = raft_kv_remote::managers::with_learned(endpoints, dir);
         let credentials = read_credentials_in(dir)?;
         let is_worker = credentials.identity()?.role == raft_kv_types::Role::Worker;
+
         let client = match Self::connect(&endpoints, credentials.clone()).await {
             // Its renewal finds out whether it is readmitted.
             Err(Error::Rejected(_)) if is_worker => {
                 credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-                Self::new(ClientBackend::Remote(Arc::new(RemoteConnection::new(
-                    &endpoints,
-                    credentials,
-                )?)))
+                let remote = RemoteConnection::new(&endpoints, credentials)?;
+                Self::new(ClientBackend::Remote(Arc::new(remote)))
             }
             connected => connected?,
         };
+
         if let ClientBackend::Remote(remote) = client.backend() {
             renewal::start(remote, dir.to_owned())?;
         }
@@ -261,11 +260,10 @@ impl Client {
         // Boxed, so that the caller's future is small and the handlers are compiled only in this
         // crate.
         match self.backend() {
-            ClientBackend::Local(here) => {
-                Box::pin(
-                    async move { here.service()?.call_as(&self.origin, call, self.timeout).await },
-                )
-            }
+            ClientBackend::Local(here) => Box::pin(async move {
+                let service = here.service()?;
+                service.call_as(&self.origin, call, self.timeout).await
+            }),
             ClientBackend::Remote(remote) => match self.leader_timeout {
                 Some(limit) if call.policy().effect == Effect::Read => {
                     Box::pin(remote.read_with_leader(call, self.timeout, limit))
@@ -387,11 +385,11 @@ impl Client {
     /// request has a sort order or a filter, and those of any [read](Self#errors). Cancel safe.
     pub async fn range_stream(&self, request: RangeRequest) -> Result<RangeStream, Error> {
         match self.backend() {
-            ClientBackend::Local(here) => here
-                .service()?
-                .range_stream_as(&self.origin, request, self.timeout)
-                .await
-                .map(RangeStream::local),
+            ClientBackend::Local(here) => {
+                let service = here.service()?;
+                let range = service.range_stream_as(&self.origin, request, self.timeout).await?;
+                Ok(RangeStream::local(range))
+            }
             ClientBackend::Remote(remote) => {
                 RangeStream::remote(remote.clone(), request, self.timeout).await
             }
@@ -411,10 +409,9 @@ impl Client {
 
     /// Sends a command whose result has no content of interest.
     pub(crate) async fn command(&self, command: Command) -> Result<Header, Error> {
-        Ok(self
-            .send(call::Command { command, idempotency_key: None, reason: String::new() })
-            .await?
-            .0)
+        let request = call::Command { command, idempotency_key: None, reason: String::new() };
+        let (header, _) = self.send(request).await?;
+        Ok(header)
     }
 
     /// Sends a command and returns the content of its result.
@@ -422,10 +419,8 @@ impl Client {
         &self,
         command: Command,
     ) -> Result<(Header, T), Error> {
-        content_of(
-            self.call(Request::Command { command, idempotency_key: None, reason: String::new() })
-                .await,
-        )
+        let request = Request::Command { command, idempotency_key: None, reason: String::new() };
+        content_of(self.call(request).await)
     }
 
     /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first
@@ -516,11 +511,11 @@ impl Client {
         with_authors: bool,
     ) -> Result<Watch, Error> {
         match self.backend() {
-            ClientBackend::Local(here) => here
-                .service()?
-                .watch_as(&self.origin, request, with_authors, self.timeout)
-                .await
-                .map(Watch::local),
+            ClientBackend::Local(here) => {
+                let service = here.service()?;
+                let watch = service.watch_as(&self.origin, request, with_authors, self.timeout);
+                watch.await.map(Watch::local)
+            }
             ClientBackend::Remote(remote) => {
                 Watch::remote(remote.clone(), request, with_authors, self.timeout).await
             }

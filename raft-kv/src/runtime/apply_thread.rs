@@ -82,12 +82,11 @@ impl ApplyQueue {
     pub(super) fn push(&mut self, work: ApplyWork, applied: Index) {
         let is_free = self.sent <= applied && !self.slow.load(Ordering::Relaxed);
         let room = if is_free { MAX_DIRECT_ENTRIES.saturating_sub(self.direct.len()) } else { 0 };
+        let fits =
+            |entries: &[CommittedEntry]| entries.len() <= room && entries.iter().all(is_short);
+
         match work {
-            ApplyWork::Entries(entries)
-                if entries.len() <= room && entries.iter().all(is_short) =>
-            {
-                self.direct.extend(entries);
-            }
+            ApplyWork::Entries(entries) if fits(&entries) => self.direct.extend(entries),
             work => self.send(ApplyThreadMessage::Work(work)),
         }
     }
@@ -98,6 +97,7 @@ impl ApplyQueue {
         if !direct.is_empty() {
             self.send(ApplyThreadMessage::Work(ApplyWork::Entries(direct)));
         }
+
         match &message {
             ApplyThreadMessage::Work(ApplyWork::Entries(entries)) => {
                 self.sent = entries.last().map_or(self.sent, |last| last.index);
@@ -121,6 +121,7 @@ impl ApplyQueue {
         if self.direct.is_empty() {
             return Ok(());
         }
+
         let entries = std::mem::take(&mut self.direct);
         if let Some(mut stage) = self.stage.try_lock()
             && !stage.state.is_flush_due()
@@ -130,11 +131,12 @@ impl ApplyQueue {
             if stage.applier.compacted() != compacted {
                 // The history has reached its limit. This wakes the thread, which removes the old
                 // versions.
-                let _ =
-                    self.to_thread.send(ApplyThreadMessage::Work(ApplyWork::Entries(Vec::new())));
+                let wake = ApplyThreadMessage::Work(ApplyWork::Entries(Vec::new()));
+                let _ = self.to_thread.send(wake);
             }
             return Ok(());
         }
+
         self.send(ApplyThreadMessage::Work(ApplyWork::Entries(entries)));
         Ok(())
     }
@@ -143,21 +145,26 @@ impl ApplyQueue {
 /// Whether applying an entry takes less time than waking another thread.
 fn is_short(entry: &CommittedEntry) -> bool {
     let CommittedPayload::Proposals(data) = &entry.payload else { return false };
-    // A list begins with its length. The first entry of a leader is empty.
+
+    // A list begins with its length, so most long entries need not be decoded. The first entry of a
+    // leader is empty.
     let count = u32::decode(&mut Reader::new(data.clone())).unwrap_or(0);
-    let is_short = |proposal: &Proposal| {
-        let command = &proposal.command;
-        matches!(
-            command,
-            Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. }
-        ) && !raft_kv_store::read::depends_on_keys(command)
-    };
     if count > MAX_DIRECT_PROPOSALS || data.len() > MAX_DIRECT_BYTES {
         return false;
     }
+
     let proposals = EntryData::from_bytes(data.clone()).unwrap_or_default().proposals;
-    let keys = proposals.iter().map(|proposal| keys_in(&proposal.command)).sum::<usize>();
-    keys <= MAX_DIRECT_KEYS && proposals.iter().all(is_short)
+    let keys: usize = proposals.iter().map(|proposal| keys_in(&proposal.command)).sum();
+    keys <= MAX_DIRECT_KEYS && proposals.iter().all(names_its_keys)
+}
+
+/// Whether a proposal is an ordinary write whose cost is known without reading the state.
+fn names_its_keys(Proposal { command, .. }: &Proposal) -> bool {
+    let is_ordinary = matches!(
+        command,
+        Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. }
+    );
+    is_ordinary && !raft_kv_store::read::depends_on_keys(command)
 }
 
 /// The number of keys that a command without ranges reads or changes.
@@ -210,6 +217,7 @@ impl ApplyStage {
                 Err(failed) => break Err(failed),
             }
         };
+
         let mut stage = stage.lock();
         if let Err(failed) = ended {
             // A shutdown is not clean if the last flush fails.
@@ -234,6 +242,8 @@ impl ApplyStage {
         if arrived.is_empty() {
             return self.collect().map(Some);
         }
+
+        // Entries that follow each other share a batch. Anything else ends it.
         let mut entries: Vec<CommittedEntry> = Vec::new();
         for item in arrived {
             match item {
@@ -245,14 +255,17 @@ impl ApplyStage {
                 }
                 other => {
                     self.apply(std::mem::take(&mut entries))?;
-                    if self.special(other)? {
+                    if self.handle_other(other)? {
                         return Ok(None);
                     }
                 }
             }
         }
         self.apply(entries)?;
-        for _ in 0..(self.uncollected_changes / CHANGES_PER_COLLECTION).min(MAX_COLLECTIONS) {
+
+        // A member that is never idle must remove old versions, too.
+        let steps = (self.uncollected_changes / CHANGES_PER_COLLECTION).min(MAX_COLLECTIONS);
+        for _ in 0..steps {
             if !self.collect()? {
                 break;
             }
@@ -262,7 +275,7 @@ impl ApplyStage {
     }
 
     /// Handles everything except entries. Returns whether the thread is to end.
-    fn special(&mut self, item: ApplyThreadMessage) -> Result<bool, StorageFailure> {
+    fn handle_other(&mut self, item: ApplyThreadMessage) -> Result<bool, StorageFailure> {
         match item {
             ApplyThreadMessage::Work(ApplyWork::Entries(_)) => {
                 unreachable!("entries are gathered by the caller")
@@ -282,13 +295,16 @@ impl ApplyStage {
         Ok(false)
     }
 
+    /// Applies entries in one or more batches of the store, and reports each batch.
     fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), StorageFailure> {
         if entries.is_empty() {
             return Ok(());
         }
+
         let begun = Instant::now();
         self.applier.want_previous(self.watches.lock().hub.wants_previous());
         let mut in_progress = self.applier.begin(entries);
+
         let mut batch_begun = begun;
         while self.applier.advance(&mut in_progress, || batch_begun.elapsed() < MAX_BATCH_TIME)? {
             match self.applier.report_written(&mut in_progress)? {
@@ -297,6 +313,7 @@ impl ApplyStage {
             }
             batch_begun = Instant::now();
         }
+
         let (report, changes) = self.applier.finish(in_progress)?;
         let took = begun.elapsed();
         self.durations.record(took);
@@ -322,6 +339,7 @@ impl ApplyStage {
         if !report.large.is_empty() {
             raft_kv_types::crash_point!(RollbackPublished);
         }
+
         self.announce(&report);
         report.flush_due = self.state.is_flush_due();
         // A Raft thread that has ended needs no report.
@@ -346,12 +364,14 @@ impl ApplyStage {
         Ok(())
     }
 
+    /// Replaces the state with a snapshot that has arrived (thesis, §5.1).
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
         let folder = self.incoming.take(meta)?;
         tracing::info!(index = meta.index, "installing a snapshot");
         self.state.replace(&folder)?;
         let report = self.applier.installed(meta)?;
         tracing::info!(index = meta.index, revision = report.revision, "installed a snapshot");
+
         self.watches.replaced(report.revision);
         self.announce(&report);
         let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Applied(Box::new(report))));
@@ -364,6 +384,7 @@ impl ApplyStage {
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
         self.own_kind.update(report);
+
         if let Some(auth) = report.auth {
             self.auth_enabled.store(auth.enabled, Ordering::Release);
             self.auth.send_replace(auth.revision);
@@ -378,6 +399,7 @@ impl ApplyStage {
         let state = self.state.clone();
         let back = self.back.clone();
         let meta = self.applier.applied();
+
         let thread = spawn("raft-kv flush", move || {
             let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
             let message = match flushed {
@@ -386,14 +408,18 @@ impl ApplyStage {
             };
             let _ = back.send(message);
         });
+
         // Nothing waits for a rewrite, because it may wait for a reader.
         self.flush = (!rewrite).then_some(thread);
     }
 
+    /// Removes some versions that a compaction has made obsolete. Returns whether there are more.
     fn collect(&mut self) -> Result<bool, StorageFailure> {
         let more = self.applier.collect()?;
         self.uncollected_changes =
             if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
+
+        // Requests for a physical compaction wait for this.
         if let Some(compacted) = self.applier.compacted().filter(|_| !more) {
             self.collected
                 .send_if_modified(|known| std::mem::replace(known, compacted) != compacted);

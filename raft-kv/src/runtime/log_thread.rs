@@ -46,12 +46,10 @@ impl SharedLog {
         stats: Arc<Mutex<LogStats>>,
         durations: Histogram,
     ) -> Arc<Self> {
-        let queued = AtomicUsize::new(0);
-        let slow = AtomicBool::new(false);
         Arc::new(Self {
             writer: Mutex::new(writer),
-            queued,
-            slow,
+            queued: AtomicUsize::new(0),
+            slow: AtomicBool::new(false),
             busy_since: Arc::default(),
             stats,
             durations,
@@ -66,6 +64,7 @@ impl SharedLog {
         let syncs = writes.iter().any(|write| write.bytes() > 0);
         let begun = Instant::now();
         let proof = self.while_busy(begun, || writer.write_all(writes))?;
+
         if syncs {
             let took = begun.elapsed();
             self.durations.record(took);
@@ -131,33 +130,43 @@ pub(super) struct LogThread {
 
 impl LogThread {
     pub(super) fn run(self, inbox: &Receiver<Vec<LogWrite>>) {
-        let mut due = Instant::now() + UPKEEP_INTERVAL;
-        while let Some(groups) = drain(inbox, due, MAX_GROUPS) {
-            let mut result = Ok(());
-            if !groups.is_empty() {
-                let count = groups.len();
-                let writes = groups.into_iter().flatten().collect();
-                let written = self.log.write(&mut self.log.writer.lock(), writes);
-                self.log.queued.fetch_sub(count, Ordering::Release);
-                result = written.map(|proof| {
-                    // The Raft thread may have ended in the meantime. Then no promise is made any
-                    // more.
-                    drop(self.back.send(RaftThreadMessage::Input(EngineInput::Durable(proof))))
-                });
-            }
-            if Instant::now() >= due {
-                let begun = Instant::now();
-                result = result.and_then(|()| self.log.maintain());
-                // A slow disk has little time to spare.
-                due = Instant::now() + UPKEEP_INTERVAL.max(4 * begun.elapsed());
-            }
-            if let Err(failed) = result {
-                let _ = self.back.send(RaftThreadMessage::StorageFailed(failed));
-                return;
-            }
+        if let Err(failed) = self.serve(inbox) {
+            let _ = self.back.send(RaftThreadMessage::StorageFailed(failed));
+            return;
         }
         // A failure can't be reported any more. The log detects it when it is opened.
         let _ = self.log.writer.lock().mark();
+    }
+
+    /// Writes what arrives, until the Raft thread has ended.
+    fn serve(&self, inbox: &Receiver<Vec<LogWrite>>) -> Result<(), StorageFailure> {
+        let mut upkeep_due = Instant::now() + UPKEEP_INTERVAL;
+        while let Some(groups) = drain(inbox, upkeep_due, MAX_GROUPS) {
+            if !groups.is_empty() {
+                self.commit(groups)?;
+            }
+
+            let now = Instant::now();
+            if now >= upkeep_due {
+                self.log.maintain()?;
+                // A slow disk has little time to spare: upkeep gets a fifth of it at most.
+                upkeep_due = Instant::now() + UPKEEP_INTERVAL.max(4 * now.elapsed());
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the groups with one sync, and sends the proof to the Raft thread.
+    fn commit(&self, groups: Vec<Vec<LogWrite>>) -> Result<(), StorageFailure> {
+        let count = groups.len();
+        let writes = groups.into_iter().flatten().collect();
+        let written = self.log.write(&mut self.log.writer.lock(), writes);
+        // Only now may the Raft thread write directly. Earlier, it would overtake these writes.
+        self.log.queued.fetch_sub(count, Ordering::Release);
+
+        // The Raft thread may have ended in the meantime. Then no promise is made any more.
+        let _ = self.back.send(RaftThreadMessage::Input(EngineInput::Durable(written?)));
+        Ok(())
     }
 }
 

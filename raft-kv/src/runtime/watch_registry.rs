@@ -111,12 +111,14 @@ impl WatchRegistry {
         revision: Revision,
     ) -> Result<(), StorageFailure> {
         self.lock().hub.begin_large();
+
         for part in 0.. {
             let keys =
                 state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
             let Some(keys) = keys else { break };
             self.lock().hub.note_large(revision, &keys);
         }
+
         let mut inner = self.lock();
         let woken = inner.hub.publish_large(revision);
         inner.notify(woken);

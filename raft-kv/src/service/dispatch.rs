@@ -4,91 +4,100 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_kv_engine::request::NodeRequest;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
-use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::error::{Error, Rejection, Unknown};
 use raft_kv_types::{
-    Annotation, Caller, ConfChange, Header, KeyCollector, KeyFamily, KeyRange, MemberAction,
-    MemberKind, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest,
-    TrustChange, Txn, TxnOp,
+    Annotation, Caller, Header, IdempotencyKey, IssuedFor, KeyCollector, KeyFamily, KeyRange,
+    NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TreeRequest, Txn, TxnOp,
 };
 
 use super::context::{Service, needs_connection};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
-use crate::limits::ROLLBACK_TIMEOUT;
+use crate::limits::{MAX_BRIEF_READ_KEYS, ROLLBACK_TIMEOUT};
 use crate::member::clock::now_millis;
 use crate::member::context::random;
 use crate::member::read_limiter::read_state;
 use crate::runtime::stages::StageInProgress;
 use crate::service::access::auth::read_authorized;
 use crate::service::access::origin::RequestOrigin;
-use crate::service::handlers::history;
-use crate::service::handlers::info;
-use crate::service::handlers::leases;
-use crate::service::handlers::maintenance;
-use crate::service::handlers::quota;
-use crate::service::handlers::retention;
-use crate::service::handlers::rollback_points;
-use crate::service::handlers::secret_objects;
+use crate::service::access::request_queue::RequestQueue;
+use crate::service::handlers::secret_objects::{open_secret, seal_secret};
+use crate::service::handlers::{
+    history, info, leases, maintenance, quota, retention, rollback_points,
+};
 use crate::service::start::gate::wait_for_voters;
 
 impl Service {
-    /// Checks the caller's share and permissions, then handles the request.
+    /// Serves a request for a caller: from its turn to its line in the audit log.
     pub(crate) async fn call_as(
         &self,
         origin: &RequestOrigin,
         mut call: Request,
         mut timeout: Duration,
     ) -> ServiceResult {
-        let reason = match &mut call {
-            Request::Command { reason, .. } if !reason.is_empty() => Some(Arc::new(Annotation {
-                reason: std::mem::take(reason),
-                ..Annotation::default()
-            })),
-            _ => None,
-        };
-        // Choose the ID first: the checks of the request report a missing one as an error.
-        if let Request::Command {
-            command: Command::LeaseGrant { id, .. } | Command::SessionLeaseGrant { id, .. },
-            ..
-        } = &mut call
-            && *id == 0
-        {
-            *id = random::<u64>() as i64 & i64::MAX | 1;
-        }
-        let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
-        let queue =
-            if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
-        let _share = queue.enter(origin, content, &mut timeout).await?;
+        let reason = take_reason(&mut call);
+        // This comes first, because the checks of the request report a missing ID as an error.
+        choose_lease_id(&mut call);
+
+        // The time in the queue is taken off the timeout.
+        let (queue, size) = self.queue_for(&call);
+        let _turn = queue.enter(origin, size, &mut timeout).await?;
+
         let mut origin = self.access.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
-        let origin = &origin;
-        let mut audit = self.audit.begin(origin, &call);
-        let mut admitted = self.access.admit(origin, &call, timeout).await;
-        if admitted.is_ok() && !self.member.accepts_changes() && call.policy().needs_voters {
-            admitted = Box::pin(wait_for_voters(&self.member, timeout)).await;
-        }
-        if admitted.is_ok()
-            && self.member.runtime.is_witness() != Some(false)
-            && call.policy().needs_keys
-        {
-            // A member that has just joined learns its kind with its state.
-            admitted = Box::pin(self.member.ready_to_read(true, timeout)).await;
-        }
-        let answered = match admitted.and_then(|()| check_role(origin, &call)) {
+
+        // Rejections are audited, too.
+        let mut audit = self.audit.begin(&origin, &call);
+        let response = match self.admit(&origin, &call, timeout).await {
             Ok(()) => {
                 if call.policy().permission != AccessRequest::Open {
                     audit.authorized();
                 }
-                self.dispatch(origin, call, timeout).await
+                self.serve(&origin, call, timeout).await
             }
             Err(error) => Err(error),
         };
-        audit.answered(&answered);
-        answered
+        audit.answered(&response);
+        response
+    }
+
+    /// The queue in which a request waits for its turn, and the bytes that it takes there.
+    fn queue_for(&self, call: &Request) -> (&RequestQueue, usize) {
+        match call {
+            Request::LeaseKeepAlive(_) => (&self.renewals, 0),
+            Request::Command { command, .. } => (&self.requests, command.size()),
+            _ => (&self.requests, 0),
+        }
+    }
+
+    /// Checks that the caller may send the request, and waits until this member can serve it.
+    async fn admit(
+        &self,
+        origin: &RequestOrigin,
+        call: &Request,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        self.access.admit(origin, call, timeout).await?;
+
+        if !self.member.accepts_changes() && call.policy().needs_voters {
+            Box::pin(wait_for_voters(&self.member, timeout)).await?;
+        }
+
+        // A member that has just joined learns with its state whether it is a witness.
+        let may_lack_keys = self.member.runtime.is_witness() != Some(false);
+        if may_lack_keys && call.policy().needs_keys {
+            Box::pin(self.member.ready_to_read(true, timeout)).await?;
+        }
+
+        if call.policy().role == Role::Manager && origin.caller != Caller::Internal {
+            return Err(Rejection::NotAllowed { role: Role::Client.to_string() }.into());
+        }
+        Ok(())
     }
 
     /// Serves a [`Request::Range`], with the keys in the form `K`. The caller's permissions are
@@ -105,6 +114,7 @@ impl Service {
         } else {
             Some(self.requests.enter(origin, 0, &mut timeout).await?)
         };
+
         if let Caller::Bearer { .. } = origin.caller {
             let origin = Box::pin(self.access.resolve_origin(origin, timeout)).await?;
             return Box::pin(self.range(&origin, request, timeout)).await;
@@ -112,198 +122,169 @@ impl Service {
         self.range(origin, request, timeout).await
     }
 
-    /// Handles a request that was authorized.
+    /// Serves a request that was admitted.
     ///
-    /// A future is as large as its largest branch, and it is moved. All branches except the
-    /// frequent requests are boxed.
-    async fn dispatch(
+    /// A future is as large as its largest branch, and is moved with each request. So the two most
+    /// frequent requests have a short cut, and only the others pay for that of [`Self::dispatch`].
+    async fn serve(
         &self,
         origin: &RequestOrigin,
         call: Request,
         timeout: Duration,
     ) -> ServiceResult {
         match call {
-            Request::Range(request) => {
-                let (header, response) = self.range(origin, request, timeout).await?;
-                Ok((header, Response::Range(response)))
-            }
-            Request::ReadTxn(request) => Box::pin(self.read_txn(origin, request, timeout)).await,
+            Request::Range(request) => self.range_response(origin, request, timeout).await,
             Request::Command { command, idempotency_key, .. } => {
                 self.command(origin, command, idempotency_key, timeout).await
             }
-            Request::Compact { revision, physical } => {
-                Box::pin(self.compact(origin, revision, physical, timeout)).await
-            }
-            Request::LeaseKeepAlive(id) => {
-                Box::pin(leases::keep_alive(&self.member, id, timeout)).await
-            }
-            Request::LeaseTimeToLive { id, keys } => {
-                Box::pin(leases::time_to_live(&self.member, origin, id, keys, timeout)).await
-            }
-            Request::Leases => Box::pin(leases::list(&self.member, origin, timeout)).await,
-            Request::Members => {
-                self.member.barrier(timeout).await?;
-                self.members()
-            }
-            Request::LocalMembers => self.members(),
-            Request::MemberAdd { addr, is_learner } => {
-                let id = NodeId(crate::member::context::random());
-                Box::pin(self.record_member_request(origin, id, MemberAction::Add)).await?;
-                let kind = is_learner.then_some(MemberKind::Learner);
-                let (header, members) =
-                    Box::pin(self.member.announce_member(id, addr, kind, timeout)).await?;
-                Ok((header, Response::Members(members)))
-            }
-            Request::MemberPromote(id) => {
-                Box::pin(self.record_member_request(origin, id, MemberAction::Promote)).await?;
-                let promoted =
-                    Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
-                promoted.await.map(|(header, members)| (header, Response::Members(members)))
-            }
-            Request::MemberRemove { id, force } => {
-                Box::pin(self.record_member_request(origin, id, MemberAction::Remove)).await?;
-                let (header, members) =
-                    Box::pin(self.member.remove_member(id, force, timeout)).await?;
-                Ok((header, Response::Members(members)))
-            }
-            Request::Info => {
-                let scrub = *self.scrub_status.lock();
-                Box::pin(info::info(&self.member, scrub)).await
-            }
-            Request::ArchivedRecords { page, key_created } => {
-                Box::pin(self.archived_records(origin, page, key_created, timeout)).await
-            }
-            Request::UnstoredAlerts => {
-                let stored = KeyFamily::Alert.keys();
-                self.member.read(|view| {
-                    authorize(view, &origin.caller, &AccessRequest::Range(&stored))
-                })??;
-                let alerts = Box::pin(self.member.alerts_of_leader()).await?;
-                Ok((self.member.now()?, Response::Alerts(alerts)))
-            }
-            Request::IssueCertificate { name, role, issued_for, request } => {
-                self.member.barrier(timeout).await?;
-                check_name(&name)?;
-                if role != Role::Client {
-                    let why = format!(
-                        "certificates of the role {role} are not issued by name; use the role \
-                         client"
-                    );
-                    return Err(Rejection::invalid("role", why).into());
-                }
-                let issued_for = self.ca.check_issued_for(role, issued_for)?;
-                let wanted = CertificateSpec {
-                    issued_for,
-                    ..CertificateSpec::new(NodeId(random()), role, name)
-                };
-                let IssuedCertificate { chain, roots, .. } =
-                    Box::pin(self.ca_for(origin).issue_request(&wanted, &request)).await?;
-                Ok((self.member.now()?, Response::Certificate { chain, roots }))
-            }
-            Request::MoveLeader(to) => {
-                self.member.runtime.request(NodeRequest::Transfer { to }, timeout).await?;
-                Ok((self.member.now()?, Response::Done))
-            }
-            Request::Auth(change) => {
-                Box::pin(self.access.auth_change(origin, change, timeout)).await
-            }
-            Request::AuthQuery(query) => Box::pin(self.access.auth_query(query, timeout)).await,
-            Request::Authenticate { name, password } => {
-                Box::pin(self.access.authenticate(origin, name, password.0, timeout)).await
-            }
-            Request::Alarm(request) => {
-                Box::pin(maintenance::alarm(&self.member, origin, request, timeout)).await
-            }
-            Request::HashKv(revision) => {
-                Box::pin(maintenance::hash_kv(&self.member, origin, revision, timeout)).await
-            }
-            Request::MemberUpdate(record) => {
-                Box::pin(maintenance::member_update(&self.member, origin, record, timeout)).await
-            }
-            Request::HistoryLimits(new) => {
-                Box::pin(retention::retention(&self.member, origin, new, timeout)).await
-            }
-            Request::Quota(call) => {
-                Box::pin(quota::quota(&self.member, origin, call, timeout)).await
-            }
-            Request::ResetFence(key) => {
-                let (header, _) =
-                    Box::pin(origin.apply(&self.member, Command::ResetFence { key }, timeout))
-                        .await?;
-                Ok((header, Response::Done))
-            }
-            // No barrier: the requesting member may be unable to reach a quorum
-            // until it gets the response.
-            Request::MemberAddresses(addresses) => {
-                maintenance::member_addresses(&self.member, origin, addresses)
-            }
-            Request::Points => Box::pin(rollback_points::points(&self.member, timeout)).await,
-            Request::History(request) => {
-                Box::pin(history::history(&self.member, origin, request, timeout)).await
-            }
-            Request::Diff(request) => {
-                Box::pin(history::diff(&self.member, origin, request, timeout)).await
-            }
-            Request::UndoPreview(request) => {
-                Box::pin(history::undo_preview(&self.member, origin, request, timeout)).await
-            }
-            Request::RollbackCheck { point, prefix, secrets } => {
-                Box::pin(history::rollback_check(
-                    &self.member,
-                    origin,
-                    point,
-                    prefix,
-                    secrets,
-                    timeout,
-                ))
-                .await
-            }
-            Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
-            Request::SealSecret { id, plain } => {
-                Box::pin(secret_objects::seal_secret(
-                    &self.ca,
-                    &self.access,
-                    origin,
-                    &id,
-                    &plain.bytes,
-                    timeout,
-                ))
-                .await
-            }
-            Request::OpenSecret { id, sealed } => {
-                Box::pin(secret_objects::open_secret(
-                    &self.ca,
-                    &self.access,
-                    origin,
-                    &id,
-                    sealed.bytes,
-                    timeout,
-                ))
-                .await
-            }
-            Request::Trust(call) => Box::pin(self.trust_call(origin, call, timeout)).await,
-            Request::Backup { .. }
-            | Request::Watch { .. }
-            | Request::Join(_)
-            | Request::Rejoin { .. }
-            | Request::Enroll(_)
-            | Request::Readmit(_)
-            | Request::FindCluster { .. } => Err(needs_connection()),
+            other => Box::pin(self.dispatch(origin, other, timeout)).await,
         }
     }
 
-    /// Has all members log the client that asks for a membership change.
-    async fn record_member_request(
+    /// The handler of each request.
+    async fn dispatch(
         &self,
         origin: &RequestOrigin,
-        id: NodeId,
-        action: MemberAction,
-    ) -> Result<(), Error> {
-        match self.ca_for(origin).propose_trust(TrustChange::MemberRequest { id, action }).await {
-            // The change itself has not been proposed.
-            Err(Error::Unknown(_)) => Err(Error::NotDone(NotDone::Deadline)),
-            recorded => recorded,
+        call: Request,
+        timeout: Duration,
+    ) -> ServiceResult {
+        use Request::*;
+        let Self { member, ca, access, .. } = self;
+
+        match call {
+            // Keys
+            Range(request) => self.range_response(origin, request, timeout).await,
+            ReadTxn(txn) => self.read_txn(origin, txn, timeout).await,
+            Tree(request) => self.tree(origin, request, timeout).await,
+            Command { command, idempotency_key, .. } => {
+                self.command(origin, command, idempotency_key, timeout).await
+            }
+            Compact { revision, physical } => {
+                self.compact(origin, revision, physical, timeout).await
+            }
+            ResetFence(key) => self.reset_fence(origin, key, timeout).await,
+
+            // Leases
+            LeaseKeepAlive(id) => leases::keep_alive(member, id, timeout).await,
+            LeaseTimeToLive { id, keys } => {
+                leases::time_to_live(member, origin, id, keys, timeout).await
+            }
+            Leases => leases::list(member, origin, timeout).await,
+
+            // History and rollback points
+            History(request) => history::history(member, origin, request, timeout).await,
+            Diff(request) => history::diff(member, origin, request, timeout).await,
+            UndoPreview(request) => history::undo_preview(member, origin, request, timeout).await,
+            HistoryLimits(limits) => retention::retention(member, origin, limits, timeout).await,
+            Points => rollback_points::points(member, timeout).await,
+            RollbackCheck { point, prefix, secrets } => {
+                history::rollback_check(member, origin, point, prefix, secrets, timeout).await
+            }
+
+            // Members
+            Members => self.members(timeout).await,
+            LocalMembers => self.local_members(),
+            MemberAdd { addr, is_learner } => {
+                self.add_member(origin, addr, is_learner, timeout).await
+            }
+            MemberPromote(id) => self.promote_member(origin, id, timeout).await,
+            MemberRemove { id, force } => self.remove_member(origin, id, force, timeout).await,
+            MemberUpdate(new) => maintenance::member_update(member, origin, new, timeout).await,
+            MemberAddresses(addresses) => maintenance::member_addresses(member, origin, addresses),
+            MoveLeader(to) => self.move_leader(to, timeout).await,
+
+            // Maintenance
+            Info => self.info().await,
+            UnstoredAlerts => self.unstored_alerts(origin).await,
+            Alarm(request) => maintenance::alarm(member, origin, request, timeout).await,
+            HashKv(revision) => maintenance::hash_kv(member, origin, revision, timeout).await,
+            Quota(request) => quota::quota(member, origin, request, timeout).await,
+            ArchivedRecords { page, key_created } => {
+                self.archived_records(origin, page, key_created, timeout).await
+            }
+
+            // Users, certificates and secrets
+            Auth(change) => access.auth_change(origin, change, timeout).await,
+            AuthQuery(query) => access.auth_query(query, timeout).await,
+            Authenticate { name, password } => {
+                access.authenticate(origin, name, password.0, timeout).await
+            }
+            Trust(request) => self.trust_call(origin, request, timeout).await,
+            IssueCertificate { name, role, issued_for, request } => {
+                self.issue_certificate(origin, name, role, issued_for, request, timeout).await
+            }
+            SealSecret { id, plain } => {
+                seal_secret(ca, access, origin, &id, &plain.bytes, timeout).await
+            }
+            OpenSecret { id, sealed } => {
+                open_secret(ca, access, origin, &id, sealed.bytes, timeout).await
+            }
+
+            // Streams, and requests without a certificate: see `server.rs`.
+            Backup { .. } | Watch { .. } | FindCluster { .. } => Err(needs_connection()),
+            Join(_) | Rejoin { .. } | Enroll(_) | Readmit(_) => Err(needs_connection()),
         }
+    }
+
+    async fn range_response(
+        &self,
+        origin: &RequestOrigin,
+        request: RangeRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let (header, response) = self.range(origin, request, timeout).await?;
+        Ok((header, Response::Range(response)))
+    }
+
+    async fn reset_fence(
+        &self,
+        origin: &RequestOrigin,
+        key: Bytes,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let (header, _) = origin.apply(&self.member, Command::ResetFence { key }, timeout).await?;
+        Ok((header, Response::Done))
+    }
+
+    async fn info(&self) -> ServiceResult {
+        let scrub = *self.scrub_status.lock();
+        info::info(&self.member, scrub).await
+    }
+
+    /// The alerts that the leader has only in memory. They need the permission of the stored ones.
+    async fn unstored_alerts(&self, origin: &RequestOrigin) -> ServiceResult {
+        let stored = KeyFamily::Alert.keys();
+        self.member
+            .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&stored)))??;
+
+        let alerts = self.member.alerts_of_leader().await?;
+        Ok((self.member.now()?, Response::Alerts(alerts)))
+    }
+
+    async fn issue_certificate(
+        &self,
+        origin: &RequestOrigin,
+        name: String,
+        role: Role,
+        issued_for: IssuedFor,
+        request: Bytes,
+        timeout: Duration,
+    ) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        check_name(&name)?;
+        if role != Role::Client {
+            let why = format!(
+                "certificates of the role {role} are not issued by name; use the role client"
+            );
+            return Err(Rejection::invalid("role", why).into());
+        }
+        let issued_for = self.ca.check_issued_for(role, issued_for)?;
+
+        let wanted =
+            CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
+        let IssuedCertificate { chain, roots, .. } =
+            self.ca_for(origin).issue_request(&wanted, &request).await?;
+        Ok((self.member.now()?, Response::Certificate { chain, roots }))
     }
 
     async fn read_txn(
@@ -314,15 +295,15 @@ impl Service {
     ) -> ServiceResult {
         raft_kv_store::validate_txn(&request)?;
         if !request.is_read_only() {
-            return Err(Rejection::invalid(
-                "transaction",
-                "it contains writes; send it as a command",
-            )
-            .into());
+            let why = "it contains writes; send it as a command";
+            return Err(Rejection::invalid("transaction", why).into());
         }
+
+        // As in etcd, it is serializable only if all its operations are.
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
         let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
         self.member.ready_to_read(linearizable, timeout).await?;
+
         let _stage = StageInProgress::begin("read");
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
@@ -330,16 +311,12 @@ impl Service {
                 raft_kv_store::read::txn_read_only(view, &request)
             })
         };
-        let (revision, response) = match self
-            .member
-            .runtime
-            .read_briefly(crate::limits::MAX_BRIEF_READ_KEYS, &read)?
-        {
+
+        // A short read is done at once. A long one waits for a thread that may block.
+        let runtime = &self.member.runtime;
+        let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, &read)? {
             Some(found) => found?,
-            None => {
-                read_state(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read)
-                    .await?
-            }
+            None => read_state(runtime, origin.node, origin.queue_timeout(timeout), read).await?,
         };
         Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
@@ -358,15 +335,17 @@ impl Service {
         page.await.map(|(header, page)| (header, Response::Tree(page)))
     }
 
+    /// Proposes a command, and waits until it is applied here.
     async fn command(
         &self,
         origin: &RequestOrigin,
         mut command: Command,
-        idempotency_key: Option<raft_kv_types::IdempotencyKey>,
+        idempotency_key: Option<IdempotencyKey>,
         mut timeout: Duration,
     ) -> ServiceResult {
         match &mut command {
             Command::Point(change) if !matches!(change, PointChange::ExpirePoints { .. }) => {
+                // The state machine has no clock, so the command carries the time.
                 change.stamp(&origin.author(&self.member)?, now_millis());
                 if matches!(change, PointChange::Rollback { .. }) {
                     timeout = timeout.max(ROLLBACK_TIMEOUT);
@@ -384,13 +363,17 @@ impl Service {
                 return Err(Rejection::invalid("command", "clients can't send this command").into());
             }
         }
+
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
         logged.validate()?;
+
         // A repeated command gets the stored response, so the quota and disk space are not checked.
         if idempotency_key.is_none() {
             timeout = quota::check_space(&self.member, origin.node, &command, timeout).await?;
         }
+
+        // The cost of some commands depends on the keys that they meet. It is checked first.
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
             Box::pin(self.costly_writes.apply(origin, logged, command, timeout)).await?
         } else {
@@ -408,6 +391,7 @@ impl Service {
     ) -> ServiceResult {
         let (header, _) =
             origin.apply(&self.member, Command::Compact { revision }, timeout).await?;
+
         if physical {
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);
@@ -420,16 +404,25 @@ impl Service {
         }
         Ok((header, Response::Done))
     }
+}
 
-    fn members(&self) -> ServiceResult {
-        Ok((self.member.now()?, Response::Members(self.member.read(raft_kv_store::read::members)?)))
+/// Takes the reason out of a command. It goes into the log together with the author.
+fn take_reason(call: &mut Request) -> Option<Arc<Annotation>> {
+    match call {
+        Request::Command { reason, .. } if !reason.is_empty() => {
+            Some(Arc::new(Annotation { reason: std::mem::take(reason), ..Annotation::default() }))
+        }
+        _ => None,
     }
 }
 
-/// Rejects a request that is only for members.
-fn check_role(origin: &RequestOrigin, call: &Request) -> Result<(), Error> {
-    if call.policy().role == Role::Manager && origin.caller != Caller::Internal {
-        return Err(Rejection::NotAllowed { role: Role::Client.to_string() }.into());
+/// Gives a new lease a random, positive ID if its client has chosen none. The state machine can't
+/// do that, because it must be deterministic.
+fn choose_lease_id(call: &mut Request) {
+    let Request::Command { command, .. } = call else { return };
+    if let Command::LeaseGrant { id, .. } | Command::SessionLeaseGrant { id, .. } = command
+        && *id == 0
+    {
+        *id = (random::<u64>() as i64 & i64::MAX) | 1;
     }
-    Ok(())
 }

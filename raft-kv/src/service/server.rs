@@ -106,26 +106,11 @@ async fn serve_request(
     connection_limits: Arc<ConnectionLimits>,
     served: RequestTurn,
 ) {
-    let call = match stream.recv().await {
-        Ok(Some(frame)) => Request::from_bytes(frame)
-            .map_err(|error| Rejection::Malformed { what: error.what.into() }.into()),
-        Ok(None) => return,
-        Err(error) => Err(error),
-    };
-    let checked = match &call {
-        Ok(call) => check_role(&service, &stream, call),
-        Err(_) => Ok(()),
-    };
-    let mut call = checked.and(call);
-    // The port is open during the replay, because members need it to find a quorum. They ask no
-    // more for that than the witness may.
-    if service.member.check_replayed().is_err()
-        && call.as_ref().is_ok_and(|call| !call.policy().from_witness)
-    {
-        call = service.member.replayed().await.and(call);
-    }
-    // Exists until the response has arrived.
+    let Some(call) = receive_request(&service, &mut stream).await else { return };
+
+    // Keeps the connection of a rejoining member open until it has the response.
     let mut rejoining = None;
+    // A stream gives up its turn, because it can last for ever.
     let answered = match call {
         Ok(Request::Trust(CaRequest::Status)) if worker_access::is_worker(stream.identity) => {
             worker_access::own_status(&service.ca, &stream).await
@@ -155,14 +140,8 @@ async fn serve_request(
                 client_url: client_url.clone(),
             };
             let rejoined = async {
-                service
-                    .access
-                    .admit(
-                        &origin(&service, &stream)?,
-                        call,
-                        service.member.runtime.request_timeout(),
-                    )
-                    .await?;
+                let timeout = service.member.runtime.request_timeout();
+                service.access.admit(&origin(&service, &stream)?, call, timeout).await?;
                 rejoin(&service, &stream, request.clone(), requested, &mut rejoining).await
             };
             service.audit.record(&sender(&service, &stream), call, rejoined).await
@@ -170,7 +149,30 @@ async fn serve_request(
         Ok(call) => carry_out(&service, &stream, call).await,
         Err(error) => Err(error),
     };
+
     send_response(&mut stream, answered).await;
+}
+
+/// Reads the request of a stream, and checks that its sender's role may send it. Returns `None` if
+/// the stream ends without one.
+async fn receive_request(
+    service: &Service,
+    stream: &mut RequestStream,
+) -> Option<Result<Request, Error>> {
+    let frame = stream.recv().await.transpose()?;
+    let checked = async {
+        let call = Request::from_bytes(frame?)
+            .map_err(|error| Rejection::Malformed { what: error.what.into() })?;
+        check_role(service, stream, &call)?;
+
+        // The port is open during the replay, because members need it to find a quorum. They ask no
+        // more for that than the witness may.
+        if service.member.check_replayed().is_err() && !call.policy().from_witness {
+            service.member.replayed().await?;
+        }
+        Ok(call)
+    };
+    Some(checked.await)
 }
 
 /// Rejects a request that a worker or the witness may not send, or that the witness can't serve on
@@ -180,6 +182,7 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
     if service.member.is_witness() && policy.needs_keys && policy.served_by != ServedBy::Dispatch {
         return Err(Error::NotDone(NotDone::Witness));
     }
+
     let checked = match stream.identity {
         // The witness itself has nothing to give away, and says what it lacks.
         Some(Identity { role: role @ Role::Witness, node, .. })
@@ -189,12 +192,14 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
         }
         identity => worker_access::admit(identity, call),
     };
+
     if checked.is_err() {
         service.audit.begin(&sender(service, stream), call).end(&checked);
     }
     checked
 }
 
+/// Serves a request with a single response, as for a client in this process.
 async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
     let origin = origin(service, stream)?;
     if let Request::ReadTxn(txn)
@@ -202,6 +207,7 @@ async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> 
     {
         raft_kv_store::validate_txn_within(txn, crate::limits::MAX_TXN_OPS)?;
     }
+
     let timeout = service.member.runtime.request_timeout();
     let repeat = matches!(origin.caller, Caller::User { .. }).then(|| call.clone());
     match (service.call_as(&origin, call, timeout).await, repeat) {
@@ -222,6 +228,7 @@ async fn serve_watch(
     let mut changes = service.member.runtime.auth_changes();
     let range = request.range.clone();
     changes.mark_unchanged();
+
     let begun = async {
         let origin = origin(service, &stream)?;
         // Read the header before the watch starts. Continuing after its revision then misses no
@@ -234,21 +241,22 @@ async fn serve_watch(
         Ok(begun) => begun,
         Err(error) => return send_response(&mut stream, Err(error)).await,
     };
+
     let created: ServiceResult = Ok((header, Response::Done));
     if stream.send(created.to_bytes()).await.is_err() {
         return;
     }
+
     let stopped = stream.stopped();
     let lagging = service.member.freshness.lagging();
     tokio::pin!(stopped, lagging);
     loop {
+        // A change of users or roles may have taken the permission, or deleted the user that the
+        // certificate was issued for.
+        let may_watch = || service.access.may_watch(&caller(service, &stream)?, &range);
         let batch = tokio::select! {
             biased;
-            // Check the permissions again. The change may also have deleted the user that the
-            // certificate was issued for.
-            Ok(()) = changes.changed() => match caller(service, &stream)
-                .and_then(|caller| service.access.may_watch(&caller, &range))
-            {
+            Ok(()) = changes.changed() => match may_watch() {
                 Ok(()) => continue,
                 Err(error) => Err(error),
             },
@@ -256,6 +264,7 @@ async fn serve_watch(
             error = &mut lagging => Err(error),
             batch = watch.next() => batch,
         };
+
         let is_compacted =
             matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));
         let answered: ServiceResult = match batch {
@@ -274,10 +283,13 @@ async fn serve_watch(
 async fn serve_joiner(service: Arc<Service>, connection: JoinConn) {
     let from = connection.remote_addr().ip();
     let session = connection.session_id();
-    let caller = Caller::Anonymous;
-    let from_addr = Some(connection.remote_addr());
-    let origin = RequestOrigin { caller, from: from_addr, ..RequestOrigin::default() };
+    let origin = RequestOrigin {
+        caller: Caller::Anonymous,
+        from: Some(connection.remote_addr()),
+        ..RequestOrigin::default()
+    };
     let mut joiner = Joiner::default();
+
     while let Some(mut stream) = connection.next_stream().await {
         let answered = match stream.recv().await {
             Ok(Some(frame)) => match Request::from_bytes(frame) {
@@ -318,6 +330,7 @@ async fn serve_join_request(
     if service.member.is_witness() {
         return Err(Error::NotDone(NotDone::Witness));
     }
+
     // With a join token or with --no-create, a node says nothing about a list.
     *is_listed |=
         matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
@@ -326,6 +339,7 @@ async fn serve_join_request(
         // election timeout, and must learn the reason before it gives up.
         wait_for_voters(&service.member, DEFAULT_REQUEST_TIMEOUT).await?;
     }
+
     match call {
         Request::Join(request) if *is_peer => join_as_peer(service, from, session, request).await,
         Request::Join(request) => join(service, from, session, request).await,
@@ -335,13 +349,12 @@ async fn serve_join_request(
         Request::Readmit(request) => service.ca.response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {
             let has_token = !PeerProver::is_from_peer(session, &proof);
-            let response = match has_token {
-                true => service.ca.prove_token(from, session, &proof).await?,
-                false => {
-                    prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof)
-                        .await?
-                }
+            let response = if has_token {
+                service.ca.prove_token(from, session, &proof).await?
+            } else {
+                prove_to_peer(&service.ca, service.peers.as_ref(), from, *session, proof).await?
             };
+            // Only a proof that was accepted gets here.
             *is_peer = !has_token;
             *is_listed = new_member.is_some();
             Ok((service.member.now()?, response))

@@ -16,6 +16,16 @@
 //! - A log that has lost a promise does not open. Damage is never mistaken for an interrupted
 //!   write.
 //!
+//! # Sources
+//! - *The paper*: Diego Ongaro and John Ousterhout, [In Search of an Understandable Consensus
+//!   Algorithm](https://raft.github.io/raft.pdf), USENIX ATC 2014, extended version.
+//! - *The thesis*: Diego Ongaro, [Consensus: Bridging Theory and
+//!   Practice](https://github.com/ongardie/dissertation), Stanford, 2014.
+//!
+//! Comments in all crates cite them by these names. Elections, replication and the commit rule are
+//! those of the paper, §5, as implemented by [TiKV's port](https://github.com/tikv/raft-rs) of
+//! etcd's Raft library.
+//!
 //! # What it must not know
 //! The content of entries, the state machine, the network, and threads.
 

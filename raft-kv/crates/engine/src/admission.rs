@@ -15,51 +15,23 @@ use crate::wire::PeerFrame;
 use crate::{limits, request};
 
 impl<L: LogView> Engine<L> {
+    /// Queues a request for the stage that serves it, or answers it with an error. Nothing is
+    /// changed in that case.
     pub(crate) fn admit_request(
         &mut self,
         now: Duration,
         local: LocalRequest,
         out: &mut EngineOutput<L::Write>,
     ) {
-        let LocalRequest { ticket, deadline, request } = local;
-        if self.stopping.is_some() {
-            out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
-            return;
-        }
-        if let Err(error) = request::admit(&request) {
+        let LocalRequest { ticket, deadline, .. } = local;
+        if let Err(error) = self.check_request(&local.request) {
             out.answers.push((ticket, Err(error)));
             return;
         }
-        // A cluster version that is applied here precedes in the log everything proposed from now
-        // on.
-        let version = self.supported_versions.cluster;
-        let admitted = match &request {
-            // It would never learn the result.
-            NodeRequest::Command { command, .. }
-                if self.is_witness() && !witness::applies(command) =>
-            {
-                Err(Error::NotDone(NotDone::Witness))
-            }
-            NodeRequest::Command { command, origin } => check_command(command, version)
-                .map_err(Error::Rejected)
-                .and_then(|()| self.leases.admit(origin.node, command)),
-            NodeRequest::Conf(_)
-            | NodeRequest::Barrier
-            | NodeRequest::Lease { .. }
-            | NodeRequest::Transfer { .. } => Ok(()),
-        };
-        if let Err(error) = admitted {
-            out.answers.push((ticket, Err(error)));
-            return;
-        }
-        let waiting = self.pending_reads.len() + self.transfers.len();
-        if waiting >= limits::MAX_WAITING_REQUESTS {
-            out.answers.push((ticket, Err(Error::NotDone(NotDone::Busy))));
-            return;
-        }
-        match request {
+
+        match local.request {
             NodeRequest::Command { .. } | NodeRequest::Conf(_) => {
-                if let Err(error) = self.pending.add(LocalRequest { ticket, deadline, request }) {
+                if let Err(error) = self.pending.add(local) {
                     out.answers.push((ticket, Err(error)));
                 }
             }
@@ -75,6 +47,32 @@ impl<L: LogView> Engine<L> {
         }
     }
 
+    fn check_request(&mut self, request: &NodeRequest) -> Result<(), Error> {
+        if self.stopping.is_some() {
+            return Err(Error::NotDone(NotDone::ShuttingDown));
+        }
+        request::admit(request)?;
+
+        if let NodeRequest::Command { command, origin } = request {
+            // The witness gets this command without its content, and would never learn the result.
+            if self.is_witness() && !witness::applies(command) {
+                return Err(Error::NotDone(NotDone::Witness));
+            }
+            // A cluster version that is applied here precedes in the log everything proposed from
+            // now on.
+            check_command(command, self.supported_versions.cluster)?;
+            self.leases.admit(origin.node, command)?;
+        }
+
+        let waiting = self.pending_reads.len() + self.transfers.len();
+        if waiting >= limits::MAX_WAITING_REQUESTS {
+            return Err(Error::NotDone(NotDone::Busy));
+        }
+        Ok(())
+    }
+
+    /// Only the leader has the timers of leases. It answers after a read index round, which shows
+    /// that it still leads.
     pub(crate) fn send_lease_request(
         &mut self,
         now: Duration,
@@ -92,6 +90,7 @@ impl<L: LogView> Engine<L> {
         }
     }
 
+    /// Begins a leadership transfer (thesis, §3.10). It is answered when the leader has changed.
     fn start_transfer(
         &mut self,
         now: Duration,
@@ -100,13 +99,14 @@ impl<L: LogView> Engine<L> {
         to: Option<NodeId>,
         out: &mut EngineOutput<L::Write>,
     ) {
-        let voter =
+        let can_lead =
             |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
-        if let Some(id) = to.filter(|id| !voter(*id)) {
+        if let Some(id) = to.filter(|id| !can_lead(*id)) {
             let why = "is not a voter with data, so it can't lead; choose another member".into();
             out.answers.push((ticket, Err(Rejection::InvalidMemberChange { id, why }.into())));
             return;
         }
+
         match self.leadership.leader {
             None => out.answers.push((ticket, Err(Error::NotDone(NotDone::NoLeader)))),
             Some(leader) if Some(leader) == to => {

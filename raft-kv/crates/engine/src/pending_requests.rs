@@ -6,6 +6,10 @@
 //! Within a term, the same holds once the leader has closed the attempt (see `forward_retry`). The
 //! outcome is unknown in two cases only: a snapshot skipped it, or the request timed out during an
 //! attempt.
+//!
+//! So a request is applied at most once without the client sessions of the thesis (§6.3), which
+//! keep every response in the replicated state. Clients that repeat a request themselves give it an
+//! idempotency key, which is such a session for one request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,6 +20,9 @@ use raft_kv_types::{ConfProposal, NodeId, RequestId, Term};
 
 use crate::request::{LocalRequest, NodeRequest, Ticket};
 use crate::{limits, mutation};
+
+/// What a membership change counts towards [`limits::MAX_WAITING_BYTES`].
+const CONF_CHANGE_BYTES: usize = 256;
 
 #[derive(Debug)]
 struct WaitingRequest {
@@ -113,23 +120,24 @@ impl PendingRequests {
     pub fn add(&mut self, local: LocalRequest) -> Result<(), Error> {
         let bytes = match &local.request {
             NodeRequest::Command { command, origin } => origin.size() + command.size(),
-            _ => 256,
+            _ => CONF_CHANGE_BYTES,
         };
         if self.requests.len() >= limits::MAX_WAITING_REQUESTS
             || self.bytes + bytes > limits::MAX_WAITING_BYTES
         {
             return Err(Error::NotDone(NotDone::Busy));
         }
+
         self.bytes += bytes;
         self.deadlines.insert((local.deadline, local.ticket));
         self.queue.push_back(local.ticket);
-        let pending_request = WaitingRequest {
+        let waiting = WaitingRequest {
             deadline: local.deadline,
             request: local.request,
             bytes,
             attempt: None,
         };
-        let before = self.requests.insert(local.ticket, pending_request);
+        let before = self.requests.insert(local.ticket, waiting);
         assert!(before.is_none(), "a ticket identifies one request");
         Ok(())
     }
@@ -142,6 +150,7 @@ impl PendingRequests {
         term: Term,
         room: usize,
     ) -> Option<(Attempt, usize)> {
+        // The queue can name requests that have been answered since.
         let ticket = loop {
             let ticket = *self.queue.front()?;
             if self.requests.contains_key(&ticket) {
@@ -149,17 +158,19 @@ impl PendingRequests {
             }
             self.queue.pop_front();
         };
-        let pending_request = self.requests.get_mut(&ticket).expect("looked up above");
-        if pending_request.bytes > room {
+        let waiting = self.requests.get_mut(&ticket).expect("looked up above");
+        if waiting.bytes > room {
             return None;
         }
+
         self.queue.pop_front();
         let seq = self.next_seq;
         self.next_seq += 1;
-        pending_request.attempt = Some(ActiveAttempt { seq, term, since: now });
+        waiting.attempt = Some(ActiveAttempt { seq, term, since: now });
         self.attempts.insert(seq, ticket);
+
         let request = RequestId { member: self.me, boot: self.boot, seq };
-        let attempt = match &pending_request.request {
+        let attempt = match &waiting.request {
             NodeRequest::Command { command, origin } => Attempt::Proposal(Proposal {
                 request,
                 origin: origin.clone(),
@@ -170,7 +181,7 @@ impl PendingRequests {
             }
             other => unreachable!("{other:?} does not go through the log"),
         };
-        Some((attempt, pending_request.bytes))
+        Some((attempt, waiting.bytes))
     }
 
     /// The number of the request's active attempt.
@@ -187,10 +198,10 @@ impl PendingRequests {
     }
 
     fn remove(&mut self, ticket: Ticket) {
-        if let Some(pending_request) = self.requests.remove(&ticket) {
-            self.deadlines.remove(&(pending_request.deadline, ticket));
-            self.bytes -= pending_request.bytes;
-            if let Some(attempt) = pending_request.attempt {
+        if let Some(waiting) = self.requests.remove(&ticket) {
+            self.deadlines.remove(&(waiting.deadline, ticket));
+            self.bytes -= waiting.bytes;
+            if let Some(attempt) = waiting.attempt {
                 self.attempts.remove(&attempt.seq);
             }
         }
@@ -252,6 +263,7 @@ impl PendingRequests {
             .into_iter()
             .map(|(_, ticket)| ticket)
             .collect();
+
         for &ticket in &tickets {
             self.remove(ticket);
         }
@@ -275,14 +287,17 @@ impl PendingRequests {
     /// them with their errors. `no_leader` decides on the error for a request without an attempt.
     pub fn tick(&mut self, now: Duration, no_leader: bool) -> Vec<(Ticket, Error)> {
         self.wake();
+
         let mut late = Vec::new();
         while let Some(&(deadline, ticket)) = self.deadlines.first() {
             if deadline > now {
                 break;
             }
-            let active_attempt = self.requests[&ticket].attempt.is_some();
+
+            // An attempt may still be committed. Without one, no log has the request.
+            let has_attempt = self.requests[&ticket].attempt.is_some();
             self.remove(ticket);
-            let error = match (active_attempt, no_leader) {
+            let error = match (has_attempt, no_leader) {
                 (true, _) if mutation!(UnknownAsNotDone) => Error::NotDone(NotDone::Deadline),
                 (true, _) => Error::Unknown(Unknown::Deadline),
                 (false, true) => Error::NotDone(NotDone::NoLeader),
@@ -290,6 +305,7 @@ impl PendingRequests {
             };
             late.push((ticket, error));
         }
+
         if !late.is_empty() {
             // Without a leader, the queue is not emptied otherwise.
             self.queue.retain(|ticket| self.requests.contains_key(ticket));
@@ -300,15 +316,13 @@ impl PendingRequests {
 
     /// Removes all requests, because the node stops. Returns their errors.
     pub fn stop(&mut self) -> Vec<(Ticket, Error)> {
-        let error_of = |pending_request: &WaitingRequest| match pending_request.attempt {
+        let error_of = |waiting: &WaitingRequest| match waiting.attempt {
             Some(_) => Error::Unknown(Unknown::ShuttingDown),
             None => Error::NotDone(NotDone::ShuttingDown),
         };
-        let all: Vec<_> = self
-            .requests
-            .iter()
-            .map(|(ticket, pending_request)| (*ticket, error_of(pending_request)))
-            .collect();
+        let all: Vec<_> =
+            self.requests.iter().map(|(ticket, waiting)| (*ticket, error_of(waiting))).collect();
+
         for (ticket, _) in &all {
             self.remove(*ticket);
         }

@@ -1,5 +1,7 @@
 //! Proposals: the leader batches pending requests into log entries, and other members forward them
 //! to it.
+//!
+//! Batching is from the thesis, §10.2.2.
 
 use std::time::Duration;
 
@@ -38,22 +40,69 @@ impl<L: LogView> Engine<L> {
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let limit = if self.core.is_apply_queue_full() {
-            0
-        } else {
-            self.flow_control.limit(now, self.other_leaders())
-        };
-        let room = limit.saturating_sub(self.core.last_index());
-        let term = self.leadership.term;
+        let room = self.room_in_log(now);
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
+        self.batch_own_proposals(now, room, &mut batcher);
+
+        let takes_forwarded = !self.forwarded.is_empty() && room > 0;
+        let is_cut_off = self.core.is_cut_off();
+        let mut conf_changes = Vec::new();
+        let mut revoked_leases = Vec::new();
+        loop {
+            let is_full = batcher.entries.len() as u64 >= room;
+            let next =
+                if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
+            match next {
+                Some((Attempt::Proposal(proposal), size)) => {
+                    if let Command::LeaseRevoke { id } = proposal.command {
+                        revoked_leases.push(id);
+                    }
+                    batcher.push(proposal, size);
+                }
+                Some((Attempt::Conf(proposal), _)) => conf_changes.push(proposal),
+                None if batcher.batch.is_empty() => break,
+                // The next request may fit into an empty entry.
+                None => batcher.close(),
+            }
+        }
+
+        if !batcher.entries.is_empty() {
+            self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
+            // These leases must not be renewed while their revocation is in the log.
+            self.leases.revoking(revoked_leases, self.core.last_index());
+            if takes_forwarded {
+                self.commit_announcer.forwarded = self.core.last_index();
+            }
+        }
+
+        for proposal in conf_changes {
+            self.propose_conf(now, proposal, out)?;
+        }
+        Ok(())
+    }
+
+    /// The number of entries that may be appended now, without leaving the state machine or the
+    /// possible successors too far behind.
+    fn room_in_log(&mut self, now: Duration) -> u64 {
+        if self.core.is_apply_queue_full() {
+            return 0;
+        }
+        let last_allowed = self.flow_control.limit(now, self.other_leaders());
+        last_allowed.saturating_sub(self.core.last_index())
+    }
+
+    /// Adds what the leader proposes without a client.
+    fn batch_own_proposals(&mut self, now: Duration, room: u64, batcher: &mut EntryBatcher) {
         // Expiries wait like writes. In entries of their own, they could take all room from the
         // clients.
         if room > 0 {
             let ids = self.leases.expire(self.lease_clock.now());
             if !ids.is_empty() {
+                let term = self.leadership.term;
                 batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
             }
         }
+
         // These can't wait: they must precede the next change of the membership, which needs no
         // room.
         for (id, incarnation) in self.take_due_incarnations(now) {
@@ -62,37 +111,6 @@ impl<L: LogView> Engine<L> {
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let forwarded = !self.forwarded.is_empty() && room > 0;
-        let is_cut_off = self.core.is_cut_off();
-        let mut confs = Vec::new();
-        let mut revoked = Vec::new();
-        loop {
-            let is_full = batcher.entries.len() as u64 >= room;
-            let next =
-                if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
-            match next {
-                Some((Attempt::Proposal(proposal), size)) => {
-                    if let Command::LeaseRevoke { id } = proposal.command {
-                        revoked.push(id);
-                    }
-                    batcher.push(proposal, size);
-                }
-                Some((Attempt::Conf(proposal), _)) => confs.push(proposal),
-                None if batcher.batch.is_empty() => break,
-                None => batcher.close(),
-            }
-        }
-        if !batcher.entries.is_empty() {
-            self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
-            self.leases.revoking(revoked, self.core.last_index());
-            if forwarded {
-                self.commit_announcer.forwarded = self.core.last_index();
-            }
-        }
-        for proposal in confs {
-            self.propose_conf(now, proposal, out)?;
-        }
-        Ok(())
     }
 
     /// Announces the commit index to the followers. This happens at once if a client of a follower
@@ -107,15 +125,15 @@ impl<L: LogView> Engine<L> {
             self.commit_announcer.deadline = None;
             return Ok(());
         };
-        let deadline = *self
-            .commit_announcer
-            .deadline
-            .get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
-        let awaited = self.commit_announcer.forwarded > announced;
-        if awaited || now >= deadline {
+
+        let latest = now + limits::MAX_COMMIT_NOTIFICATION_DELAY;
+        let deadline = *self.commit_announcer.deadline.get_or_insert(latest);
+        let is_awaited = self.commit_announcer.forwarded > announced;
+        if is_awaited || now >= deadline {
             self.commit_announcer.deadline = None;
             return self.step(now, RaftInput::AnnounceCommit, out);
         }
+
         out.wake = Some(deadline);
         Ok(())
     }
@@ -135,40 +153,48 @@ impl<L: LogView> Engine<L> {
             }
             return self.forwarded.pop_front().map(|proposal| (Attempt::Proposal(proposal), size));
         }
+
+        // Requests of this member stay queued, so that a timeout leaves no doubt about them.
         if is_cut_off { None } else { self.pending.next_attempt(now, self.leadership.term, room) }
     }
 
+    /// Proposes a membership change if it is safe now, and otherwise declines it.
     pub(crate) fn propose_conf(
         &mut self,
         now: Duration,
         proposal: ConfProposal,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let status = self.status_with_recent_responses(now);
-        let checked = if self.leadership.ready {
-            let checked = self.check_conf(&proposal.change, status);
-            match checked {
-                // A new leader has not heard from every member yet.
-                Err(Error::Rejected(Rejection::MemberRequired { .. }))
-                    if self.responders.time_as_leader(now) < membership::SILENCE =>
-                {
-                    Err(Error::NotDone(NotDone::ChangeInProgress))
-                }
-                checked => checked,
-            }
-        } else {
-            Err(Error::NotDone(NotDone::ChangeInProgress))
+        let Err(error) = self.check_conf_now(now, &proposal.change) else {
+            return self.step(now, RaftInput::ProposeConf { proposal }, out);
         };
-        if let Err(error) = checked {
-            if proposal.change == ConfChange::Remove(self.me)
-                && error == Error::NotDone(NotDone::NotLeader)
-            {
-                self.transfer_to(now, None, out)?;
-            }
-            self.decline(proposal.request, error, out);
-            return Ok(());
+
+        // A leader does not remove itself. It hands over, and the request is retried with its
+        // successor (thesis, §4.2.2).
+        let removes_leader = proposal.change == ConfChange::Remove(self.me);
+        if removes_leader && error == Error::NotDone(NotDone::NotLeader) {
+            self.transfer_to(now, None, out)?;
         }
-        self.step(now, RaftInput::ProposeConf { proposal }, out)
+        self.decline(proposal.request, error, out);
+        Ok(())
+    }
+
+    fn check_conf_now(&self, now: Duration, change: &ConfChange) -> Result<(), Error> {
+        // A leader must commit an entry of its own term first. Otherwise its change and one of an
+        // earlier leader could have disjoint quorums: Ongaro, "bug in single-server membership
+        // changes", raft-dev, July 2015.
+        if !self.leadership.ready {
+            return Err(Error::NotDone(NotDone::ChangeInProgress));
+        }
+
+        let is_new_leader = self.responders.time_as_leader(now) < membership::SILENCE;
+        match self.check_conf(change, self.status_with_recent_responses(now)) {
+            // It has not heard from every member yet.
+            Err(Error::Rejected(Rejection::MemberRequired { .. })) if is_new_leader => {
+                Err(Error::NotDone(NotDone::ChangeInProgress))
+            }
+            checked => checked,
+        }
     }
 
     /// Like [`membership::check`], but a removal must also leave enough members that accept each
@@ -180,6 +206,7 @@ impl<L: LogView> Engine<L> {
         if self.stranded.ids.is_empty() || !matches!(change, ConfChange::Remove(_)) {
             return Ok(());
         }
+
         for id in &self.stranded.ids {
             status.progress.entry(*id).and_modify(|progress| progress.recent_active = false);
         }
@@ -200,11 +227,10 @@ impl<L: LogView> Engine<L> {
         let Some(request) = request else {
             return;
         };
+
         if request.member != self.me {
-            out.frames.push((
-                request.member,
-                PeerFrame::Declined { requests: vec![request], why: error },
-            ));
+            let declined = PeerFrame::Declined { requests: vec![request], why: error };
+            out.frames.push((request.member, declined));
         } else if matches!(error, Error::NotDone(_)) {
             self.pending.declined(&request);
         } else if let Some(ticket) = self.pending.finish(&request) {
@@ -217,7 +243,9 @@ impl<L: LogView> Engine<L> {
         let term = self.leadership.term;
         let mut proposals = Vec::new();
         let mut room = limits::MAX_ENTRY_BATCH_BYTES;
+
         loop {
+            // A request of any size fits into an empty frame.
             let fits = if proposals.is_empty() { usize::MAX } else { room };
             match self.pending.next_attempt(now, term, fits) {
                 Some((Attempt::Proposal(proposal), size))
@@ -269,9 +297,11 @@ impl<L: LogView> Engine<L> {
 #[derive(Default)]
 struct EntryBatcher {
     entries: Vec<Bytes>,
+    /// The proposals of the current entry.
     batch: Vec<Proposal>,
     /// The time of the entries.
     time: i64,
+    /// The size of the current entry, in bytes.
     used: usize,
     /// The number of operations in the current entry. Each can replace a large value, and members
     /// hold those of an entry in memory together.
@@ -302,20 +332,22 @@ impl EntryBatcher {
         if alone && !self.batch.is_empty() {
             self.close();
         }
+
         self.used += size;
         self.operations += operations(&proposal.command);
         self.batch.push(proposal);
+
         if alone || self.operations >= limits::MAX_ENTRY_BATCH_REQUESTS {
             self.close();
         }
     }
 
+    /// Completes the current entry.
     fn close(&mut self) {
+        let data = EntryData { proposals: std::mem::take(&mut self.batch), time: self.time };
+        self.entries.push(data.to_bytes());
         self.used = 0;
         self.operations = 0;
-        self.entries.push(
-            EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes(),
-        );
     }
 }
 

@@ -1,5 +1,6 @@
-//! Linearizable reads by ReadIndex. The leader lets a quorum confirm that it still leads. The read
-//! may then be served from any state that has applied the index which the leader had when asked.
+//! Linearizable reads with a read index (thesis, §6.4). The leader lets a quorum confirm that it
+//! still leads. The read may then be served from any state that has applied the index which the
+//! leader had when asked.
 //!
 //! One round runs at a time, and every read that arrived before its start shares it. A context is
 //! used only once in the life of the cluster. A retry gets a new context; otherwise a late response
@@ -98,17 +99,20 @@ impl ReadIndexQueue {
     /// Adds a request. Of another member's rounds only the newest counts.
     pub fn add(&mut self, reader: IndexWaiter) {
         if let IndexWaiter::Remote { from, .. } = &reader {
-            self.waiting
-                .retain(|other| !matches!(other, IndexWaiter::Remote { from: theirs, .. } if theirs == from));
+            let is_superseded = |other: &IndexWaiter| matches!(other, IndexWaiter::Remote { from: sender, .. } if sender == from);
+            self.waiting.retain(|other| !is_superseded(other));
         }
         self.waiting.push(reader);
     }
 
     /// Starts a round with all waiting requests, unless one is running. Returns its context.
     pub fn start(&mut self, leader: NodeId, now: Duration) -> Option<ReadContext> {
+        // A read must not join a running round: that index may be older than a write that was
+        // acknowledged before the read began.
         if self.round.is_some() || self.waiting.is_empty() {
             return None;
         }
+
         self.counter += 1;
         let context = ReadContext { node: self.me, boot: self.boot, counter: self.counter };
         let readers = std::mem::take(&mut self.waiting);
@@ -127,11 +131,11 @@ impl ReadIndexQueue {
         context: ReadContext,
         index: Index,
     ) -> Vec<(NodeId, ReadContext)> {
-        let asked = |round: &ReadIndexRound| round.leader == by && round.context == context;
-        if !self.round.as_ref().is_some_and(asked) {
+        let was_asked = |round: &mut ReadIndexRound| round.leader == by && round.context == context;
+        let Some(round) = self.round.take_if(was_asked) else {
             return Vec::new();
-        }
-        let round = self.round.take().expect("checked above");
+        };
+
         let mut remote = Vec::new();
         let mut local = Vec::new();
         for reader in round.readers {
@@ -141,6 +145,7 @@ impl ReadIndexQueue {
                 IndexWaiter::Local(_) => local.push(reader),
             }
         }
+
         if !local.is_empty() {
             self.confirmed.entry(index).or_default().extend(local);
         }
@@ -164,15 +169,16 @@ impl ReadIndexQueue {
     /// returned: they ask the new leader.
     pub fn leader_changed(&mut self) -> Vec<(NodeId, ReadContext)> {
         self.give_up();
+
         // A lease request depends on the leader's timers, so a confirmation under an earlier leader
         // is void. A read depends only on the state, so a confirmed index stays valid.
         self.waiting.extend(self.confirmed_leases.drain(..).map(|(_, reader)| reader));
+        let is_lease = |reader: &mut IndexWaiter| matches!(reader, IndexWaiter::Lease { .. });
         for readers in self.confirmed.values_mut() {
-            self.waiting.extend(
-                readers.extract_if(.., |reader| matches!(reader, IndexWaiter::Lease { .. })),
-            );
+            self.waiting.extend(readers.extract_if(.., is_lease));
         }
         self.confirmed.retain(|_, readers| !readers.is_empty());
+
         let mut remote = Vec::new();
         self.waiting.retain(|reader| match reader {
             IndexWaiter::Remote { from, context } => {
@@ -215,6 +221,7 @@ impl ReadIndexQueue {
         if self.confirmed.first_key_value().is_none_or(|(index, _)| *index > applied) {
             return Vec::new();
         }
+
         let later = self.confirmed.split_off(&(applied + 1));
         std::mem::replace(&mut self.confirmed, later).into_values().flatten().collect()
     }
@@ -226,6 +233,7 @@ impl ReadIndexQueue {
             | IndexWaiter::Lease { to: LeaseCaller::Local(ticket), .. } => !gone(*ticket),
             _ => true,
         };
+
         self.waiting.retain(keep);
         if let Some(round) = &mut self.round {
             round.readers.retain(keep);

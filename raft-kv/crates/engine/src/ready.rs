@@ -7,7 +7,8 @@ use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use raft_kv_types::{
-    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, MemberKind, witness_in,
+    ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, Member, MemberKind, MemberKinds,
+    witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
@@ -51,6 +52,7 @@ impl<L: LogView> Engine<L> {
             self.leadership_changed(leadership, out);
         }
         out.silent_leader = output.silent_leader.or(out.silent_leader);
+
         for (to, message) in output.messages {
             self.directory_check.note_own_promise(message.promise());
             if message.is_snapshot() {
@@ -60,6 +62,9 @@ impl<L: LogView> Engine<L> {
                 out.frames.push((to, PeerFrame::Raft(message)));
             }
         }
+
+        // The log must not record a snapshot before the state has it. So later writes are held back
+        // until the installation is reported.
         if let Some(meta) = output.install {
             out.apply.push(ApplyWork::Install(meta));
             self.held_writes.push_back(Vec::new());
@@ -71,6 +76,7 @@ impl<L: LogView> Engine<L> {
         if !output.committed.is_empty() {
             out.apply.push(ApplyWork::Entries(output.committed));
         }
+
         for (context, index) in output.reads {
             for (from, context) in self.reads.confirm(self.me, context, index) {
                 out.frames.push((from, PeerFrame::ReadConfirmed { context, index: Some(index) }));
@@ -79,57 +85,77 @@ impl<L: LogView> Engine<L> {
         for context in output.rejected_reads {
             self.reads.rejected(context);
         }
+
         self.take_back(output.rejected, out);
         if let Some(rejected) = output.rejected_conf_change {
             self.decline(rejected.proposal.request, rejected.reason, out);
         }
-        out.make_checkpoint |=
-            !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
+
+        if !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint() {
+            out.make_checkpoint = true;
+        }
     }
 
     fn leadership_changed(&mut self, leadership: Leadership, out: &mut EngineOutput<L::Write>) {
-        let led = self.leads();
-        let leader_before = self.leadership.leader;
-        let term_before = self.leadership.term;
-        let moved = leader_before != leadership.leader || term_before != leadership.term;
-        self.leadership = leadership;
-        if moved {
-            for (from, context) in self.reads.leader_changed() {
-                out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
-            }
-            // The members that forwarded them retry with the new leader, or with this one in its
-            // new term.
-            let forwarded: Vec<_> = self.forwarded.drain(..).collect();
-            for proposal in forwarded {
-                self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
-            }
-            self.forward_retry.leader_changed();
-            self.witness_gate = WitnessGate::default();
-            self.health_reports.clear();
-            self.flow_control = FlowControl::default();
-            self.lease_calls.leader_changed();
-            for reader in std::mem::take(&mut self.deferred_renewals) {
-                self.reads.add(reader);
-            }
+        let was_leader = self.leads();
+        let before = std::mem::replace(&mut self.leadership, leadership);
+        let is_other_leader = leadership.leader != before.leader;
+        let has_moved = is_other_leader || leadership.term != before.term;
+
+        if has_moved {
+            self.forget_leader(out);
         }
-        if self.leads() && (!led || moved) {
+
+        if self.leads() && (!was_leader || has_moved) {
             self.leases.start_leading(self.lease_clock.now());
-        } else if !self.leads() && led {
-            self.send_lease_times(term_before, out);
+        } else if !self.leads() && was_leader {
+            self.send_lease_times(before.term, out);
             self.leases.stop_leading();
         }
-        if self.leadership.leader.is_some() && moved {
+
+        if leadership.leader.is_some() && has_moved {
             self.pending.wake();
         }
-        if self.leadership.leader.is_some() && self.leadership.leader != leader_before {
-            for PendingTransfer { ticket, to, .. } in std::mem::take(&mut self.transfers) {
-                let is_done = to.is_none() || to == self.leadership.leader;
-                let result =
-                    is_done.then_some(NodeResponse::Done).ok_or(Error::NotDone(NotDone::NotLeader));
-                out.answers.push((ticket, result));
-            }
+        if leadership.leader.is_some() && is_other_leader {
+            self.answer_transfers(out);
         }
         out.leadership = Some(leadership);
+    }
+
+    /// Gives up all that was bound to the previous leader or its term.
+    fn forget_leader(&mut self, out: &mut EngineOutput<L::Write>) {
+        for (from, context) in self.reads.leader_changed() {
+            out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
+        }
+
+        // The members that forwarded them retry with the new leader, or with this one in its new
+        // term.
+        let forwarded: Vec<_> = self.forwarded.drain(..).collect();
+        for proposal in forwarded {
+            self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
+        }
+
+        self.forward_retry.leader_changed();
+        self.witness_gate = WitnessGate::default();
+        self.health_reports.clear();
+        self.flow_control = FlowControl::default();
+        self.lease_calls.leader_changed();
+        for reader in std::mem::take(&mut self.deferred_renewals) {
+            self.reads.add(reader);
+        }
+    }
+
+    /// Answers the requests for a leadership transfer, now that another member leads.
+    fn answer_transfers(&mut self, out: &mut EngineOutput<L::Write>) {
+        for PendingTransfer { ticket, to, .. } in std::mem::take(&mut self.transfers) {
+            let is_done = to.is_none() || to == self.leadership.leader;
+            let result = if is_done {
+                Ok(NodeResponse::Done)
+            } else {
+                Err(Error::NotDone(NotDone::NotLeader))
+            };
+            out.answers.push((ticket, result));
+        }
     }
 
     /// The status of Raft, in which a member is active if it has responded within
@@ -142,6 +168,7 @@ impl<L: LogView> Engine<L> {
         status
     }
 
+    /// Does all that depends on time.
     pub(crate) fn tick(
         &mut self,
         now: Duration,
@@ -149,36 +176,63 @@ impl<L: LogView> Engine<L> {
     ) -> Result<(), StorageFailure> {
         self.announce_incarnation(now, out);
         self.check_cluster_version(now, out);
-        // Raft's clock stands still until the check for a stale directory is over: the member does
-        // not campaign before.
-        if !self.directory_check.is_passive() {
-            self.step(now, RaftInput::Tick, out)?;
-        }
-        if self.leadership.leader.is_none()
-            && self.applied.conf.voters == [self.me]
-            && !self.directory_check.is_passive()
-        {
-            self.step(now, RaftInput::Campaign, out)?;
-        }
-        for to in self.snapshots.take_due_probes(now) {
-            self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
-        }
+        self.tick_raft(now, out)?;
+
         if self.leads() {
             let status = self.core.status();
             self.responders.tick(now, &status);
-            // The handover has failed.
-            self.lease_handover.successor.take_if(|_| status.transfer_to.is_none());
+            if status.transfer_to.is_none() {
+                // If there was a handover, it has failed.
+                self.lease_handover.successor = None;
+            }
         } else {
             self.responders = Responders::default();
         }
         self.check_health(now, out)?;
         self.feed_witness(now, true, out);
+
+        self.tick_requests(now, out);
+
+        if self.stopping.is_some() {
+            self.transfer_leadership(now, out)?;
+        } else if self.leads() && self.leadership.ready {
+            self.promote(now, out)?;
+        }
+        self.flush_if_due(now, out);
+        Ok(())
+    }
+
+    fn tick_raft(
+        &mut self,
+        now: Duration,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        // Raft's clock stands still until the check for a stale directory is over: the member does
+        // not campaign before.
+        if !self.directory_check.is_passive() {
+            self.step(now, RaftInput::Tick, out)?;
+
+            // The only voter need not wait for an election timeout.
+            if self.leadership.leader.is_none() && self.applied.conf.voters == [self.me] {
+                self.step(now, RaftInput::Campaign, out)?;
+            }
+        }
+
+        for to in self.snapshots.take_due_probes(now) {
+            self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
+        }
+        Ok(())
+    }
+
+    /// Answers the requests whose deadline has passed, and repeats what may have been lost.
+    fn tick_requests(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         let no_leader = self.leadership.leader.is_none();
         for (ticket, error) in self.pending.tick(now, no_leader) {
             out.answers.push((ticket, Err(error)));
         }
         self.request_close(now, out);
         self.expire_reads(now, no_leader, out);
+
         let retry_after = self.election_timeout / 2;
         self.reads.tick(now, self.leadership.leader, retry_after);
         for call in self.lease_calls.take_due(now, retry_after) {
@@ -186,14 +240,6 @@ impl<L: LogView> Engine<L> {
                 self.send_lease_request(now, call, out);
             }
         }
-        if self.leads() && self.leadership.ready && self.stopping.is_none() {
-            self.promote(now, out)?;
-        }
-        if self.stopping.is_some() {
-            self.transfer_leadership(now, out)?;
-        }
-        self.flush_if_due(now, out);
-        Ok(())
     }
 
     fn expire_reads(&mut self, now: Duration, no_leader: bool, out: &mut EngineOutput<L::Write>) {
@@ -206,6 +252,7 @@ impl<L: LogView> Engine<L> {
         if late.is_empty() && self.transfers.is_empty() {
             return;
         }
+
         let why = if no_leader { NotDone::NoLeader } else { NotDone::Deadline };
         for ticket in &late {
             self.pending_reads.remove(ticket);
@@ -215,21 +262,24 @@ impl<L: LogView> Engine<L> {
         let gone = |ticket| !pending_reads.contains_key(&ticket);
         self.reads.forget(gone);
         self.lease_calls.forget(gone);
-        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., |it| it.deadline <= now)
-        {
+
+        // Unlike a read, a transfer may still take effect.
+        let is_late = |transfer: &mut PendingTransfer| transfer.deadline <= now;
+        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., is_late) {
             out.answers.push((ticket, Err(Error::Unknown(Unknown::Deadline))));
         }
     }
 
+    /// Gives a vote to one learner that has caught up (thesis, §4.2.1).
     fn promote(
         &mut self,
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let status = self.core.status();
-        let waits = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
+        let needs_operator = |id| self.kinds.get(&id) == Some(&MemberKind::Learner);
         let learner = membership::to_promote(&self.members, &status)
-            .find(|id| !waits(*id) && self.may_get_vote(now, *id));
+            .find(|id| !needs_operator(*id) && self.may_get_vote(now, *id));
         let Some(id) = learner else { return Ok(()) };
 
         let proposal = ConfProposal { change: ConfChange::Promote(id), request: None };
@@ -251,6 +301,8 @@ impl<L: LogView> Engine<L> {
             self.supported_versions.cluster.max(report.cluster_version);
         self.flushes.applied(report.bytes, report.flush_due);
         self.flushes.quota = report.space.usage.quota;
+
+        // The outcomes come first. Only an attempt that has none can be retried.
         for outcome in report.outcomes {
             self.answer(outcome, out);
         }
@@ -265,11 +317,13 @@ impl<L: LogView> Engine<L> {
             self.pending.term_applied(self.applied.term);
         }
         self.retry_closed();
+
         match report.all_leases {
             Some(leases) => self.leases.reset(&leases, self.applied.index, self.lease_clock.now()),
             None => self.leases.applied(&report.leases, self.applied.index, self.lease_clock.now()),
         }
         self.leases.forget_revocations(self.applied.index);
+
         if let Some(incarnations) = report.incarnations {
             // The incarnation must be known as soon as this member restarts: see
             // docs/src/internals/disk-format.md.
@@ -280,19 +334,7 @@ impl<L: LogView> Engine<L> {
             self.stranded = stranded;
         }
         if let Some(members) = report.members {
-            // A commit index alone is not synced. If all members crashed, they could forget that
-            // the change was committed. They would then use the old configuration and wait for a
-            // member that may be gone for good.
-            self.flushes.request();
-            self.members = members.clone();
-            self.kinds = report.kinds;
-            let witness = witness_in(&self.kinds);
-            if self.core.witness() != witness {
-                self.core.set_witness(witness);
-                self.witness_gate = WitnessGate::default();
-            }
-            self.forget_incarnations();
-            out.members = Some(members);
+            self.members_changed(members, report.kinds, out);
         }
         if report.erase_to > self.erase_to {
             self.erase_to = report.erase_to;
@@ -300,13 +342,38 @@ impl<L: LogView> Engine<L> {
                 self.flushes.request();
             }
         }
+
         self.step(now, RaftInput::Applied(self.applied.index), out)
     }
 
+    fn members_changed(
+        &mut self,
+        members: Vec<Member>,
+        kinds: MemberKinds,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        // A commit index alone is not synced. If all members crashed, they could forget that the
+        // change was committed. They would then use the old configuration and wait for a member
+        // that may be gone for good.
+        self.flushes.request();
+        self.members = members.clone();
+        self.kinds = kinds;
+
+        let witness = witness_in(&self.kinds);
+        if self.core.witness() != witness {
+            self.core.set_witness(witness);
+            self.witness_gate = WitnessGate::default();
+        }
+        self.forget_incarnations();
+        out.members = Some(members);
+    }
+
+    /// Answers the request that has this outcome, if its client waits at this member.
     fn answer(&mut self, outcome: ProposalResult, out: &mut EngineOutput<L::Write>) {
         let Some(ticket) = self.pending.finish(&outcome.request) else {
             return;
         };
+
         let revision = outcome.revision;
         let term = self.applied.term;
         let result = match outcome.result {
@@ -317,7 +384,8 @@ impl<L: LogView> Engine<L> {
         out.answers.push((ticket, result));
     }
 
-    /// Starts a ReadIndex round for the pending reads.
+    /// Starts a read index round for the pending reads. A follower asks the leader for the index,
+    /// and then serves the reads from its own state (thesis, §6.4).
     pub(crate) fn confirm_reads(
         &mut self,
         now: Duration,
@@ -326,6 +394,7 @@ impl<L: LogView> Engine<L> {
         let Some(leader) = self.leadership.leader else {
             return Ok(());
         };
+
         if !self.leads() {
             if let Some(context) = self.reads.start(leader, now) {
                 out.frames.push((leader, PeerFrame::ReadIndex { context }));
@@ -345,6 +414,7 @@ impl<L: LogView> Engine<L> {
         let knows_leases = self.has_applied_own_term() && !mutation!(RenewAfterApply);
         readers.extend(self.reads.ready_leases(|id| knows_leases && self.leases.stays(id)));
         readers.extend(self.reads.ready(self.applied.index));
+
         for reader in readers {
             match reader {
                 IndexWaiter::Local(ticket) => {
@@ -387,6 +457,7 @@ impl<L: LogView> Engine<L> {
         } else {
             Err(Error::NotDone(NotDone::NotLeader))
         };
+
         match to {
             LeaseCaller::Remote(from, request) => {
                 out.frames.push((from, PeerFrame::LeaseReply { request, result }));
@@ -432,29 +503,30 @@ impl<L: LogView> Engine<L> {
         now: Duration,
         out: &mut EngineOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        if self.leads()
-            && self.other_leaders().next().is_some()
-            && self.core.status().transfer_to.is_none()
-        {
+        let has_successor = self.leads() && self.other_leaders().next().is_some();
+        if has_successor && self.core.status().transfer_to.is_none() {
             self.transfer_to(now, None, out)?;
         }
         Ok(())
     }
 
+    /// Completes a shutdown once nothing is left to wait for, or its time is up.
     pub(crate) fn check_stop(&mut self, now: Duration, out: &mut EngineOutput<L::Write>) {
         let Some(since) = self.stopping else {
             return;
         };
-        let alone = self.other_leaders().next().is_none();
-        let quiet = self.pending.is_empty() && self.pending_reads.is_empty();
-        if ((!self.leads() || alone) && quiet) || now.saturating_sub(since) >= SHUTDOWN_TIMEOUT {
-            for (ticket, error) in self.pending.stop() {
-                out.answers.push((ticket, Err(error)));
-            }
-            for ticket in std::mem::take(&mut self.pending_reads).into_keys() {
-                out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
-            }
-            out.stopped = true;
+        let can_hand_over = self.leads() && self.other_leaders().next().is_some();
+        let has_requests = !self.pending.is_empty() || !self.pending_reads.is_empty();
+        if (can_hand_over || has_requests) && now.saturating_sub(since) < SHUTDOWN_TIMEOUT {
+            return;
         }
+
+        for (ticket, error) in self.pending.stop() {
+            out.answers.push((ticket, Err(error)));
+        }
+        for ticket in std::mem::take(&mut self.pending_reads).into_keys() {
+            out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
+        }
+        out.stopped = true;
     }
 }

@@ -83,16 +83,81 @@ pub struct OpenStream {
     pub dialer: Arc<MemberConnection>,
 }
 
+/// What follows an attempt to send a request to a member.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+enum AfterAttempt {
+    /// The caller gets this.
+    Return(ServiceResult),
+    /// The caller gets this error, and later requests go to another member.
+    Leave(Error),
+    /// The request goes to another member. The caller gets this error if there is no time for that.
+    Retry(Error),
+}
+
+/// Decides whether one request is sent again.
+struct Retries {
+    /// Whether it is harmless if the request is carried out twice.
+    repeatable: bool,
+    has_alternative: bool,
+    /// The number of members that were too far behind, or a witness. Each endpoint is asked once.
+    unfit: usize,
+}
+
+impl Retries {
+    fn after_response(&mut self, response: ServiceResult, endpoints: usize) -> AfterAttempt {
+        let Err(error) = response else { return AfterAttempt::Return(response) };
+        match error {
+            Error::NotDone(NotDone::ShuttingDown) => AfterAttempt::Retry(error),
+            Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness)
+                if self.unfit + 1 < endpoints =>
+            {
+                self.unfit += 1;
+                AfterAttempt::Retry(error)
+            }
+            Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown) if self.repeatable => {
+                AfterAttempt::Retry(error)
+            }
+            // The member may be cut off from the others.
+            Error::NotDone(NotDone::NoLeader) => AfterAttempt::Leave(error),
+            Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline) => {
+                self.timed_out(error)
+            }
+            _ => AfterAttempt::Return(Err(error)),
+        }
+    }
+
+    fn after_lost_connection(&self, error: Error) -> AfterAttempt {
+        match error {
+            Error::NotDone(_) => AfterAttempt::Retry(error),
+            Error::Unknown(_) if self.repeatable => AfterAttempt::Retry(error),
+            _ => AfterAttempt::Return(Err(error)),
+        }
+    }
+
+    /// The request was sent, and no response has arrived in time.
+    fn after_deadline(&self) -> AfterAttempt {
+        self.timed_out(match self.repeatable {
+            true => Error::NotDone(NotDone::Deadline),
+            false => Error::Unknown(Unknown::Deadline),
+        })
+    }
+
+    fn timed_out(&self, error: Error) -> AfterAttempt {
+        if self.has_alternative {
+            AfterAttempt::Leave(error)
+        } else {
+            AfterAttempt::Return(Err(error))
+        }
+    }
+}
+
 /// Converts `https://host:port` or `host:port` to `host:port`.
 fn host_port(endpoint: &str) -> Result<String, Rejection> {
     let plain = endpoint.strip_prefix("https://").unwrap_or(endpoint).trim_end_matches('/');
-    if plain.contains("://")
-        || plain.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
-    {
-        return Err(Rejection::invalid(
-            "endpoint",
-            format!("{endpoint:?} is not https://HOST:PORT or HOST:PORT"),
-        ));
+    let has_port = plain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if plain.contains("://") || !has_port {
+        let why = format!("{endpoint:?} is not https://HOST:PORT or HOST:PORT");
+        return Err(Rejection::invalid("endpoint", why));
     }
     Ok(plain.to_owned())
 }
@@ -135,20 +200,25 @@ impl RemoteConnection {
         endpoints.extend(current);
     }
 
+    /// The current connection, or a new one.
     async fn dialer(&self) -> Result<Arc<MemberConnection>, Error> {
         if let Some(dialer) = self.open_connection() {
             return Ok(dialer);
         }
+
+        // Another request may connect while this one waits for the lock.
         let _connecting = self.connecting.lock().await;
         if let Some(dialer) = self.open_connection() {
             return Ok(dialer);
         }
+
         let endpoints = self.endpoints.lock().clone();
         let credentials = self.credentials();
         let dialer =
             MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client).await?;
         self.reorder_endpoints(dialer.endpoint(), false);
         let dialer = Arc::new(dialer);
+
         // If the certificate was replaced in the meantime, use this connection only once.
         if self.credentials.lock().chain == credentials.chain {
             *self.current.lock() = Some(dialer.clone());
@@ -210,9 +280,11 @@ impl RemoteConnection {
             *self.credentials.lock() = credentials;
             return;
         }
+
         let exclusive = timeout(DRAIN_TIMEOUT, self.in_progress.write()).await;
         *self.credentials.lock() = credentials;
         *self.current.lock() = None;
+
         // Connect even if there are no requests: the cluster waits until it has seen the new
         // certificate.
         let _ = timeout(CONNECT_TIMEOUT, self.dialer()).await;
@@ -250,18 +322,19 @@ impl RemoteConnection {
         let deadline = Instant::now() + timeout;
         let repeatable = call.policy().effect != Effect::Write;
         let request = call.to_bytes();
+
         let units = (request.len() / SENT_UNIT_BYTES).min(SENT_UNITS) as u32;
         let _sent = timeout_at(deadline, self.sent.acquire_many(units))
             .await
             .map_err(|_| Error::NotDone(NotDone::Busy))?;
-        let mut first_rejection = None;
-        // The number of members that were too far behind, or a witness. Each endpoint is asked
-        // once.
-        let mut unfit = 0;
+
         let has_alternative = self.endpoints.lock().len() > 1;
         // The lease could end before the request times out.
         let is_urgent = has_alternative && matches!(call, Request::LeaseKeepAlive(_));
         let mut attempt_timeout = if is_urgent { LEASE_ATTEMPT_TIMEOUT } else { timeout };
+        let mut retries = Retries { repeatable, has_alternative, unfit: 0 };
+        let mut first_rejection = None;
+
         loop {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
             let in_progress =
@@ -276,58 +349,33 @@ impl RemoteConnection {
                 Err(error) => return Err(error),
             };
             self.check_server(&dialer, &call)?;
+
             let attempt_end = deadline.min(Instant::now() + attempt_timeout);
             let answer = timeout_at(attempt_end, self.ask(&dialer, &request, repeatable)).await;
             drop(in_progress);
-            let error =
-                match answer {
-                    Ok(Ok(bytes)) => match decode_response(bytes) {
-                        // That member is shutting down; send the request to another one.
-                        Err(error @ Error::NotDone(NotDone::ShuttingDown)) => error,
-                        Err(error @ Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness))
-                            if unfit < self.endpoints.lock().len() - 1 =>
-                        {
-                            unfit += 1;
-                            error
-                        }
-                        Err(
-                            error @ (Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown)),
-                        ) if repeatable => error,
-                        // The member may be cut off from the others. Later requests try another
-                        // one.
-                        Err(error @ Error::NotDone(NotDone::NoLeader)) => {
-                            self.discard(&dialer);
-                            return Err(error);
-                        }
-                        Err(
-                            error @ (Error::NotDone(NotDone::Deadline)
-                            | Error::Unknown(Unknown::Deadline)),
-                        ) if has_alternative => {
-                            self.discard(&dialer);
-                            return Err(error);
-                        }
-                        answered => return answered,
-                    },
-                    Ok(Err(error @ Error::NotDone(_))) => error,
-                    Ok(Err(error @ Error::Unknown(_))) if repeatable => error,
-                    Ok(Err(error)) => return Err(error),
-                    Err(_) if attempt_end < deadline => {
-                        attempt_timeout *= 2;
-                        Error::NotDone(NotDone::Deadline)
-                    }
-                    Err(_) => {
-                        if has_alternative {
-                            self.discard(&dialer);
-                        }
-                        return Err(if repeatable {
-                            Error::NotDone(NotDone::Deadline)
-                        } else {
-                            Error::Unknown(Unknown::Deadline)
-                        });
-                    }
-                };
-            self.discard(&dialer);
-            self.pause(deadline, error).await?;
+
+            let next = match answer {
+                Ok(Ok(bytes)) => {
+                    retries.after_response(decode_response(bytes), self.endpoints.lock().len())
+                }
+                Ok(Err(error)) => retries.after_lost_connection(error),
+                Err(_) if attempt_end < deadline => {
+                    attempt_timeout *= 2;
+                    AfterAttempt::Retry(Error::NotDone(NotDone::Deadline))
+                }
+                Err(_) => retries.after_deadline(),
+            };
+            match next {
+                AfterAttempt::Return(result) => return result,
+                AfterAttempt::Leave(error) => {
+                    self.discard(&dialer);
+                    return Err(error);
+                }
+                AfterAttempt::Retry(error) => {
+                    self.discard(&dialer);
+                    self.pause(deadline, error).await?;
+                }
+            }
         }
     }
 
@@ -368,6 +416,7 @@ impl RemoteConnection {
                 since = if is_leaderless { since.or_else(|| Some(Instant::now())) } else { None };
             }
         };
+
         tokio::select! {
             biased;
             answered = self.call(call, timeout) => answered,
@@ -397,39 +446,40 @@ impl RemoteConnection {
     /// Sends a read-only request with a streamed response, and waits for the first message.
     pub async fn open(&self, call: &Request, deadline: Instant) -> Result<OpenStream, Error> {
         let request = call.to_bytes();
+        let timed_out = |_| Error::NotDone(NotDone::Deadline);
         let mut first_rejection = None;
+
         loop {
-            let timed_out = |_| Error::NotDone(NotDone::Deadline);
-            let error = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
-                Ok(dialer) => {
-                    self.check_server(&dialer, call)?;
-                    let begun = async {
-                        tokio::select! {
-                            biased;
-                            begun = begin(&dialer, &request) => begun,
-                            () = dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
-                        }
-                    };
-                    let begun = timeout_at(deadline, begun).await;
-                    match begun.unwrap_or(Err(Error::NotDone(NotDone::Deadline))) {
-                        Ok((stream, header, first)) => {
-                            return Ok(OpenStream { stream, header, first, dialer });
-                        }
-                        Err(error @ Error::NotDone(NotDone::Witness))
-                            if self.endpoints.lock().len() == 1 =>
-                        {
-                            return Err(error);
-                        }
-                        Err(error) if error.is_transient() => {
-                            self.discard(&dialer);
-                            error
-                        }
-                        Err(error) => return Err(error),
-                    }
+            let dialer = match timeout_at(deadline, self.dialer()).await.map_err(timed_out)? {
+                Ok(dialer) => dialer,
+                Err(error) if self.should_retry(&error, &mut first_rejection) => {
+                    self.pause(deadline, error).await?;
+                    continue;
                 }
-                Err(error) if self.should_retry(&error, &mut first_rejection) => error,
                 Err(error) => return Err(error),
             };
+            self.check_server(&dialer, call)?;
+
+            let first_message = async {
+                tokio::select! {
+                    biased;
+                    begun = begin(&dialer, &request) => begun,
+                    () = dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
+                }
+            };
+            let error = match timeout_at(deadline, first_message).await.map_err(timed_out) {
+                Ok(Ok((stream, header, first))) => {
+                    return Ok(OpenStream { stream, header, first, dialer });
+                }
+                Ok(Err(error)) | Err(error) => error,
+            };
+
+            let has_only_witness =
+                error == Error::NotDone(NotDone::Witness) && self.endpoints.lock().len() == 1;
+            if has_only_witness || !error.is_transient() {
+                return Err(error);
+            }
+            self.discard(&dialer);
             self.pause(deadline, error).await?;
         }
     }

@@ -80,8 +80,10 @@ impl Cluster {
             return false;
         }
         let recorded = |other: &HostId| {
-            let incarnations =
-                self.hosts()[*other].store.view(raft_kv_store::read::incarnations).unwrap_or_default();
+            let incarnations = self.hosts()[*other]
+                .store
+                .view(raft_kv_store::read::incarnations)
+                .unwrap_or_default();
             incarnations
                 .iter()
                 .find(|(id, _)| *id == image.id)

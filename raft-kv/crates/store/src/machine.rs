@@ -1,4 +1,7 @@
 //! [`StateMachine`]: applies committed entries to the store, in batches.
+//!
+//! This is Raft's replicated state machine (paper, §2): the same entries must give the same state
+//! and the same results on every member. So nothing here reads a clock or a random number.
 
 use std::sync::Arc;
 
@@ -54,43 +57,8 @@ impl<S: StateStore> StateMachine<S> {
         );
         let held = store.view(|view| view.get(Table::Meta, meta::CLUSTER_VERSION))?;
         assert!(held.is_none(), "a new cluster starts on an empty store");
-        let conf = ConfState { voters: vec![genesis.member.id], ..ConfState::default() };
-        let applied = SnapshotMeta { index: 1, term: 1, conf };
-        let roots = vec![genesis.authority.clone()];
-        let trusted = TrustState { trust_revision: 1, roots, ..TrustState::default() };
-        let node = &genesis.node;
-        let meta =
-            |key: &'static [u8], value: Bytes| (Table::Meta, Bytes::from_static(key), Some(value));
-        let mut writes = vec![
-            meta(meta::CLUSTER_VERSION, cluster_version::supported().to_bytes()),
-            meta(meta::APPLIED, applied.to_bytes()),
-            meta(meta::REVISION, 1i64.to_bytes()),
-            meta(meta::COMPACTED, compact::NEVER.to_bytes()),
-            meta(meta::COLLECTED, CompactionProgress::default().to_bytes()),
-            meta(meta::CLUSTER, genesis.cluster.to_bytes()),
-            meta(meta::USED, LiveUsage::default().to_bytes()),
-            meta(meta::QUOTA, Some(DEFAULT_QUOTA_BYTES).to_bytes()),
-            (Table::Members, member_key(genesis.member.id), Some(genesis.member.to_bytes())),
-            (Table::Trust, trust::trusted_key(), Some(trusted.to_bytes())),
-            (Table::Trust, trust::node_key(node.id), Some(node.to_bytes())),
-            (
-                Table::Trust,
-                trust::ends_key(to_seconds_or_max(node.expires), node.id),
-                Some(().to_bytes()),
-            ),
-            (
-                Table::Trust,
-                Bytes::from_static(trust::EXPIRY_TIME),
-                Some(to_seconds(node.issued).to_bytes()),
-            ),
-        ];
-        for (id, token) in &genesis.tokens {
-            writes.push((Table::Trust, trust::token_key(id), Some(token.to_bytes())));
-        }
-        if genesis.voters > 1 {
-            writes.push(meta(meta::FORMING, genesis.voters.to_bytes()));
-        }
-        store.write(StateBatch { writes })?;
+
+        store.write(initial_records(genesis))?;
         store.flush()
     }
 
@@ -218,21 +186,42 @@ impl<S: StateStore> StateMachine<S> {
         work: &mut ApplyProgress,
         has_time: impl Fn() -> bool,
     ) -> Result<bool, StorageFailure> {
-        let Some(multi_batch) = work.multi_batch.take() else {
-            let first = work.rest.next();
-            let more = std::iter::from_fn(|| if has_time() { work.rest.next() } else { None });
-            let mut entries = first.into_iter().chain(more);
-            let (prepared, multi_batch) =
-                self.store.view(|view| self.prepare(view, &mut entries))?;
-            if prepared.state.applied.index != self.state.applied.index {
-                self.write_batch(prepared, &mut work.output)?;
-            }
-            if multi_batch.is_some() {
-                raft_kv_types::crash_point!(RollbackBegins);
-            }
-            work.multi_batch = multi_batch;
-            return Ok(work.multi_batch.is_some() || work.rest.len() > 0);
-        };
+        match work.multi_batch.take() {
+            Some(multi_batch) => self.write_step(multi_batch, work).map(|()| true),
+            None => self.write_entries(work, has_time),
+        }
+    }
+
+    /// Writes one batch of ordinary entries. Returns whether there is more to do.
+    fn write_entries(
+        &mut self,
+        work: &mut ApplyProgress,
+        has_time: impl Fn() -> bool,
+    ) -> Result<bool, StorageFailure> {
+        let first = work.rest.next();
+        let more = std::iter::from_fn(|| if has_time() { work.rest.next() } else { None });
+        let mut entries = first.into_iter().chain(more);
+        let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut entries))?;
+
+        // The batch is empty if its first entry needs batches of its own.
+        if prepared.state.applied.index != self.state.applied.index {
+            self.write_batch(prepared, &mut work.output)?;
+        }
+
+        if multi_batch.is_some() {
+            raft_kv_types::crash_point!(RollbackBegins);
+        }
+        work.multi_batch = multi_batch;
+        Ok(work.multi_batch.is_some() || work.rest.len() > 0)
+    }
+
+    /// Writes the next batch of an entry that needs several, such as a rollback. Only the last one
+    /// raises the revision and the applied index, so readers see all of the entry or nothing.
+    fn write_step(
+        &mut self,
+        multi_batch: MultiBatchEntry,
+        work: &mut ApplyProgress,
+    ) -> Result<(), StorageFailure> {
         match self.store.view(|view| self.step(view, &multi_batch))? {
             EntryStep::More(batch) => {
                 raft_kv_types::crash_point!(RollbackStepDrafted);
@@ -252,7 +241,7 @@ impl<S: StateStore> StateMachine<S> {
                 raft_kv_types::crash_point!(RollbackDone);
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Writes a batch and adds its results to `all`.
@@ -272,6 +261,7 @@ impl<S: StateStore> StateMachine<S> {
             // crash.
             self.store.flush()?;
         }
+
         all.large.extend(output.large);
         all.outcomes.extend(output.outcomes);
         all.changes.extend(output.changes);
@@ -284,6 +274,8 @@ impl<S: StateStore> StateMachine<S> {
         all.incarnations_changed |= output.incarnations_changed;
         all.audit.extend(output.audit);
         all.forget_log |= output.forget_log;
+
+        // A compaction, or the removal of a rollback point, leaves versions that nobody can read.
         let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins);
         self.garbage |= state.compacted != self.state.compacted || points_changed;
         self.state = state;
@@ -323,25 +315,31 @@ impl<S: StateStore> StateMachine<S> {
         let mut records = Vec::new();
         let mut index = self.state.applied.index;
         let mut term = self.state.applied.term;
+
         for entry in entries {
             assert_eq!(entry.index, index + 1, "entries directly follow the applied index");
             assert!(entry.term >= term, "terms never decrease along the log");
-            let place = (entry.index, entry.term);
-            let leases = batch.output.leases.len();
+
+            let position = (entry.index, entry.term);
+            let earlier_leases = batch.output.leases.len();
             let history_before = batch.state.used.history;
             multi_batch = apply_entry(&mut batch, entry)?;
             if multi_batch.is_some() {
                 break;
             }
+
             batch.write_log();
             retention::limit_size(&mut batch, history_before)?;
-            (index, term) = place;
-            records.extend(record_changes(&mut batch, index, leases)?);
+            (index, term) = position;
+            records.extend(record_changes(&mut batch, index, earlier_leases)?);
+
             // A long value counts like several records.
-            if batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES >= APPLY_BATCH_RECORDS {
+            let size = batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES;
+            if size >= APPLY_BATCH_RECORDS {
                 break;
             }
         }
+
         Ok((PreparedBatch { records, ..PreparedBatch::of(batch, index, term) }, multi_batch))
     }
 
@@ -352,17 +350,51 @@ impl<S: StateStore> StateMachine<S> {
         multi_batch: &MultiBatchEntry,
     ) -> Result<EntryStep, StorageFailure> {
         let mut batch = self.new_batch(view);
-        Ok(match apply_step(&mut batch, multi_batch)? {
-            None => EntryStep::More(batch.into_writes()),
-            Some(outcome) => {
-                retention::limit_size(&mut batch, self.state.used.history)?;
-                batch.output.outcomes.push(outcome);
-                let records = Vec::from_iter(record_changes(&mut batch, multi_batch.index, 0)?);
-                let prepared = PreparedBatch::of(batch, multi_batch.index, multi_batch.term);
-                EntryStep::Last(Box::new(PreparedBatch { records, ..prepared }))
-            }
-        })
+        let Some(outcome) = apply_step(&mut batch, multi_batch)? else {
+            return Ok(EntryStep::More(batch.into_writes()));
+        };
+
+        retention::limit_size(&mut batch, self.state.used.history)?;
+        batch.output.outcomes.push(outcome);
+        let records = Vec::from_iter(record_changes(&mut batch, multi_batch.index, 0)?);
+        let prepared = PreparedBatch::of(batch, multi_batch.index, multi_batch.term);
+        Ok(EntryStep::Last(Box::new(PreparedBatch { records, ..prepared })))
     }
+}
+
+/// The state of a new cluster.
+fn initial_records(genesis: &Genesis) -> StateBatch {
+    let Genesis { member, node, .. } = genesis;
+    let conf = ConfState { voters: vec![member.id], ..ConfState::default() };
+    let applied = SnapshotMeta { index: 1, term: 1, conf };
+    let roots = vec![genesis.authority.clone()];
+    let trusted = TrustState { trust_revision: 1, roots, ..TrustState::default() };
+
+    let in_meta = |key: &'static [u8], value| (Table::Meta, Bytes::from_static(key), Some(value));
+    let in_trust = |key, value| (Table::Trust, key, Some(value));
+    let mut writes = vec![
+        in_meta(meta::CLUSTER_VERSION, cluster_version::supported().to_bytes()),
+        in_meta(meta::APPLIED, applied.to_bytes()),
+        in_meta(meta::REVISION, 1i64.to_bytes()),
+        in_meta(meta::COMPACTED, compact::NEVER.to_bytes()),
+        in_meta(meta::COLLECTED, CompactionProgress::default().to_bytes()),
+        in_meta(meta::CLUSTER, genesis.cluster.to_bytes()),
+        in_meta(meta::USED, LiveUsage::default().to_bytes()),
+        in_meta(meta::QUOTA, Some(DEFAULT_QUOTA_BYTES).to_bytes()),
+        (Table::Members, member_key(member.id), Some(member.to_bytes())),
+        in_trust(trust::trusted_key(), trusted.to_bytes()),
+        in_trust(trust::node_key(node.id), node.to_bytes()),
+        in_trust(trust::ends_key(to_seconds_or_max(node.expires), node.id), ().to_bytes()),
+        in_trust(Bytes::from_static(trust::EXPIRY_TIME), to_seconds(node.issued).to_bytes()),
+    ];
+
+    for (id, token) in &genesis.tokens {
+        writes.push(in_trust(trust::token_key(id), token.to_bytes()));
+    }
+    if genesis.voters > 1 {
+        writes.push(in_meta(meta::FORMING, genesis.voters.to_bytes()));
+    }
+    StateBatch { writes }
 }
 
 /// The archived records that the entry `index` has changed, if any. Earlier entries of the batch
@@ -381,6 +413,7 @@ fn record_changes(
     if places.is_empty() {
         return Ok(None);
     }
+
     let with_value = |(table, key): (Table, Bytes)| {
         batch.view().get(table, &key).map(|value| ((table, key), value))
     };
@@ -442,6 +475,9 @@ pub(crate) struct PreparedBatch {
 impl PreparedBatch {
     pub(crate) fn of(mut batch: ApplyBatch, index: Index, term: Term) -> Self {
         batch.write_log();
+
+        // The index is in the same batch as the changes, so that no entry is applied twice (thesis,
+        // §5.2).
         batch.state.applied.index = index;
         batch.state.applied.term = term;
         batch.overlay.put(Table::Meta, meta::APPLIED, &batch.state.applied);
@@ -450,6 +486,7 @@ impl PreparedBatch {
         if batch.output.forget_log {
             batch.overlay.put(Table::Meta, meta::ERASE_TO, &index);
         }
+
         Self {
             state: batch.state.clone(),
             revoked: batch.revoked,

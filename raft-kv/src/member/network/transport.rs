@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_engine::wire::PeerFrame;
 use raft_kv_net::{
-    BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfers,
-    TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
+    BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfer,
+    SnapshotTransfers, TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
 };
 use raft_kv_store::{read, witness};
 use raft_kv_types::codec::Wire;
@@ -48,14 +48,16 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(5);
 
 impl MemberTransport {
     pub(crate) fn new(others: OtherMembers, snapshot_rate: u64) -> Self {
-        let runtime = tokio::runtime::Handle::current();
-        let (addresses, vouched_members) = Default::default();
-        let known = watch::Sender::default();
-        let member = OnceLock::new();
-        let pace = Arc::new(TransferRateLimit::new(snapshot_rate));
-        let transfers = Arc::default();
-        let others = Arc::new(others);
-        Self { others, runtime, addresses, vouched_members, known, member, pace, transfers }
+        Self {
+            others: Arc::new(others),
+            runtime: tokio::runtime::Handle::current(),
+            addresses: Mutex::default(),
+            vouched_members: Mutex::default(),
+            known: watch::Sender::default(),
+            member: OnceLock::new(),
+            pace: Arc::new(TransferRateLimit::new(snapshot_rate)),
+            transfers: Arc::default(),
+        }
     }
 
     /// The members and their addresses, as they change.
@@ -102,6 +104,7 @@ impl MemberTransport {
         let mut vouched_members = self.vouched_members.lock();
         let live = self.others.endpoint.live();
         vouched_members.retain(|id, _| !addresses.contains_key(id) && live.is_vouched(*id));
+
         addresses.extend(vouched_members.clone());
         self.others.peers.set_peers(addresses.into_iter().collect());
     }
@@ -119,91 +122,24 @@ impl PeerTransport for MemberTransport {
                 if frame.urgent() { FramePriority::Urgent } else { FramePriority::Append };
             by_peer.entry(to).or_default().push((priority, frame.to_bytes()));
         }
+
         for (to, frames) in by_peer {
             self.others.peers.send(to, frames);
         }
     }
 
     fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf) {
-        let endpoint = self.others.endpoint.clone();
-        let addr = self.others.peers.addresses().remove(&to);
-        let pace = self.pace.clone();
-        let transfers = self.transfers.clone();
-        // A weak reference, because the pause below may outlast the member.
-        let member = self.member.get().cloned().unwrap_or_default();
-        let index = message.snapshot_meta().map_or(0, |meta| meta.index);
-        self.runtime.spawn(async move {
-            let transfer = transfers.send(to);
-            tracing::info!(%to, index, "sending a snapshot");
-            let counted = (&*pace, &transfer);
-            let mut ended = member.upgrade().map(|member| member.runtime.ended());
-            let ended = async {
-                match &mut ended {
-                    Some(ended) => drop(ended.wait_for(Option::is_some).await),
-                    None => std::future::pending().await,
-                }
-            };
-            let sent = async {
-                match addr {
-                    Some(addr) => {
-                        let local =
-                            member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
-                        // A removed member has no kind any more.
-                        let is_witness = local.read(|view| {
-                            Ok(witness::is_witness(view, to)? || read::removed(view, to)?)
-                        })?;
-                        drop(local);
-                        let reduced = if is_witness {
-                            Some(reduce_for_witness(&folder).await?)
-                        } else {
-                            None
-                        };
-                        let folder =
-                            reduced.as_ref().map_or(folder, |reduced| reduced.checkpoint());
-                        endpoint
-                            .send_snapshot(to, &addr, message.to_bytes(), &folder, counted)
-                            .await
-                    }
-                    None => Err(Error::Rejected(Rejection::MemberNotFound { id: to }).into()),
-                }
-            };
-            let sent = tokio::select! {
-                sent = sent => sent,
-                () = ended => Err(Error::NotDone(NotDone::ShuttingDown).into()),
-            };
-            let (bytes, reused, took) = transfer.totals();
-            drop(transfer);
-            let already_installing =
-                matches!(sent, Err(BulkError::Transfer(Error::NotDone(NotDone::Busy))));
-            match &sent {
-                // Raft checks the member's progress again later.
-                Err(_) if already_installing => tracing::debug!(
-                    %to, index,
-                    "the member is already installing a snapshot"
-                ),
-                Ok(()) => tracing::info!(%to, index, bytes, reused, ?took, "sent a snapshot"),
-                Err(error) => {
-                    tracing::warn!(
-                        %to, index, bytes, reused, ?took, %error,
-                        "failed to send a snapshot; retrying"
-                    );
-                    let disk_full = matches!(
-                        error,
-                        BulkError::Transfer(Error::Rejected(
-                            Rejection::InsufficientDiskSpace { .. }
-                        ))
-                    );
-                    tokio::time::sleep(if disk_full { DISK_FULL_PAUSE } else { SNAPSHOT_PAUSE })
-                        .await;
-                }
-            }
-            if let Some(member) = member.upgrade() {
-                if let Some(others) = member.others.upgrade() {
-                    others.peers.count_sent(to, bytes);
-                }
-                member.runtime.snapshot_sent(to, sent.is_ok() || already_installing);
-            }
-        });
+        let snapshot = OutgoingSnapshot {
+            to,
+            addr: self.others.peers.addresses().remove(&to),
+            message,
+            folder,
+            endpoint: self.others.endpoint.clone(),
+            pace: self.pace.clone(),
+            transfers: self.transfers.clone(),
+            member: self.member.get().cloned().unwrap_or_default(),
+        };
+        self.runtime.spawn(snapshot.run());
     }
 
     fn check_process(&self, id: NodeId) {
@@ -222,14 +158,109 @@ impl PeerTransport for MemberTransport {
     fn members(&self, members: &[Member]) {
         let addresses: BTreeMap<_, _> =
             members.iter().map(|member| (member.record.id, member.record.addr.clone())).collect();
-        let known = addresses.contains_key(&self.others.own.0);
+        let is_member = addresses.contains_key(&self.others.own.0);
         self.known.send_replace(addresses.iter().map(|(id, addr)| (*id, addr.clone())).collect());
         *self.addresses.lock() = addresses;
+
         self.update_connections();
         self.close_removed();
-        if !known && let Some(member) = self.local() {
+        if !is_member && let Some(member) = self.local() {
             member.runtime.fail(Error::Stopped(removed_message()));
         }
+    }
+}
+
+/// A snapshot on its way to a member: Raft's InstallSnapshot (paper, §7).
+struct OutgoingSnapshot {
+    to: NodeId,
+    addr: Option<String>,
+    message: PeerMessage,
+    /// The checkpoint of the state.
+    folder: PathBuf,
+    endpoint: Endpoint,
+    pace: Arc<TransferRateLimit>,
+    transfers: Arc<SnapshotTransfers>,
+    /// A weak reference, because the pause after a failure may outlast the member.
+    member: Weak<MemberContext>,
+}
+
+impl OutgoingSnapshot {
+    /// Sends the snapshot, and reports the outcome to Raft, which decides about another attempt.
+    async fn run(self) {
+        let to = self.to;
+        let index = self.message.snapshot_meta().map_or(0, |meta| meta.index);
+        let transfer = self.transfers.send(to);
+        tracing::info!(%to, index, "sending a snapshot");
+
+        let sent = tokio::select! {
+            sent = self.send(&transfer) => sent,
+            () = self.member_ended() => Err(Error::NotDone(NotDone::ShuttingDown).into()),
+        };
+        let (bytes, reused, took) = transfer.totals();
+        drop(transfer);
+
+        let is_delivered = match sent {
+            Ok(()) => {
+                tracing::info!(%to, index, bytes, reused, ?took, "sent a snapshot");
+                true
+            }
+            // Raft checks the member's progress again later.
+            Err(BulkError::Transfer(Error::NotDone(NotDone::Busy))) => {
+                tracing::debug!(%to, index, "the member is already installing a snapshot");
+                true
+            }
+            Err(error) => {
+                tracing::warn!(
+                    %to, index, bytes, reused, ?took, %error,
+                    "failed to send a snapshot; retrying"
+                );
+                tokio::time::sleep(pause_after(&error)).await;
+                false
+            }
+        };
+
+        let Some(member) = self.member.upgrade() else { return };
+        if let Some(others) = member.others.upgrade() {
+            others.peers.count_sent(to, bytes);
+        }
+        member.runtime.snapshot_sent(to, is_delivered);
+    }
+
+    async fn send(&self, transfer: &SnapshotTransfer) -> Result<(), BulkError> {
+        let Some(addr) = &self.addr else {
+            return Err(Error::Rejected(Rejection::MemberNotFound { id: self.to }).into());
+        };
+
+        let reduced =
+            if self.gets_no_keys()? { Some(reduce_for_witness(&self.folder).await?) } else { None };
+        let folder = reduced.as_ref().map_or_else(|| self.folder.clone(), |copy| copy.checkpoint());
+
+        let message = self.message.to_bytes();
+        self.endpoint.send_snapshot(self.to, addr, message, &folder, (&self.pace, transfer)).await
+    }
+
+    /// Whether the receiver is the witness. A removed member has no kind any more, and may have
+    /// been it.
+    fn gets_no_keys(&self) -> Result<bool, Error> {
+        let member = self.member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
+        member.read(|view| Ok(witness::is_witness(view, self.to)? || read::removed(view, self.to)?))
+    }
+
+    async fn member_ended(&self) {
+        let ended = self.member.upgrade().map(|member| member.runtime.ended());
+        match ended {
+            Some(mut ended) => drop(ended.wait_for(Option::is_some).await),
+            None => std::future::pending().await,
+        }
+    }
+}
+
+fn pause_after(error: &BulkError) -> Duration {
+    match error {
+        BulkError::Transfer(Error::Rejected(Rejection::InsufficientDiskSpace { .. })) => {
+            DISK_FULL_PAUSE
+        }
+        _ => SNAPSHOT_PAUSE,
     }
 }
 
@@ -251,6 +282,7 @@ impl MemberContext {
     /// after [`GRACE`], so that nodes with a newer certificate can reconnect first.
     pub(crate) fn recheck(self: &Arc<Self>, endpoint: &Endpoint) {
         self.close_untrusted(endpoint, false);
+
         // Weak references, so that this task does not keep a stopped node alive.
         let member = Arc::downgrade(self);
         let endpoint = endpoint.downgrade();
@@ -262,7 +294,9 @@ impl MemberContext {
         });
     }
 
-    fn close_untrusted(&self, endpoint: &Endpoint, chains: bool) {
+    /// Closes the connections of removed nodes, and with `checks_chains` all whose certificate no
+    /// longer leads to a trusted root.
+    fn close_untrusted(&self, endpoint: &Endpoint, checks_chains: bool) {
         static CLOSED: LogLimit = LogLimit::new();
         let rejoining = self.rejoining.lock().clone();
         let live = endpoint.live();
@@ -270,9 +304,12 @@ impl MemberContext {
             let Some(identity) = info.peer.as_ref().map(VerifiedPeer::identity) else {
                 return true;
             };
-            info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node)
-                || !chains && live.standing(&identity) != NodeStanding::Removed
+            // A member that rejoins is removed under its old ID, and still waits for its new one.
+            let is_rejoining =
+                info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node);
+            is_rejoining || (!checks_chains && live.standing(&identity) != NodeStanding::Removed)
         };
+
         let ended = endpoint.recheck(keep_open);
         if ended > 0
             && let Some(omitted) = CLOSED.admit()
@@ -291,29 +328,37 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
     let mut known_purge = last_purge();
     let mut revocations = *changes.borrow();
     let mut last_pass = tokio::time::Instant::now();
+
+    // A pass takes longer with more connections, so the pauses grow with it.
     let long_pause = || 20 * endpoint.pause_after_pass();
+
     loop {
-        let Ok(changed) =
-            tokio::time::timeout(EXPIRY_CHECK_INTERVAL + long_pause(), changes.changed()).await
-        else {
-            member.recheck(&endpoint);
-            continue;
-        };
-        if changed.is_err() {
-            return;
+        match tokio::time::timeout(EXPIRY_CHECK_INTERVAL + long_pause(), changes.changed()).await {
+            Ok(Ok(())) => {}
+            // The member has ended.
+            Ok(Err(_)) => return,
+            // Nothing has changed, but certificates expire by themselves.
+            Err(_) => {
+                member.recheck(&endpoint);
+                continue;
+            }
         }
+
         // While a fleet enrolls or renews, changes are collected. Only a removal can't wait.
         let removal = changes.wait_for(|count| *count != revocations);
         let _ = tokio::time::timeout_at(last_pass + long_pause(), removal).await;
         revocations = *changes.borrow_and_update();
         last_pass = tokio::time::Instant::now();
+
         // An attacker could keep a connection open with a request that it never completes.
         let purge = last_purge();
         if std::mem::replace(&mut known_purge, purge) != purge {
             member.rejoining.lock().clear();
         }
+
         member.trust.note_change();
         member.recheck(&endpoint);
+
         // After a purge, the others no longer send it the entry that removes it.
         if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
             member.runtime.fail(Error::Stopped(removed_message()));

@@ -51,6 +51,9 @@ pub(crate) async fn hash_kv(
 }
 
 /// Learns where other members are, and returns the addresses that this one knows.
+///
+/// It has no barrier: the requesting member may be unable to reach a quorum until it gets the
+/// response.
 pub(crate) fn member_addresses(
     member: &MemberContext,
     origin: &RequestOrigin,

@@ -7,6 +7,7 @@ pub(super) mod info;
 pub(crate) mod join;
 pub(super) mod leases;
 pub(crate) mod maintenance;
+mod members;
 pub(super) mod peers;
 pub(super) mod point_space;
 pub(crate) mod quota;

@@ -97,6 +97,8 @@ impl RangeCursor {
         self.ended = count.is_some();
         self.sent += kvs.len() as i64;
         self.left -= kvs.len() as i64;
+
+        // The next part should have between half of the usual size and all of it.
         let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
         if bytes >= RANGE_CHUNK_BYTES {
             self.keys = (kvs.len() / 2).max(1);
@@ -106,6 +108,7 @@ impl RangeCursor {
         if let Some(last) = kvs.last() {
             self.rest.range = range_after(&self.rest.range, &last.key);
         }
+
         let more = more && count.is_some();
         let response = RangeResponse { kvs, more, count: count.unwrap_or(0) };
         RangeChunk { header: self.header, response, last: self.ended }
@@ -128,21 +131,21 @@ impl LocalRange {
         keys: usize,
     ) -> Result<(Vec<KeyValue>, bool), Error> {
         self.service.access.still_may_read(&self.origin.caller, &self.range)?;
+
         let request = rest.clone();
         let read = move |view: &dyn StateView| {
             raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES)
         };
         let runtime = &self.service.member.runtime;
-        let node = self.origin.node;
-        let (_, kvs, more) =
-            read_state(runtime, node, self.origin.queue_timeout(runtime.request_timeout()), read)
-                .await?;
+        let timeout = self.origin.queue_timeout(runtime.request_timeout());
+        let (_, kvs, more) = read_state(runtime, self.origin.node, timeout, read).await?;
         Ok((kvs, more))
     }
 
     /// Counts keys, if the caller may still read the range.
     pub(crate) async fn count(&self, request: RangeRequest) -> Result<i64, Error> {
         self.service.access.still_may_read(&self.origin.caller, &self.range)?;
+
         let origin = RequestOrigin { caller: Caller::Internal, ..self.origin.clone() };
         let timeout = self.service.member.runtime.request_timeout();
         let counted = self.service.counted::<Vec<KeyValue>>(&origin, request, timeout);
@@ -157,13 +160,9 @@ fn read_range<K: KeyCollector>(
     request: &RangeRequest,
     known: Option<CachedCount>,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
-    read_authorized(
-        view,
-        caller,
-        &AccessRequest::Range(&request.range),
-        !request.serializable,
-        || raft_kv_store::read::range_counted(view, request, known),
-    )
+    let access = AccessRequest::Range(&request.range);
+    let read = || raft_kv_store::read::range_counted(view, request, known);
+    read_authorized(view, caller, &access, !request.serializable, read)
 }
 
 impl Service {
@@ -175,6 +174,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         request.validate()?;
+        // For a linearizable read, this waits for the read index.
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let (revision, response) = self.counted(origin, request, timeout).await?;
         Ok((self.member.header(revision), response))
@@ -189,31 +189,31 @@ impl Service {
     ) -> Result<(Revision, RangeResponse<K>), Error> {
         let _stage = StageInProgress::begin("read");
         if request.range.is_single() {
-            return Ok(self
-                .member
-                .read(|view| read_range(view, &origin.caller, &request, None))??);
+            let found =
+                self.member.read(|view| read_range(view, &origin.caller, &request, None))?;
+            return Ok(found?);
         }
-        // Without a limit, the keys are counted while they are read.
+
+        // Each page reports the number of all remaining keys, as in etcd. Counting them for each
+        // page would make a list quadratic. Without a limit, the keys are counted while they are
+        // read.
         let needs_count = request.limit > 0 || request.count_only;
         let lookup = || self.member.counts.lock().lookup(&request.range, request.revision);
         let known = needs_count.then(lookup).flatten();
+
+        // A short read is done at once. A long one waits for a thread that may block.
+        let runtime = &self.member.runtime;
         let read = |view: &dyn StateView| read_range(view, &origin.caller, &request, known);
-        let (revision, response) =
-            match self.member.runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
-                Some(found) => found?,
-                None => {
-                    let asked = request.clone();
-                    let caller = origin.caller.clone();
-                    let read = move |view: &dyn StateView| read_range(view, &caller, &asked, known);
-                    Box::pin(read_state(
-                        &self.member.runtime,
-                        origin.node,
-                        origin.queue_timeout(timeout),
-                        read,
-                    ))
-                    .await?
-                }
-            };
+        let (revision, response) = match runtime.read_briefly(MAX_BRIEF_READ_KEYS, read)? {
+            Some(found) => found?,
+            None => {
+                let (request, caller) = (request.clone(), origin.caller.clone());
+                let read = move |view: &dyn StateView| read_range(view, &caller, &request, known);
+                let timeout = origin.queue_timeout(timeout);
+                Box::pin(read_state(runtime, origin.node, timeout, read)).await?
+            }
+        };
+
         if needs_count {
             let at = if request.revision > 0 { request.revision } else { revision };
             self.member.counts.lock().record(&request, at, &response);
@@ -232,15 +232,11 @@ impl Service {
         check_streamed(&request)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let caller = self.access.resolve_origin(origin, timeout).await?.caller;
+
         let read = move |view: &dyn StateView| {
+            let access = AccessRequest::Range(&request.range);
             let measure = || raft_kv_store::read::measure(view, &request, weigh);
-            read_authorized(
-                view,
-                &caller,
-                &AccessRequest::Range(&request.range),
-                !request.serializable,
-                measure,
-            )
+            read_authorized(view, &caller, &access, !request.serializable, measure)
         };
         let (revision, measured) =
             read_large(&self.member.runtime, origin.node, origin.queue_timeout(timeout), read)
@@ -258,6 +254,7 @@ impl Service {
         check_streamed(&request)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let caller = self.access.resolve_origin(origin, timeout).await?.caller;
+
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
             read_authorized(view, &caller, &what, !request.serializable, || {
@@ -265,6 +262,7 @@ impl Service {
             })
         };
         let header = self.member.header(self.member.read(check)??);
+
         let origin = RequestOrigin { caller, ..origin.clone() };
         let source = LocalRange { service: self.clone(), origin, range: request.range.clone() };
         Ok((source, RangeCursor::new(request, header)))

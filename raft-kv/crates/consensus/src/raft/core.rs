@@ -4,6 +4,9 @@
 //! Writes go out in order and are numbered without gaps. Raft uses a configuration before the entry
 //! that holds it is handed out. Nothing is handed out twice. A message from a peer never causes a
 //! panic, and nothing is done after a storage failure.
+//!
+//! The algorithm is that of the crate `raft`; the [crate's documentation](crate#sources) lists the
+//! sources. Its `Ready` is a batch of things to store, send and apply, which `drain` carries out.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -42,9 +45,9 @@ struct PendingWrite {
     /// The number of ticks before it was staged.
     staged_at: usize,
     /// The write holds entries or a snapshot.
-    log: bool,
+    has_entries: bool,
     /// The write holds a new term or vote.
-    vote: bool,
+    has_vote: bool,
     /// Messages that may be sent once the write is on disk.
     messages: Vec<(NodeId, PeerMessage)>,
 }
@@ -57,12 +60,16 @@ pub struct RaftCore<L: LogView> {
     ticks: usize,
     /// The hard state that the log was last given.
     hard: HardState,
+    /// The number of the last write that was staged.
     writes: u64,
+    /// The writes that are not on disk yet, the oldest first.
     outstanding: VecDeque<PendingWrite>,
     /// Reads of the current leadership that Raft has not confirmed yet.
     reads: BTreeSet<ReadContext>,
+    /// The last committed entry or snapshot that was passed on to be applied.
     handed_out: Index,
     apply_queue: ApplyQueue,
+    /// The last entry that the state machine has reported as applied.
     applied_index: Index,
     conf: ConfState,
     last_leadership: Leadership,
@@ -96,6 +103,7 @@ impl<L: LogView> RaftCore<L> {
         assert!(id.0 != 0, "a member's ID is never 0");
         assert!(conf == ConfState::default() || is_sound(&conf), "invalid configuration: {conf:?}");
         let hard = check_start(&log, applied)?;
+
         let config = Config {
             id: id.0,
             election_tick: election_ticks,
@@ -105,7 +113,9 @@ impl<L: LogView> RaftCore<L> {
             applied,
             max_size_per_msg: limits::MAX_APPEND_BYTES,
             max_inflight_msgs: limits::MAX_INFLIGHT_APPENDS,
+            // A leader that no quorum answers steps down (thesis, §6.2).
             check_quorum: true,
+            // A member that was cut off deposes no leader when it returns (thesis, §9.6).
             pre_vote: true,
             read_only_option: ReadOnlyOption::Safe,
             skip_bcast_commit: false,
@@ -114,9 +124,11 @@ impl<L: LogView> RaftCore<L> {
             max_uncommitted_size: limits::MAX_UNCOMMITTED_BYTES,
             max_committed_size_per_ready: limits::MAX_COMMITTED_BYTES,
         };
+
         let adapter = StorageAdapter::new(log, hard, conf.clone());
         let raw = RawNode::new(&config, adapter, &log_forwarding::logger())
             .expect("settings and start were checked");
+
         let last_leadership =
             Leadership { term: hard.term, role: RaftRole::Follower, leader: None, ready: false };
         let mut core = Self {
@@ -139,6 +151,7 @@ impl<L: LogView> RaftCore<L> {
             witness: None,
             is_leaving: false,
         };
+
         core.election_timer.update(&mut core.raw, false);
         core.last_leadership = core.leadership();
         core.check_failure()?;
@@ -155,8 +168,9 @@ impl<L: LogView> RaftCore<L> {
     ) -> Result<RaftOutput<L::Write>, StorageFailure> {
         self.check_failure()?;
         let mut out = RaftOutput::default();
-        let leading = self.leading_term();
-        let begun = self.handle(input, &mut out)?;
+        let leading_before = self.leading_term();
+
+        let began_election = self.handle(input, &mut out)?;
         self.drain(&mut out)?;
         while self.report_applied() {
             self.drain(&mut out)?;
@@ -164,13 +178,17 @@ impl<L: LogView> RaftCore<L> {
         if self.campaign && self.try_campaign() {
             self.drain(&mut out)?;
         }
-        if let Some(silence) = self.leader_exited.take_if(|_| begun) {
+
+        if let Some(silence) = self.leader_exited.take_if(|_| began_election) {
             // An election that was started early does not delay the next regular one.
             self.raw.raft.election_elapsed = silence;
         }
-        self.leader_exited.take_if(|_| self.raw.raft.leader_id != 0);
-        self.election_timer.update(&mut self.raw, begun);
-        if leading != self.leading_term() {
+        if self.raw.raft.leader_id != raft::INVALID_ID {
+            self.leader_exited = None;
+        }
+        self.election_timer.update(&mut self.raw, began_election);
+
+        if leading_before != self.leading_term() {
             self.announced_commit = 0;
             // A new leader has just received the votes of a quorum.
             self.silent_ticks = self.conf.voters.iter().copied().map(|id| (id, 0)).collect();
@@ -178,14 +196,17 @@ impl<L: LogView> RaftCore<L> {
             out.rejected_reads.extend(std::mem::take(&mut self.reads));
         }
         out.want_snapshot = self.raw.store().take_wanted();
-        let now = self.leadership();
-        if now != self.last_leadership {
-            if now.role == RaftRole::Leader && self.last_leadership.role != RaftRole::Leader {
+
+        let leadership = self.leadership();
+        if leadership != self.last_leadership {
+            let was_leader = self.last_leadership.role == RaftRole::Leader;
+            if leadership.role == RaftRole::Leader && !was_leader {
                 self.is_leaving = self.witness.is_some() && self.has_uncommitted_removal()?;
             }
-            self.last_leadership = now;
-            out.leadership = Some(now);
+            self.last_leadership = leadership;
+            out.leadership = Some(leadership);
         }
+
         self.check_failure()?;
         Ok(out)
     }
@@ -268,14 +289,14 @@ impl<L: LogView> RaftCore<L> {
 
     fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
         let removal = ConfChange::Remove(NodeId(self.raw.raft.id));
+        let is_removal =
+            |entry: &Entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal);
+
         let mut next = self.raw.raft.raft_log.committed + 1;
         let end = self.last_index() + 1;
         while next < end {
             let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
-            if entries
-                .iter()
-                .any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))
-            {
+            if entries.iter().any(is_removal) {
                 return Ok(true);
             }
             next += entries.len() as Index;
@@ -340,6 +361,7 @@ impl<L: LogView> RaftCore<L> {
                 progress.insert(NodeId(*id), known);
             }
         }
+
         let now = self.leadership();
         RaftStatus {
             id: NodeId(raft.id),
@@ -399,18 +421,7 @@ impl<L: LogView> RaftCore<L> {
             RaftInput::ProposeConf { proposal } => self.propose_conf(proposal, out),
             RaftInput::Read { context } => self.read(context, out),
             RaftInput::Durable(proof) => self.durable(proof.number(), out),
-            RaftInput::Applied(index) => {
-                assert!(
-                    index <= self.handed_out,
-                    "applied {index}, handed out {}",
-                    self.handed_out
-                );
-                self.applied_index = self.applied_index.max(index);
-                let store = self.raw.store();
-                self.apply_queue
-                    .applied(index, &store.log, &mut out.committed)
-                    .map_err(|failed| store.keep(failed))?;
-            }
+            RaftInput::Applied(index) => self.applied(index, out)?,
             RaftInput::AnnounceCommit => self.announce_commit(),
             RaftInput::Transfer { to } => self.transfer(to),
             RaftInput::Campaign => self.campaign = true,
@@ -433,6 +444,21 @@ impl<L: LogView> RaftCore<L> {
         Ok(false)
     }
 
+    /// Notes how far the state machine has come, and hands out entries that have waited for that.
+    fn applied(
+        &mut self,
+        index: Index,
+        out: &mut RaftOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
+        self.applied_index = self.applied_index.max(index);
+
+        let store = self.raw.store();
+        self.apply_queue
+            .applied(index, &store.log, &mut out.committed)
+            .map_err(|failed| store.keep(failed))
+    }
+
     fn announce_commit(&mut self) {
         if self.raw.raft.state == StateRole::Leader {
             self.raw.raft.bcast_append();
@@ -446,11 +472,13 @@ impl<L: LogView> RaftCore<L> {
         self.announced_commit = self.raw.raft.raft_log.committed;
     }
 
+    /// Advances the clock by one tick. Returns whether that started an election.
     fn tick(&mut self) -> bool {
         let leads = self.raw.raft.state == StateRole::Leader;
         self.ticks += 1;
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
+
         // A member with a long backlog lets the others go first.
         let yields = self.apply_queue.is_full()
             && self.raw.raft.election_elapsed < 2 * self.election_ticks();
@@ -459,6 +487,7 @@ impl<L: LogView> RaftCore<L> {
             self.raw.raft.election_elapsed += 1;
             return false;
         }
+
         let acted = self.raw.tick();
         acted && !leads
     }
@@ -486,19 +515,22 @@ impl<L: LogView> RaftCore<L> {
     /// Stops following a leader whose process has exited, and campaigns soon. The request for
     /// pre-votes gives this reason. Members that miss the leader too accept it, and members that
     /// still hear the leader reject it. So false information deposes no leader.
+    ///
+    /// This departs from Raft, in which only a timeout starts an election. Safety does not depend
+    /// on when elections start (thesis, §3.9).
     fn on_leader_exit(&mut self, id: NodeId) {
         if self.silent_leader() != Some(id) {
             return;
         }
+
+        // The possible candidates campaign in the order of their IDs, so that they split no vote.
         let me = self.raw.raft.id;
-        let before = self
-            .conf
-            .voters
-            .iter()
-            .filter(|other| **other != id && Some(**other) != self.witness && other.0 < me)
-            .count();
+        let goes_first =
+            |other: &&NodeId| **other != id && Some(**other) != self.witness && other.0 < me;
+        let earlier_candidates = self.conf.voters.iter().filter(goes_first).count();
+
         self.leader_exited = Some(self.raw.raft.election_elapsed);
-        self.election_timer.shorten(&mut self.raw, before);
+        self.election_timer.shorten(&mut self.raw, earlier_candidates);
         self.raw.raft.leader_id = raft::INVALID_ID;
     }
 
@@ -514,9 +546,10 @@ impl<L: LogView> RaftCore<L> {
 
     fn unpersisted(&self) -> bool {
         let log = &self.raw.raft.raft_log;
-        log.persisted != log.last_index() || self.outstanding.iter().any(|write| write.log)
+        log.persisted != log.last_index() || self.outstanding.iter().any(|write| write.has_entries)
     }
 
+    /// Starts the election that was requested, if that is possible now. Returns whether it did.
     fn try_campaign(&mut self) -> bool {
         let follows = self.raw.raft.state == StateRole::Follower;
         if !follows || self.raw.raft.leader_id != 0 {
@@ -526,36 +559,38 @@ impl<L: LogView> RaftCore<L> {
         if !self.raw.raft.promotable() || !self.may_campaign() {
             return false;
         }
+
         // Raft itself declines, without an error, while membership changes wait to be applied.
         let done = self.raw.campaign().is_ok() && self.raw.raft.state != StateRole::Follower;
         self.campaign = !done;
         done
     }
 
+    /// Passes the valid messages of other members to Raft.
     fn messages(
         &mut self,
         messages: Vec<(NodeId, PeerMessage)>,
         out: &mut RaftOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         for (sender, PeerMessage(mut message)) in messages {
-            let verdict = self.validate(sender, &message);
-            if let Err(rejected) = verdict {
+            if let Err(rejected) = self.validate(sender, &message) {
                 tracing::debug!(%sender, %rejected, "rejected a message from a peer");
                 out.invalid_messages.push((sender, rejected));
                 continue;
             }
+
             if reports_leader_exit(&message)
                 && let Some(leader) = self.silent_leader().filter(|leader| *leader != sender)
             {
                 self.on_leader_exit(leader);
             }
-            if matches!(
-                message.get_msg_type(),
-                MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse
-            ) {
-                self.silent_ticks.insert(sender, 0);
-            }
-            match message.get_msg_type() {
+
+            let kind = message.get_msg_type();
+            match kind {
+                MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse => {
+                    self.silent_ticks.insert(sender, 0);
+                }
+                // The last step of a leadership transfer. The witness must never lead.
                 MessageType::MsgTimeoutNow if self.is_witness() => continue,
                 // Raft would commit the entry that such a response names, on the word of its sender
                 // alone.
@@ -572,12 +607,12 @@ impl<L: LogView> RaftCore<L> {
                 }
                 _ => {}
             }
-            let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
+
             // Raft may still decline a message, such as a response without a request. That needs no
             // response.
             let _ = self.raw.step(message);
             // The next message must find a log that begins after the snapshot.
-            if snapshot {
+            if kind == MessageType::MsgSnapshot {
                 self.drain(out)?;
             }
         }
@@ -591,11 +626,13 @@ impl<L: LogView> RaftCore<L> {
 
     fn validate(&self, sender: NodeId, message: &Message) -> Result<(), MessageRejection> {
         let raft = &self.raw.raft;
+        // The witness is trusted less. It must not be able to use up the terms.
         if self.witness == Some(sender)
             && message.get_term() > raft.term + limits::MAX_WITNESS_TERM_STEP
         {
             return Err(MessageRejection::OutOfRange);
         }
+
         let view = ValidationContext {
             id: NodeId(raft.id),
             term: raft.term,
@@ -612,20 +649,22 @@ impl<L: LogView> RaftCore<L> {
         validate(sender, message, &view)
     }
 
+    /// Appends entries to the leader's log: all of them, or none.
     fn propose(&mut self, entries: Vec<Bytes>, out: &mut RaftOutput<L::Write>) {
-        let fits = entries.iter().all(|entry| entry.len() <= limits::MAX_ENTRY_BYTES);
         if entries.is_empty() {
             return;
         }
+
+        // One message for all entries, so that each follower gets them in one append.
+        let to_raft = |data: &Bytes| RaftEntry { data: data.clone(), ..Default::default() };
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.set_from(self.raw.raft.id);
-        let raws: Vec<RaftEntry> = entries
-            .iter()
-            .map(|data| RaftEntry { data: data.clone(), ..Default::default() })
-            .collect();
-        message.set_entries(raws.into());
+        message.set_entries(entries.iter().map(to_raft).collect());
+
+        // A follower would forward the message. The engine does that itself, to know the outcome.
         let leads = self.raw.raft.state == StateRole::Leader;
+        let fits = entries.iter().all(|entry| entry.len() <= limits::MAX_ENTRY_BYTES);
         if !leads || !fits || self.raw.step(message).is_err() {
             out.rejected = entries;
         } else {
@@ -644,10 +683,12 @@ impl<L: LogView> RaftCore<L> {
         if raft.state != StateRole::Leader {
             return Err(Error::NotDone(NotDone::NotLeader));
         }
+        // One change of one member at a time, so that any two quorums overlap (thesis, §4.1).
         if raft.has_pending_conf() {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
         conf_change::check(&proposal.change, &self.conf)?;
+
         let raw = conf_change::to_raft(&proposal.change);
         debug_assert!(raw.compute_size() < 1024);
         self.raw
@@ -655,36 +696,40 @@ impl<L: LogView> RaftCore<L> {
             .map_err(|_| Error::NotDone(NotDone::Busy))
     }
 
+    /// Asks a quorum whether this member still leads, with a round of heartbeats that carry
+    /// `context`. This is the read index of the thesis, §6.4. It does not depend on clocks, unlike
+    /// a leader's lease (§6.4.1).
     fn read(&mut self, context: ReadContext, out: &mut RaftOutput<L::Write>) {
+        // A new leader knows the commit index only once an entry of its own term is committed.
         let raft = &self.raw.raft;
-        let may = raft.state == StateRole::Leader
-            && raft.commit_to_current_term()
-            && self.reads.len() < limits::MAX_PENDING_READS;
-        if may {
-            self.reads.insert(context);
-            self.raw.read_index(context.encoded());
-            // Only voters confirm a read, and there may be many more learners. The witness is
-            // skipped while the others suffice; if they fail now, the next regular heartbeat asks
-            // it.
-            let skipped = self
-                .witness
-                .filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
-            let is_needed =
-                |to: u64| !self.conf.learners.contains(&NodeId(to)) && skipped != Some(NodeId(to));
-            self.raw
-                .raft
-                .msgs
-                .retain(|it| it.get_msg_type() != MessageType::MsgHeartbeat || is_needed(it.to));
-        } else {
+        let knows_commit = raft.state == StateRole::Leader && raft.commit_to_current_term();
+        if !knows_commit || self.reads.len() >= limits::MAX_PENDING_READS {
             out.rejected_reads.push(context);
+            return;
         }
+
+        self.reads.insert(context);
+        self.raw.read_index(context.encoded());
+
+        // Only voters confirm a read, and there may be many more learners. The witness is skipped
+        // while the others suffice; if they fail now, the next regular heartbeat asks it.
+        let skipped =
+            self.witness.filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
+        let is_needed = |to: NodeId| !self.conf.learners.contains(&to) && skipped != Some(to);
+        let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
+        self.raw
+            .raft
+            .msgs
+            .retain(|message| !is_heartbeat(message) || is_needed(NodeId(message.to)));
     }
 
+    /// Transfers leadership to a member, or to the active one with the longest log (thesis, §3.10).
     fn transfer(&mut self, to: Option<NodeId>) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             return;
         }
+
         let can_lead = |id: &NodeId| self.conf.voters.contains(id) && Some(*id) != self.witness;
         let to = to.or_else(|| {
             let others = raft.prs().iter().filter(|(id, peer)| {
@@ -697,16 +742,19 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    fn truncate(&mut self, meta: &SnapshotMeta, forget: bool, out: &mut RaftOutput<L::Write>) {
+    /// Drops the entries up to `meta`, which the state contains (thesis, §5.1). With `erase`, they
+    /// are also removed from the disk.
+    fn truncate(&mut self, meta: &SnapshotMeta, erase: bool, out: &mut RaftOutput<L::Write>) {
         let applied = self.raw.raft.raft_log.applied;
         let log = &mut self.raw.mut_store().log;
         // Earlier truncations may have left something to erase.
-        let first = log.first_index() - u64::from(forget);
+        let first = log.first_index() - u64::from(erase);
         if meta.index < first || meta.index > applied {
             return;
         }
+
         self.writes += 1;
-        out.writes.push(match forget {
+        out.writes.push(match erase {
             true => log.stage_erase(self.writes, meta),
             false => log.stage_truncate(self.writes, meta),
         });
@@ -717,12 +765,14 @@ impl<L: LogView> RaftCore<L> {
     /// them.
     fn durable(&mut self, number: u64, out: &mut RaftOutput<L::Write>) {
         assert!(number <= self.writes, "write {number} was never staged");
+
         let mut ready = 0;
         while self.outstanding.front().is_some_and(|write| write.number <= number) {
             let write = self.outstanding.pop_front().expect("it was just looked at");
             ready = ready.max(write.ready);
             out.messages.extend(write.messages);
         }
+
         if ready != 0 {
             self.raw.on_persist_ready(ready);
         }
@@ -733,11 +783,11 @@ impl<L: LogView> RaftCore<L> {
         let log = &self.raw.raft.raft_log;
         // A snapshot may be installed before the log's record of it is on disk.
         let index = self.applied_index.min(log.committed).min(log.persisted);
-        let news = index > log.applied;
-        if news {
+        let is_new = index > log.applied;
+        if is_new {
             self.raw.advance_apply_to(index);
         }
-        news
+        is_new
     }
 
     /// Carries out everything that Raft has ready.
@@ -745,6 +795,9 @@ impl<L: LogView> RaftCore<L> {
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
             let number = ready.number();
+
+            // A leader's messages may go out at once. Those of a follower are promises: a vote, or
+            // the acknowledgment of entries. They wait for the disk.
             let mut at_once = ready.take_messages();
             let mut promises = ready.take_persisted_messages();
             // The response to a heartbeat promises nothing about the log, so a slow disk costs no
@@ -756,11 +809,13 @@ impl<L: LogView> RaftCore<L> {
                 };
                 at_once.extend(promises.extract_if(.., responds));
             }
+
             for state in ready.take_read_states() {
                 let context = ReadContext::decoded(&state.request_ctx);
                 let asked = context.filter(|context| self.reads.remove(context));
                 out.reads.extend(asked.map(|context| (context, state.index)));
             }
+
             let entries: Vec<Entry> = ready.entries().iter().map(entry_from_raft).collect();
             let snapshot =
                 (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
@@ -772,10 +827,14 @@ impl<L: LogView> RaftCore<L> {
             {
                 self.stage(&entries, out);
             }
+
+            // Raft goes on without waiting for the disk. `durable` tells it when the write is
+            // there.
             self.raw.advance_append_async(ready);
             self.track_ready(number);
             self.send_when_durable(at_once, false, out);
             self.send_when_durable(promises, true, out);
+
             for raw in &committed {
                 self.hand_out(&entry_from_raft(raw), out)?;
             }
@@ -810,12 +869,13 @@ impl<L: LogView> RaftCore<L> {
 
     fn stage_snapshot(&mut self, meta: SnapshotMeta, out: &mut RaftOutput<L::Write>) {
         let hard = self.current_hard_state();
-        let vote = self.vote_changed();
+        let has_vote = self.vote_changed();
         self.hard = hard;
         self.writes += 1;
         let number = self.writes;
         out.writes.push(self.raw.mut_store().log.stage_snapshot(number, hard, &meta));
-        self.track_write(true, vote);
+        self.track_write(true, has_vote);
+
         self.handed_out = meta.index;
         self.apply_queue.skip_held();
         self.conf = meta.conf.clone();
@@ -824,25 +884,27 @@ impl<L: LogView> RaftCore<L> {
         out.install = Some(meta);
     }
 
+    /// Hands entries to the log, together with the term, the vote and the commit index if they have
+    /// changed.
     fn stage(&mut self, entries: &[Entry], out: &mut RaftOutput<L::Write>) {
         let hard = self.current_hard_state();
-        let vote = self.vote_changed();
-        let news = (hard != self.hard).then_some(hard);
+        let has_vote = self.vote_changed();
+        let changed_hard = (hard != self.hard).then_some(hard);
         self.hard = hard;
         self.writes += 1;
         let number = self.writes;
-        out.writes.push(self.raw.mut_store().log.stage(number, news, entries));
-        self.track_write(!entries.is_empty(), vote);
+        out.writes.push(self.raw.mut_store().log.stage(number, changed_hard, entries));
+        self.track_write(!entries.is_empty(), has_vote);
     }
 
-    fn track_write(&mut self, log: bool, vote: bool) {
+    fn track_write(&mut self, has_entries: bool, has_vote: bool) {
         let number = self.writes;
         self.outstanding.push_back(PendingWrite {
             number,
             ready: 0,
             staged_at: self.ticks,
-            log,
-            vote,
+            has_entries,
+            has_vote,
             messages: Vec::new(),
         });
     }
@@ -856,8 +918,8 @@ impl<L: LogView> RaftCore<L> {
     }
 
     /// Sends messages, or holds them back until the disk has what they rest on. A leader's entries
-    /// may be sent before its own disk has them, but its term may not. After a crash it could
-    /// otherwise lead the same term again, with other entries.
+    /// may be sent before its own disk has them (thesis, §10.2.1), but its term may not. After a
+    /// crash it could otherwise lead the same term again, with other entries.
     fn send_when_durable(
         &mut self,
         messages: Vec<Message>,
@@ -867,6 +929,7 @@ impl<L: LogView> RaftCore<L> {
         if messages.is_empty() {
             return;
         }
+
         let leader_exited = self.leader_exited.is_some();
         let with_reason = move |mut message: Message| {
             if leader_exited && message.get_msg_type() == MessageType::MsgRequestPreVote {
@@ -880,10 +943,11 @@ impl<L: LogView> RaftCore<L> {
             .flat_map(split)
             .map(with_reason)
             .map(|message| (NodeId(message.get_to()), PeerMessage(message)));
+
         let rests_on = if promise {
             self.outstanding.back_mut()
         } else {
-            self.outstanding.iter_mut().rev().find(|write| write.vote)
+            self.outstanding.iter_mut().rev().find(|write| write.has_vote)
         };
         match rests_on {
             Some(write) if !mutation!(SendBeforeDurable) => write.messages.extend(messages),
@@ -891,6 +955,7 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
+    /// Passes a committed entry on to be applied.
     fn hand_out(
         &mut self,
         entry: &Entry,
@@ -909,6 +974,7 @@ impl<L: LogView> RaftCore<L> {
                 CommittedPayload::Config { change, request, after: self.conf.clone() }
             }
         };
+
         self.handed_out = entry.index;
         self.apply_queue.push(
             CommittedEntry { index: entry.index, term: entry.term, payload },
@@ -919,6 +985,10 @@ impl<L: LogView> RaftCore<L> {
 
     /// Activates a committed membership change. A change that does not fit has no effect. This is
     /// the same on every member, because all have the same configuration at this entry.
+    ///
+    /// In the thesis (§4.1), a change takes effect when it is appended. Like etcd, the crate `raft`
+    /// waits until it is committed. That is safe because a leader accepts no change, and no member
+    /// campaigns, while an earlier committed one is not applied.
     fn apply_change(&mut self, change: &ConfChange) {
         assert!(
             !self.conf.voters.is_empty(),
@@ -930,6 +1000,7 @@ impl<L: LogView> RaftCore<L> {
                 tracing::error!(?change, %error, "a committed membership change had no effect")
             }
         }
+
         // Raft would continue to lead, and panic at the next commit.
         if !self.raw.raft.promotable() && self.raw.raft.state != StateRole::Follower {
             let term = self.raw.raft.term;
@@ -953,6 +1024,7 @@ fn check_start<L: LogView>(log: &L, applied: Index) -> Result<HardState, Storage
         let known = applied.max(hard.commit);
         return damaged(format!("it ends with entry {last}, but entry {known} was committed"));
     }
+
     // The commit index on disk may lag. The term is never lower than that of the last entry.
     hard.commit = hard.commit.max(applied).max(boundary.index);
     let last_term = log.term(last)?.unwrap_or(0);

@@ -144,20 +144,18 @@ impl EtcdApi {
         let leadership = client.leadership();
         let response_bytes = client.memory().budget(MAX_PENDING_RESPONSE_BYTES);
         let budget = ResponseBudget::shared(response_bytes, response_bytes / 2);
-        let watch_progress_interval = WATCH_PROGRESS_INTERVAL;
-        let metrics = Arc::new(Metrics::new());
-        let options = ApiOptions::default();
+
         Self {
             client,
             cluster,
             member,
             leadership,
             budget,
-            watch_progress_interval,
+            watch_progress_interval: WATCH_PROGRESS_INTERVAL,
             #[cfg(feature = "otlp")]
             tracer: None,
-            options,
-            metrics,
+            options: ApiOptions::default(),
+            metrics: Arc::new(Metrics::new()),
         }
     }
 
@@ -290,8 +288,10 @@ impl EtcdApi {
 
     /// A member that is behind can verify a token only later.
     fn keep_token(&self, identity: &CallerIdentity) {
-        let token = identity.token.as_deref().filter(|_| identity.token_in_use.get().is_none());
-        if let Some(in_use) = token.and_then(|token| self.client.keep_token(token)) {
+        if identity.token_in_use.get().is_none()
+            && let Some(token) = &identity.token
+            && let Some(in_use) = self.client.keep_token(token)
+        {
             identity.token_in_use.get_or_init(|| in_use);
         }
     }

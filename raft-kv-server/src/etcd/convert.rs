@@ -1,6 +1,12 @@
 //! Converts between the types of the crate `raft-kv` and etcd's messages. A message that the
 //! crate's types cannot express is rejected with etcd's code and text. The checks run in the same
 //! order as in etcd.
+//!
+//! That order is in etcd's
+//! [`v3rpc/key.go`](https://github.com/etcd-io/etcd/blob/main/server/etcdserver/api/v3rpc/key.go),
+//! and the texts are in
+//! [`rpctypes/error.go`](https://github.com/etcd-io/etcd/blob/main/api/v3rpc/rpctypes/error.go).
+//! Clients compare them. `jepsen/conformance` checks each quirk against a real etcd.
 
 use raft_kv::kv::{CompareOp, CompareTarget, SortOrder, SortTarget};
 use raft_kv::limits::MAX_TXN_OPS;
@@ -69,6 +75,7 @@ pub fn range_request(request: pb::RangeRequest) -> Converted<RangeRequest> {
     if request.key.is_empty() {
         return Err(Status::invalid_argument(text::EMPTY_KEY));
     }
+
     let invalid = |_| Status::invalid_argument(text::INVALID_SORT);
     let sort_order = match Order::try_from(request.sort_order).map_err(invalid)? {
         Order::None => SortOrder::None,
@@ -82,6 +89,7 @@ pub fn range_request(request: pb::RangeRequest) -> Converted<RangeRequest> {
         Target::Mod => SortTarget::Mod,
         Target::Value => SortTarget::Value,
     };
+
     let request = RangeRequest {
         range: KeyRange { key: request.key, end: request.range_end },
         // As in etcd, a negative limit means no limit.
@@ -135,6 +143,7 @@ pub(super) fn txn_within(request: pb::TxnRequest, most: usize) -> Converted<Txn>
     let Some(left) = most.checked_sub(ops) else {
         return Err(Status::invalid_argument(text::TOO_MANY_OPS));
     };
+
     let list = |ops: Vec<pb::RequestOp>| -> Converted<Vec<TxnOp>> {
         ops.into_iter().map(|one| op(one, left)).collect()
     };
@@ -245,6 +254,7 @@ pub fn txn_response(from: Header, response: TxnResponse) -> pb::TxnResponse {
     }
 }
 
+/// Whether the transaction has created a revision.
 fn changes(response: &TxnResponse) -> bool {
     response.responses.iter().any(|one| match one {
         TxnOpResponse::Range(_) => false,
@@ -254,6 +264,8 @@ fn changes(response: &TxnResponse) -> bool {
     })
 }
 
+/// Converts the responses of operations. `at` is the revision that they see, and becomes `after`
+/// with the first change.
 fn within(
     responses: Vec<TxnOpResponse>,
     at: &mut Revision,

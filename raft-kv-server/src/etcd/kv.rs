@@ -75,6 +75,8 @@ impl KvService {
         let request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of_sender(sender)?;
+
+        // The size is known only after the read. A large response must fit into the budget.
         let read = || client.range_as::<K>(request.clone());
         let size = |(_, response): &(_, RangeResponse<K>)| bytes(&response.kvs);
         let result = match read().await {
@@ -84,6 +86,7 @@ impl KvService {
             }
             result => result.map(|found| (found, BudgetPermit::default())),
         };
+
         match result {
             Ok(((header, response), permit)) => Ok(RangeAnswer::Whole(header, response, permit)),
             // Results that have to be sorted or filtered cannot be sent while they are being read.
@@ -106,6 +109,7 @@ impl KvService {
         self.etcd.check_size(&request)?;
         let request = convert::put_request(request)?;
         let client = self.etcd.client_of_sender(sender)?;
+
         let (header, response) = client.put_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prev)).await?;
         Ok((convert::put_response(header, response), permit))
@@ -121,6 +125,7 @@ impl KvService {
         self.etcd.check_size(&request)?;
         let request = convert::delete_request(request)?;
         let client = self.etcd.client_of_sender(sender)?;
+
         let (header, response) = client.delete_with(request).await.map_err(status)?;
         let permit = self.reserve(&client, kvs_bytes(&response.prevs)).await?;
         Ok((convert::delete_response(header, response), permit))
@@ -136,6 +141,7 @@ impl KvService {
         self.etcd.check_size(&request)?;
         let request = convert::txn_within(request, self.etcd.options().max_txn_ops)?;
         let client = self.etcd.client_of_sender(sender)?;
+
         if request.is_read_only() {
             let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
             let result =
@@ -143,6 +149,7 @@ impl KvService {
             let ((header, response), permit) = result.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
         }
+
         let (header, response) = client.txn(request).await.map_err(status)?;
         let permit = self.reserve(&client, txn_bytes(&response)).await?;
         Ok((convert::txn_response(header, response), permit))
@@ -176,14 +183,13 @@ fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> RpcResult<PbRangeResponse> {
         let (identity, request) = split(request);
-        match self
-            .range_for::<Vec<KeyValue>>(Sender::of(&identity), request, |kvs| kvs_bytes(kvs))
-            .await?
-        {
+        let size = |kvs: &Vec<KeyValue>| kvs_bytes(kvs);
+        match self.range_for(Sender::of(&identity), request, size).await? {
             RangeAnswer::Whole(header, response, permit) => {
                 Ok(self.with_permit((convert::range_response(header, response), permit)))
             }
             RangeAnswer::TooLarge(large) => {
+                // An empty message, whose body `large_range.rs` replaces.
                 let mut response = Response::new(PbRangeResponse::default());
                 response.extensions_mut().insert(*large);
                 Ok(response)
@@ -202,6 +208,7 @@ impl Kv for KvService {
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of(&identity)?;
         let budget = self.etcd.budget_for(&client);
+
         match (request.sort_target, request.sort_order) {
             (SortTarget::Key, SortOrder::Ascend | SortOrder::None) => {
                 request.sort_order = SortOrder::None
@@ -214,12 +221,12 @@ impl Kv for KvService {
                 let whole = RangeStreamResponse {
                     range_response: Some(convert::range_response(header, response)),
                 };
-                return Ok(budget
-                    .limit(stream::iter([(Ok(whole), permit)]).boxed())
-                    .into_response());
+                let parts = stream::iter([(Ok(whole), permit)]).boxed();
+                return Ok(budget.limit(parts).into_response());
             }
             _ => {}
         }
+
         let range = client.range_stream(request).await.map_err(|error| match error {
             Error::Rejected(Rejection::Invalid { field, why }) => {
                 Status::unimplemented(format!("{field}: {why}"))

@@ -61,7 +61,7 @@ use self::socket::{Protocols, Socket, Stream};
 use crate::api::EtcdApi;
 use crate::api::connection::Connection;
 use crate::api::deadline::Deadlines;
-use crate::api::request_memory::{RequestBudget, RequestMemory, until_sent};
+use crate::api::request_memory::{RequestBudget, RequestMemory, ResponseBody, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::orchestrator::worker::{WorkerService, permission_denied};
@@ -239,16 +239,19 @@ impl ListenerBuilder {
             sockets.insert(0, Socket::tcp(socket, true)?);
         }
         let addr = sockets.first().ok_or_else(|| io::Error::other(no_socket))?.addr;
+
         let json_api =
             if etcd.options().has_gateway { routes::json(&etcd) } else { axum::Router::new() };
         let (stage, _) = watch::channel(ListenerState::Open);
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
+
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
         let worker = WorkerService::new(etcd.clone(), workers);
         tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());
+
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let memory = etcd.own_client().memory();
         let request_bytes = memory.budget(limits::MAX_OPEN_REQUEST_BYTES);
@@ -276,6 +279,7 @@ impl ListenerBuilder {
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
+
         let accepting = sockets.into_iter().map(|socket| accept(shared.clone(), socket));
         tasks.serve("client-listener", join_all(accepting).map(drop));
         Ok(ClientListener { addr, stage, connections, tasks })
@@ -370,6 +374,7 @@ impl ListenerContext {
             self.close_unused();
             return Err(refused("there are too many connections, or too many from this address"));
         };
+
         if peer.role != Role::Worker {
             return Ok((slot, None));
         }
@@ -580,25 +585,14 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
     let Client { stream, protocols, peer, certificate, _slots } = client;
     let _counted = shared.metrics.connected();
     let caller = certificate.identity();
-    let role = caller.role;
+
     let started = RequestStarter::default();
     let mut task = ConnectionTask::new(started.clone());
-    let (mut http, _window) = http_with_window(&shared, caller.node, role, started.clone());
-    let requests = match role {
-        Role::Worker | Role::Witness => shared.worker_requests.clone(),
-        Role::Manager | Role::Client => shared.requests.clone(),
-    };
-    let grpc = shared.grpc.clone();
-    let pages = shared.pages.clone();
-    let metrics = shared.metrics.clone();
-    let keys = shared.keys.clone();
-    let workers = shared.workers.clone();
-    #[cfg(feature = "otlp")]
-    let tracer = shared.tracer.clone();
-    let own = shared.own.clone();
+    let (mut http, _window) = http_with_window(&shared, caller.node, caller.role, started.clone());
     let in_flight = InFlight::default();
     let stream = CoalescingStream::new(stream, in_flight.clone());
     http.http1().timer(HeaderTimer(stream.has_unanswered_data()));
+
     let http1 = Arc::new(Http1Connection::new(stream.last_write()));
     let used = Arc::new(AtomicBool::new(false));
     let mut watch = ConnectionWatch {
@@ -611,26 +605,72 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
         used: used.clone(),
         close_at: None,
     };
-    let respond = move |mut request: Request<Incoming>| {
-        used.store(true, Ordering::Relaxed);
-        let is_grpc = protocols.grpc && is_grpc(request.headers().get(header::CONTENT_TYPE));
-        let own_service = own.find(role, request.uri().path()).filter(|_| is_grpc);
-        let target = request_target(role, is_grpc, request.uri().path());
-        let target = match own_service {
-            Some(Access::Granted(service)) => RequestTarget::Own(service),
-            Some(Access::Denied) => RequestTarget::Rejected,
-            None => target,
-        };
-        let counted = is_grpc && target != RequestTarget::Rejected;
-        let rpc = if counted { metrics.rpcs.begin(request.uri().path()) } else { None };
+
+    let router = RequestRouter {
+        shared: shared.clone(),
+        certificate,
+        protocols,
+        started,
+        in_flight,
+        http1,
+        used,
+    };
+    let current = Connection::new();
+    let service =
+        hyper::service::service_fn(move |request| current.clone().serve(router.respond(request)));
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+
+    loop {
+        let change = task.run(connection.as_mut(), pin!(watch.next())).await;
+        match change {
+            Either::Left(ended) => {
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "a client connection failed");
+                }
+                return;
+            }
+            Either::Right(ConnectionChange::End) => connection.as_mut().graceful_shutdown(),
+            Either::Right(ConnectionChange::Close) => return,
+        }
+    }
+}
+
+/// Passes the requests of one connection to their services.
+struct RequestRouter {
+    shared: Arc<ListenerContext>,
+    certificate: ClientCertificate,
+    protocols: Protocols,
+    started: RequestStarter,
+    /// Each request holds a clone, so that responses that are ready together share a write.
+    in_flight: InFlight,
+    http1: Arc<Http1Connection>,
+    /// Whether the client has sent a request.
+    used: Arc<AtomicBool>,
+}
+
+impl RequestRouter {
+    /// Counts a request in the metrics and in the budget for memory, and begins to serve it.
+    fn respond(
+        &self,
+        mut request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<> {
+        let shared = &*self.shared;
+        self.used.store(true, Ordering::Relaxed);
+
+        let is_grpc = self.protocols.grpc && is_grpc(request.headers().get(header::CONTENT_TYPE));
+        let target = self.target(is_grpc, request.uri().path());
+        let is_counted = is_grpc && target != RequestTarget::Rejected;
+        let rpc = if is_counted { shared.metrics.rpcs.begin(request.uri().path()) } else { None };
         #[cfg(feature = "otlp")]
-        let trace = tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
-        let memory = RequestMemory::take(&requests, caller);
-        let in_flight = in_flight.clone();
+        let trace = shared.tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
+        let memory = RequestMemory::take(self.budget(), self.certificate.identity());
+        let in_flight = self.in_flight.clone();
+
+        // The frequent calls on keys bypass tonic and its layers.
         if let (RequestTarget::Key(call), Ok(memory)) = (target, &memory) {
             let request = memory.count_body(request, rpc.as_ref().map(Rpc::received));
-            let keys = keys.clone();
-            let certificate = certificate.clone();
+            let keys = shared.keys.clone();
+            let certificate = self.certificate.clone();
             let memory = memory.clone();
             return Either::Left(async move {
                 let _under_way = in_flight;
@@ -644,30 +684,26 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
                 Ok::<_, Infallible>(until_sent(response.await, rpc, Some(memory)))
             });
         }
-        started.start_next_apart();
-        request.extensions_mut().insert(certificate.clone());
+
+        self.started.start_next_apart();
+        request.extensions_mut().insert(self.certificate.clone());
         if request.version() < Version::HTTP_2 {
-            request.extensions_mut().insert(http1.clone());
+            request.extensions_mut().insert(self.http1.clone());
         }
+
         let at_once = |response| Either::Right(ready(Ok(response)));
         let (response, memory) = match memory {
             Err(status) => (at_once(error_response(&status, is_grpc)), None),
             Ok(memory) => {
                 let request = memory.count(request, rpc.as_ref().map(Rpc::received));
-                let response = match target {
-                    RequestTarget::Key(_) | RequestTarget::Grpc => {
-                        Either::Left(grpc.clone().oneshot(request))
-                    }
-                    RequestTarget::Workers => Either::Left(workers.clone().oneshot(request)),
-                    RequestTarget::Own(service) => {
-                        Either::Left(own.router(service).oneshot(request))
-                    }
-                    RequestTarget::Pages => Either::Left(pages.clone().oneshot(request)),
-                    RequestTarget::Rejected => at_once(rejection(is_grpc)),
+                let response = match self.service(target) {
+                    Some(service) => Either::Left(service.oneshot(request)),
+                    None => at_once(rejection(is_grpc)),
                 };
                 (response, Some(memory))
             }
         };
+
         Either::Right(async move {
             let _under_way = in_flight;
             #[cfg(feature = "otlp")]
@@ -678,22 +714,33 @@ async fn serve(shared: Arc<ListenerContext>, client: Client, changed: watch::Rec
             let response: Result<Response<axum::body::Body>, Infallible> = response.await;
             response.map(|response| until_sent(response, rpc, memory))
         })
-    };
-    let current = Connection::new();
-    let service =
-        hyper::service::service_fn(move |request| current.clone().serve(respond(request)));
-    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    loop {
-        let change = task.run(connection.as_mut(), pin!(watch.next())).await;
-        match change {
-            Either::Left(ended) => {
-                if let Err(error) = ended {
-                    tracing::debug!(%error, "a client connection failed");
-                }
-                return;
-            }
-            Either::Right(ConnectionChange::End) => connection.as_mut().graceful_shutdown(),
-            Either::Right(ConnectionChange::Close) => return,
+    }
+
+    fn target(&self, is_grpc: bool, path: &str) -> RequestTarget {
+        let role = self.certificate.identity().role;
+        match self.shared.own.find(role, path).filter(|_| is_grpc) {
+            Some(Access::Granted(service)) => RequestTarget::Own(service),
+            Some(Access::Denied) => RequestTarget::Rejected,
+            None => request_target(role, is_grpc, path),
+        }
+    }
+
+    /// The service for a request; `None` if it is rejected.
+    fn service(&self, target: RequestTarget) -> Option<axum::Router> {
+        match target {
+            RequestTarget::Key(_) | RequestTarget::Grpc => Some(self.shared.grpc.clone()),
+            RequestTarget::Workers => Some(self.shared.workers.clone()),
+            RequestTarget::Own(service) => Some(self.shared.own.router(service)),
+            RequestTarget::Pages => Some(self.shared.pages.clone()),
+            RequestTarget::Rejected => None,
+        }
+    }
+
+    /// Workers have a budget of their own, so that they can't take that of the clients.
+    fn budget(&self) -> &Arc<RequestBudget> {
+        match self.certificate.identity().role {
+            Role::Worker | Role::Witness => &self.shared.worker_requests,
+            Role::Manager | Role::Client => &self.shared.requests,
         }
     }
 }
@@ -725,16 +772,8 @@ struct ConnectionWatch<'a> {
 impl ConnectionWatch<'_> {
     /// Waits until the connection must end or be closed.
     async fn next(&mut self) -> ConnectionChange {
-        static CLOSED: LogLimit = LogLimit::new();
         loop {
-            let until_end = self.peer.map_or(RECHECK, |peer| {
-                self.shared
-                    .trust
-                    .check_again_at(peer)
-                    .duration_since(SystemTime::now())
-                    .unwrap_or(Duration::ZERO)
-            });
-            let recheck = tokio::time::sleep(until_end.clamp(Duration::from_secs(1), RECHECK));
+            let recheck = tokio::time::sleep(self.until_recheck());
             tokio::select! {
                 _ = self.stage.changed() => match *self.stage.borrow_and_update() {
                     ListenerState::Open => {}
@@ -750,32 +789,49 @@ impl ConnectionWatch<'_> {
                     if self.used.load(Ordering::Relaxed) {
                         continue;
                     }
-                    self.close_at = Some(tokio::time::Instant::now() + DRAIN);
-                    return ConnectionChange::End;
+                    return self.drain();
                 }
             }
-            let Some(peer) = self.peer else { continue };
-            let Err(fault) = self.shared.trust.still_admits(peer, SystemTime::now()) else {
-                continue;
-            };
-            // The client can reconnect with a renewed certificate, so requests in progress may
-            // finish.
-            let may_finish = [UNKNOWN_ROOT, REPLACED].contains(&fault.reason);
-            let is_new = self.close_at.is_none();
-            if is_new {
-                self.shared.metrics.connection_closed(fault.reason);
-                if let Some(omitted) = CLOSED.admit() {
-                    tracing::warn!(reason = fault.reason, why = %fault, omitted, "closed a client connection");
-                }
-            }
-            if !may_finish {
-                return ConnectionChange::Close;
-            }
-            if is_new {
-                self.close_at = Some(tokio::time::Instant::now() + DRAIN);
-                return ConnectionChange::End;
+
+            if let Some(change) = self.check_certificate() {
+                return change;
             }
         }
+    }
+
+    /// The time until the client's certificate may lose its validity without a change of trust.
+    fn until_recheck(&self) -> Duration {
+        let Some(peer) = self.peer else { return RECHECK };
+        let left = self.shared.trust.check_again_at(peer).duration_since(SystemTime::now());
+        left.unwrap_or_default().clamp(Duration::from_secs(1), RECHECK)
+    }
+
+    /// Returns what happens to the connection if its certificate is no longer trusted.
+    fn check_certificate(&mut self) -> Option<ConnectionChange> {
+        static CLOSED: LogLimit = LogLimit::new();
+        let fault = self.shared.trust.still_admits(self.peer?, SystemTime::now()).err()?;
+
+        let is_ending = self.close_at.is_some();
+        if !is_ending {
+            self.shared.metrics.connection_closed(fault.reason);
+            if let Some(omitted) = CLOSED.admit() {
+                let reason = fault.reason;
+                tracing::warn!(reason, why = %fault, omitted, "closed a client connection");
+            }
+        }
+
+        // The client can reconnect with a renewed certificate, so requests in progress may finish.
+        let may_finish = [UNKNOWN_ROOT, REPLACED].contains(&fault.reason);
+        if !may_finish {
+            return Some(ConnectionChange::Close);
+        }
+        if is_ending { None } else { Some(self.drain()) }
+    }
+
+    /// Gives the requests in progress a moment before the connection is closed.
+    fn drain(&mut self) -> ConnectionChange {
+        self.close_at = Some(tokio::time::Instant::now() + DRAIN);
+        ConnectionChange::End
     }
 }
 
@@ -823,6 +879,7 @@ fn http_with_window(
     };
     let window =
         share.as_ref().and_then(|share| u32::try_from(share.amount()).ok()).unwrap_or(smallest);
+
     let mut http = http_builder(requests);
     http.http2().initial_connection_window_size(window).max_concurrent_streams(shared.max_streams);
     (http, share)

@@ -48,6 +48,7 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
             Deadlines::new(BudgetedService(sized!($server, $service)))
         };
     }
+
     let kv = sized!(KvServer, KvService::new(etcd.clone()).with_large_ranges());
     let kv = LargeRanges::new(kv, etcd.budget().clone());
     Routes::new(Deadlines::new(health::service(etcd.own_client())))

@@ -1,4 +1,6 @@
 //! Issues certificates. Every certificate is recorded in the log before it is handed out.
+//!
+//! Certificates follow X.509 (RFC 5280), and requests for them PKCS #10 (RFC 2986).
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -70,18 +72,15 @@ pub(crate) struct CertificateSpec {
 impl CertificateSpec {
     /// The first certificate of a node, without rights, hosts or a token.
     pub(crate) fn new(node: NodeId, role: Role, name: String) -> Self {
-        let hosts = Vec::new();
-        let token = String::new();
-        let after = SystemTime::UNIX_EPOCH;
         Self {
             node,
             role,
             name,
             issued_for: IssuedFor::Anyone,
-            hosts,
-            token,
+            hosts: Vec::new(),
+            token: String::new(),
             replaces: None,
-            after,
+            after: SystemTime::UNIX_EPOCH,
         }
     }
 
@@ -208,16 +207,20 @@ impl LeafSigner<'_> {
                        the root with `raft-kv ca rotate`";
             return Err(Rejection::CertificateRejected { why: why.into() }.into());
         }
+
         // Certificates are back-dated, so a short delay leaves them valid. A long one is due to a
         // wrong clock.
         let delay = (after + pki::BACK_DATE + Duration::from_secs(1)).duration_since(now).ok();
         let delay = delay.filter(|delay| *delay < left.min(pki::BACK_DATE) / 2).unwrap_or_default();
+        let validity = (now + delay, left - delay);
+
+        // The first leaf identifies the node. Further ones name hosts that only some clients are
+        // shown.
         let mut leaves = Vec::new();
         for (part, hosts) in pki::split_hosts(&subject.hosts).into_iter().enumerate() {
             if part == 0 || !hosts.is_empty() {
                 let subject = Subject { hosts, ..subject.clone() };
-                leaves
-                    .push(self.leaf(authority, &subject, key, (now + delay, left - delay)).await?);
+                leaves.push(self.leaf(authority, &subject, key, validity).await?);
             }
         }
         let hosts = leaves.split_off(1);
@@ -239,6 +242,7 @@ impl LeafSigner<'_> {
         let subject =
             Subject { cluster, node: member.id, role: Role::Manager, name: String::new(), hosts };
         let chain = self.sign(authority, &subject, &key.public(), &key.request()).await?;
+
         let wanted = CertificateSpec::new(member.id, Role::Manager, member.name.clone());
         let record = record_of(&chain[0], &key.public(), &wanted, authority.digest)?;
         Ok((Credentials::new(&key, &chain, roots), record))
@@ -262,6 +266,8 @@ impl LeafSigner<'_> {
                 self.external_signer()?.leaf(authority, &wanted).await?
             }
         };
+
+        // An external signer can return anything.
         let trusted_root =
             Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         let chain: Vec<Vec<u8>> =
@@ -321,47 +327,39 @@ impl Ca {
             // No client may take it for a member with data.
             hosts.clear();
         } else if role == Role::Manager {
-            hosts.extend(
-                self.member
-                    .read(raft_kv_store::read::predecessors)?
-                    .into_iter()
-                    .map(pki::predecessor_dns_name),
-            );
+            let predecessors = self.member.read(raft_kv_store::read::predecessors)?;
+            hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
         }
         let name = if role == Role::Client { name } else { String::new() };
         let subject = Subject { cluster: self.member.cluster, node, role, name, hosts };
+
         let mut tries = 0;
         loop {
             let trusted = self.member.read(raft_kv_store::read::trusted)?;
             let authority = trusted.issuing_root();
-            let chain = self
-                .leaf_signer()
-                .sign_after(authority, &subject, (public_key, request), wanted.after)
-                .await?;
+            let signer = self.leaf_signer();
+            let chain =
+                signer.sign_after(authority, &subject, (public_key, request), wanted.after).await?;
+
             let record = record_of(&chain[0], public_key, wanted, authority.digest)?;
             let change = TrustChange::Issue {
                 node: record.into(),
                 renewal: wanted.replaces.is_some(),
                 now: now_seconds(),
             };
-            let done = self.propose_trust(change).await;
+            let Err(error) = self.propose_trust(change).await else {
+                let root = authority.digest;
+                return Ok(IssuedCertificate { chain, roots: roots_of(&trusted), root });
+            };
+
+            // A retry helps only if the root was replaced in the meantime.
             tries += 1;
-            match done {
-                Ok(()) => {
-                    return Ok(IssuedCertificate {
-                        chain,
-                        roots: roots_of(&trusted),
-                        root: authority.digest,
-                    });
-                }
-                Err(error) if tries < TRIES => {
-                    // A retry helps only if the root was replaced in the meantime.
-                    let newer = self.member.read(raft_kv_store::read::trusted)?;
-                    if newer.issuing_root().digest == authority.digest {
-                        return Err(error);
-                    }
-                }
-                Err(error) => return Err(error),
+            if tries == TRIES {
+                return Err(error);
+            }
+            let newer = self.member.read(raft_kv_store::read::trusted)?;
+            if newer.issuing_root().digest == authority.digest {
+                return Err(error);
             }
         }
     }

@@ -20,6 +20,7 @@ use raft_kv_types::{
     TrustChange, TrustState, witness_in,
 };
 use rand::seq::SliceRandom;
+use tokio::time::Instant;
 
 use super::awaited_nodes::AwaitedNodes;
 use super::external_signer::Signer;
@@ -44,6 +45,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// First pause after a failed renewal. It doubles up to [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// First pause after a failed request with the token.
+const FIRST_READMISSION_PAUSE: Duration = CATCH_UP_PAUSE.saturating_mul(2);
 /// Interval between warnings about an expiring certificate.
 const WARN_PAUSE: Duration = Duration::from_secs(3600);
 
@@ -56,16 +59,14 @@ pub(crate) struct MemberRenewer {
     leaf: Vec<u8>,
     /// When it is to be renewed.
     due: SystemTime,
-    /// The pause after the next failure, and the end of the current one.
-    pause: Duration,
-    not_before: tokio::time::Instant,
+    /// Delays renewals after a failure.
+    renewals: Backoff,
     /// The same for requests with the token.
-    readmit_pause: Duration,
-    readmit_not_before: tokio::time::Instant,
+    readmissions: Backoff,
     /// The hosts of the last renewal. An external signer may omit some of them.
     hosts: Vec<String>,
     /// When the last warning about the expiring certificate was logged.
-    warned: Option<tokio::time::Instant>,
+    warned: Option<Instant>,
     /// Why the last attempt to get a certificate failed, unless one has succeeded since or none is
     /// needed.
     failure: Option<Error>,
@@ -74,28 +75,42 @@ pub(crate) struct MemberRenewer {
     awaited: Option<AwaitedNodes>,
 }
 
+/// Pauses that double with each failure, up to [`MAX_PAUSE`].
+struct Backoff {
+    /// The pause after the next failure.
+    pause: Duration,
+    /// The end of the current pause.
+    not_before: Instant,
+}
+
+impl Backoff {
+    fn new(pause: Duration) -> Self {
+        Self { pause, not_before: Instant::now() }
+    }
+
+    fn is_pausing(&self) -> bool {
+        Instant::now() < self.not_before
+    }
+
+    fn failed(&mut self) {
+        self.not_before = Instant::now() + self.pause;
+        self.pause = (self.pause * 2).min(MAX_PAUSE);
+    }
+}
+
 impl MemberRenewer {
     pub(crate) fn new(ca: Arc<Ca>, endpoint: Endpoint, token: Option<ReadmissionToken>) -> Self {
-        let pause = FIRST_PAUSE;
-        let not_before = tokio::time::Instant::now();
-        let hosts = Vec::new();
-        let warned = None;
-        let failure = None;
-        let readmit_pause = CATCH_UP_PAUSE;
-        let readmit_not_before = not_before;
         Self {
             ca,
             endpoint,
             token,
             leaf: Vec::new(),
             due: SystemTime::UNIX_EPOCH,
-            pause,
-            not_before,
-            readmit_pause,
-            readmit_not_before,
-            hosts,
-            warned,
-            failure,
+            renewals: Backoff::new(FIRST_PAUSE),
+            readmissions: Backoff::new(FIRST_READMISSION_PAUSE),
+            hosts: Vec::new(),
+            warned: None,
+            failure: None,
             is_caught_up: false,
             awaited: None,
         }
@@ -104,8 +119,10 @@ impl MemberRenewer {
     /// Does everything that is due. While a failed attempt is not repeated yet, its error is
     /// returned again.
     pub(crate) async fn round(&mut self) -> RoundResult {
+        // Subscribed first, so that no change during this round is missed.
         let mut changes = self.ca.member.runtime.trust_changes();
         changes.mark_unchanged();
+
         self.replace_invalid().await;
         self.is_caught_up = self.is_caught_up || self.ca.member.catches_up().await;
         let pause = if self.is_caught_up {
@@ -114,6 +131,7 @@ impl MemberRenewer {
             self.return_to_cluster().await;
             CATCH_UP_PAUSE
         };
+
         match &self.failure {
             Some(error) => Err(error.clone().into()),
             None => Ok(NextRound::on_change(changes, pause)),
@@ -123,9 +141,10 @@ impl MemberRenewer {
     /// Uses the token of a member that does not get an up-to-date state.
     async fn return_to_cluster(&mut self) {
         let (Some(token), member) = (&self.token, &self.ca.member) else { return };
-        if tokio::time::Instant::now() < self.readmit_not_before {
+        if self.readmissions.is_pausing() {
             return;
         }
+
         // A member without data has never voted or stored an entry, so it can leave without harm.
         if matches!(member.now(), Err(Error::NotDone(_))) && token.finds_no_cluster().await {
             member.has_lost_cluster.store(true, Ordering::Release);
@@ -133,9 +152,10 @@ impl MemberRenewer {
                        it joins the others again";
             return member.runtime.fail(Error::Stopped(why.into()));
         }
+
         match self.return_with_token().await {
             Ok(()) => {
-                self.readmit_pause = CATCH_UP_PAUSE;
+                self.readmissions = Backoff::new(FIRST_READMISSION_PAUSE);
                 self.failure.take_if(|_| is_valid_now(&member.trust.credentials()));
             }
             Err(error) => {
@@ -144,8 +164,7 @@ impl MemberRenewer {
                     "the other members do not accept this member's certificate, and it could not \
                      get another one with its token; retrying"
                 );
-                self.readmit_pause = (self.readmit_pause * 2).min(MAX_PAUSE);
-                self.readmit_not_before = tokio::time::Instant::now() + self.readmit_pause;
+                self.readmissions.failed();
                 self.failure = Some(error);
             }
         }
@@ -160,6 +179,7 @@ impl MemberRenewer {
         if !token.is_needed(&old).await {
             return Ok(());
         }
+
         let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
         let new = token.request(&old, &key).await?;
         let known = member.read(raft_kv_store::read::trusted).unwrap_or_default();
@@ -175,23 +195,24 @@ impl MemberRenewer {
         self.ca.member.trust.set_stolen_cross(&trusted.stolen_cross)?;
         self.update_roots(&trusted)?;
         self.renew(&trusted).await?;
-        let pause = if trusted.rotation.is_some() || trusted.rotation_requested {
-            ROTATION_INTERVAL
-        } else {
-            IDLE_INTERVAL
-        };
+
+        let is_rotating = trusted.rotation.is_some() || trusted.rotation_requested;
+        let pause = if is_rotating { ROTATION_INTERVAL } else { IDLE_INTERVAL };
         // What the witness says about other nodes does not count.
         if self.ca.member.is_witness() {
             return Ok(pause);
         }
+
         if trusted.rotation.is_some() {
-            self.report(&trusted).await?;
+            self.report_verified(&trusted).await?;
         }
         if self.ca.member.leads() {
             self.ca.advance_rotation(&mut self.awaited).await?;
             self.ca.complete_purge().await?;
         }
         self.confirm_new_keys().await?;
+
+        // Enrolling a fleet causes many changes. This lets them accumulate.
         tokio::time::sleep(self.endpoint.pause_after_pass()).await;
         Ok(pause)
     }
@@ -203,21 +224,22 @@ impl MemberRenewer {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
-        let is_possible = member.now().is_ok()
-            && !member.is_witness()
-            && tokio::time::Instant::now() >= self.not_before;
+        let is_possible =
+            member.now().is_ok() && !member.is_witness() && !self.renewals.is_pausing();
         if is_valid_now(&credentials) || !is_possible {
             return;
         }
+
         let replaced = async {
             let (trusted, predecessors) = member.read(|view| {
                 Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::predecessors(view)?))
             })?;
             let mut hosts = hosts_of(&member.addr, &member.client_url);
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
-            let new = reissued(credentials, hosts, trusted.issuing_root(), &self.ca.leaf_signer())
-                .await?;
-            self.apply_credentials(new)
+            let signer = self.ca.leaf_signer();
+            self.apply_credentials(
+                reissued(credentials, hosts, trusted.issuing_root(), &signer).await?,
+            )
         };
         match replaced.await {
             Ok(()) => {
@@ -233,8 +255,7 @@ impl MemberRenewer {
     /// Delays the next attempt after a failure.
     fn back_off(&mut self, error: Error) {
         self.failure = Some(error);
-        self.not_before = tokio::time::Instant::now() + self.pause;
-        self.pause = (self.pause * 2).min(MAX_PAUSE);
+        self.renewals.failed();
     }
 
     /// Applies the trusted roots of the state.
@@ -253,6 +274,7 @@ impl MemberRenewer {
         if old == credentials {
             return Ok(());
         }
+
         self.apply_credentials(credentials)?;
         tracing::info!(
             trust_revision = trusted.trust_revision,
@@ -262,6 +284,8 @@ impl MemberRenewer {
         Ok(())
     }
 
+    /// Stores credentials, and only then uses them: after a crash, the member must still have the
+    /// key that others have seen.
     fn apply_credentials(&self, credentials: Credentials) -> Result<(), Error> {
         self.ca.on_disk(|keystore| keystore.save(&credentials))?;
         self.ca.member.trust.swap(credentials)?;
@@ -275,75 +299,100 @@ impl MemberRenewer {
         let credentials = self.ca.member.trust.credentials();
         let leaf = credentials.chain.first().cloned().unwrap_or_default();
         if self.leaf != leaf {
+            // The time is random, so it is chosen once for each certificate.
             let (from, until) = pki::certificate_validity(&leaf)?;
             self.leaf.clone_from(&leaf);
             self.due = due(from, until);
         }
-        let introducing =
-            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
-        let record =
-            self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
+
         let authority = trusted.issuing_root();
-        let wanted = authority.digest;
-        // The last issued certificate may never have arrived here, so compare with the certificate
-        // in use.
-        let issuer =
-            record.as_ref().map(|record| (record.issuer, record.serial.to_vec(), record.key));
-        let moved =
-            issuer == Some((wanted, pki::certificate_serial(&leaf)?, pki::key_digest_of(&leaf)?));
-        let own = self.ca.member.record()?;
-        let hosts = if self.ca.member.is_witness() {
-            Vec::new()
-        } else {
-            hosts_of(&own.addr, &own.client_url)
-        };
-        // The chain also contains the certificates with host names.
-        let is_named =
-            |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
-        let named = pki::leaf_host_names(self.ca.member.trust.identity().role, &hosts)
-            .iter()
-            .all(|name| is_named(name));
-        let renamed = !named && hosts != self.hosts;
-        if moved {
+        let has_migrated = self.is_recorded_under(authority, &leaf)?;
+        let hosts = self.wanted_hosts()?;
+        let lacks_host = !self.names_all(&credentials, &hosts) && hosts != self.hosts;
+        let is_due = SystemTime::now() >= self.due;
+        if has_migrated {
             self.update_chain(&credentials, authority)?;
         }
-        let due = SystemTime::now() >= self.due;
-        if due {
+        if is_due {
             self.warn_of_expiry(&leaf)?;
         }
-        if (moved || introducing) && !due && !renamed {
+
+        // The new root issues nothing while it is being introduced.
+        let is_introducing =
+            trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
+        let must_migrate = !has_migrated && !is_introducing;
+        if !must_migrate && !is_due && !lacks_host {
             self.failure.take_if(|_| is_valid_now(&credentials));
             return Ok(());
         }
-        if tokio::time::Instant::now() < self.not_before {
+        if self.renewals.is_pausing() {
             return Ok(());
         }
-        tracing::debug!(?moved, ?introducing, ?due, ?renamed, "renewing");
+
+        tracing::debug!(?must_migrate, ?is_due, ?lacks_host, "renewing");
         // If only a host is missing, the key stays the same: members that are off know no other.
-        match self.renewed(credentials, hosts.clone(), moved && !due).await {
+        let keep_key = has_migrated && !is_due;
+        match self.request_certificate(credentials, hosts.clone(), keep_key).await {
             Ok(()) => {
                 self.hosts = hosts;
-                self.pause = FIRST_PAUSE;
+                self.renewals = Backoff::new(FIRST_PAUSE);
                 self.failure = None;
                 // A voter has recorded the witness's certificate. In an older state, it would look
                 // unrenewed.
                 self.is_caught_up = !self.ca.member.is_witness();
-                tracing::info!(root = %wanted, "renewed this member's certificate");
+                tracing::info!(root = %authority.digest, "renewed this member's certificate");
             }
-            Err(error) => {
-                // A character has at most four bytes.
-                let text: String =
-                    error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
-                self.back_off(error);
-                // Record the error, so that the status of the rotation shows it. If that fails, the
-                // first error is still the one to report.
-                let _ = self
-                    .ca
-                    .propose_trust(TrustChange::Failed { id: self.ca.member.me, error: text })
-                    .await;
-            }
+            Err(error) => self.record_failure(error).await,
         }
         Ok(())
+    }
+
+    /// Whether the state records `leaf` as this member's newest certificate, issued by `authority`.
+    /// The last one that was issued may never have arrived here.
+    fn is_recorded_under(
+        &self,
+        authority: &CertificateAuthority,
+        leaf: &[u8],
+    ) -> Result<bool, Error> {
+        let record = self.own_record()?;
+        let (serial, key) = (pki::certificate_serial(leaf)?, pki::key_digest_of(leaf)?);
+        Ok(record.is_some_and(|record| {
+            record.issuer == authority.digest && record.serial == serial && record.key == key
+        }))
+    }
+
+    fn own_record(&self) -> Result<Option<CertifiedNode>, Error> {
+        self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))
+    }
+
+    /// The hosts that this member's certificate should name. That of the witness has none, so that
+    /// no client takes it for a manager.
+    fn wanted_hosts(&self) -> Result<Vec<String>, Error> {
+        let own = self.ca.member.record()?;
+        Ok(if self.ca.member.is_witness() {
+            Vec::new()
+        } else {
+            hosts_of(&own.addr, &own.client_url)
+        })
+    }
+
+    fn names_all(&self, credentials: &Credentials, hosts: &[String]) -> bool {
+        // The chain also contains the certificates with host names.
+        let is_named =
+            |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
+        let role = self.ca.member.trust.identity().role;
+        pki::leaf_host_names(role, hosts).iter().all(|name| is_named(name))
+    }
+
+    /// Backs off, and records the error in the log, so that the status of a rotation shows it.
+    async fn record_failure(&mut self, error: Error) {
+        // A character has at most four bytes.
+        let text = error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
+        self.back_off(error);
+
+        // If this fails, the first error is still the one to report.
+        let failed = TrustChange::Failed { id: self.ca.member.me, error: text };
+        let _ = self.ca.propose_trust(failed).await;
     }
 
     /// Updates the certificates that are sent after the leaf, which `authority` has issued. Those
@@ -358,6 +407,7 @@ impl MemberRenewer {
         let above: Vec<_> = above.iter().map(|cert| cert.to_vec()).collect();
         let (own, hosts) = old.split_chain();
         let chain = [&own[..1], &above, hosts].concat();
+
         if chain == old.chain {
             Ok(())
         } else {
@@ -373,7 +423,7 @@ impl MemberRenewer {
         let (from, until) = pki::certificate_validity(leaf)?;
         let lately = self.warned.is_some_and(|at| at.elapsed() < WARN_PAUSE);
         if pki::is_renewal_due(from, until, now) && !lately {
-            self.warned = Some(tokio::time::Instant::now());
+            self.warned = Some(Instant::now());
             let left = until.duration_since(now).unwrap_or_default().as_secs();
             tracing::warn!(
                 minutes_left = left / 60,
@@ -384,7 +434,8 @@ impl MemberRenewer {
         Ok(())
     }
 
-    async fn renewed(
+    /// Gets a new certificate, which is recorded in the log, and uses it.
+    async fn request_certificate(
         &self,
         old: Credentials,
         hosts: Vec<String>,
@@ -392,29 +443,31 @@ impl MemberRenewer {
     ) -> Result<(), Error> {
         let ca = &self.ca;
         if ca.member.is_witness() {
-            return self.renewed_by_voter(old).await;
+            return self.request_from_voter(old).await;
         }
+
         let key = if keep_key { NodeKey::from_der(&old.key)? } else { NodeKey::generate() };
         let own = CertificateSpec::new(ca.member.me, Role::Manager, ca.member.name.clone());
         let wanted =
             CertificateSpec { hosts, replaces: Some(pki::key_digest_of(&old.chain[0])?), ..own };
+
         let issued = ca.issue_request(&wanted, &key.request()).await?;
         let chain = issued.chain.iter().map(|cert| cert.to_vec()).collect();
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })
     }
 
     /// The witness has no signing key, and asks for its certificates like a client.
-    async fn renewed_by_voter(&self, old: Credentials) -> Result<(), Error> {
+    async fn request_from_voter(&self, old: Credentials) -> Result<(), Error> {
         let members = self.ca.member.read(raft_kv_store::read::members)?;
         let voters = members.into_iter().filter(|member| member.role == MemberRole::Voter);
         let mut endpoints: Vec<String> = voters.map(|member| member.record.addr).collect();
         // One of them may be cut off from the others.
         endpoints.shuffle(&mut rand::rng());
+
         let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
         let request = call::Trust(CaRequest::Renew { request: key.request().into() });
-        let response =
-            send_request(MemberConnection::to_manager(&endpoints, &old), request, JOIN_TIMEOUT)
-                .await?;
+        let connecting = MemberConnection::to_manager(&endpoints, &old);
+        let response = send_request(connecting, request, JOIN_TIMEOUT).await?;
         let Credentials { chain, key, .. } = next_credentials_from(response, &key, &old)?;
         self.apply_credentials(Credentials { chain, key, ..old })
     }
@@ -425,64 +478,70 @@ impl MemberRenewer {
         let trust = &self.ca.member.trust;
         let mut seen = trust.take_new_keys();
         seen.insert((self.ca.member.me, pki::key_digest_of(&trust.credentials().chain[0])?));
-        let news = self.ca.member.read(|view| {
-            let mut news = Vec::new();
+
+        let confirmed = self.ca.member.read(|view| {
+            let mut confirmed = Vec::new();
             for (id, key) in seen {
                 let record = raft_kv_store::read::node(view, id)?;
                 if record.is_some_and(|record| record.is_confirmed_by(&key)) {
-                    news.push((id, key));
+                    confirmed.push((id, key));
                 }
             }
-            Ok(news)
+            Ok(confirmed)
         })?;
+
         // They are tried again until the state includes them.
-        news.iter().for_each(|(id, key)| trust.note_new_key(*id, *key));
-        for nodes in news.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
+        confirmed.iter().for_each(|(id, key)| trust.note_new_key(*id, *key));
+        for nodes in confirmed.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
             let change = TrustChange::Confirmed { nodes: nodes.to_vec(), now: now_seconds() };
             self.ca.propose_trust(change).await?;
         }
         Ok(())
     }
 
-    /// Records in the log whose new certificates were verified here.
-    async fn report(&self, trusted: &TrustState) -> Result<(), Error> {
+    /// Records in the log whose new certificates were verified here. A node counts as migrated only
+    /// then: a certificate that was issued may never have reached it.
+    async fn report_verified(&self, trusted: &TrustState) -> Result<(), Error> {
         self.endpoint.record_certificate();
         let mut seen = self.ca.member.trust.take_seen_certificates();
-        // If it is alone, or alone with the witness, no other member can report its certificate.
-        let (members, kinds) = self.ca.member.read(|view| {
-            Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::kinds(view)?))
-        })?;
-        if members == 1 + usize::from(witness_in(&kinds).is_some()) {
-            let record =
-                self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
-            let leaf =
-                self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
-            if let Some(record) = record.filter(|record| {
-                pki::certificate_serial(&leaf).is_ok_and(|own| own == record.serial)
-            }) {
-                seen.insert(SeenCertificate {
-                    node: self.ca.member.me,
-                    root: record.issuer,
-                    key: record.key,
-                });
-            }
-        }
+        seen.extend(self.own_certificate_if_alone()?);
+
         let is_trusted =
             |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
-        let news = self.ca.member.read(|view| {
-            let mut news = Vec::new();
+        let verified = self.ca.member.read(|view| {
+            let mut verified = Vec::new();
             for seen in seen.iter().filter(|seen| is_trusted(&seen.root)) {
-                news.extend(
-                    raft_kv_store::read::node(view, seen.node)?
-                        .filter(|record| verifies(seen, record)),
-                );
+                let record = raft_kv_store::read::node(view, seen.node)?;
+                verified.extend(record.filter(|record| verifies(seen, record)));
             }
-            Ok(news)
+            Ok(verified)
         })?;
-        for nodes in news.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
+
+        for nodes in verified.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
             self.ca.propose_trust(TrustChange::verified(nodes)).await?;
         }
         Ok(())
+    }
+
+    /// If this member is alone, or alone with the witness, no other one can report its certificate.
+    fn own_certificate_if_alone(&self) -> Result<Option<SeenCertificate>, Error> {
+        let member = &self.ca.member;
+        let (members, kinds) = member.read(|view| {
+            Ok((raft_kv_store::read::joined_members(view)?, raft_kv_store::read::kinds(view)?))
+        })?;
+        let witnesses = usize::from(witness_in(&kinds).is_some());
+        if members != 1 + witnesses {
+            return Ok(None);
+        }
+
+        let Some(record) = self.own_record()? else { return Ok(None) };
+        let leaf = member.trust.credentials().chain.first().cloned().unwrap_or_default();
+        let is_in_use = pki::certificate_serial(&leaf).is_ok_and(|serial| serial == record.serial);
+        Ok(is_in_use.then_some(SeenCertificate {
+            node: member.me,
+            root: record.issuer,
+            key: record.key,
+        }))
     }
 }
 
@@ -564,35 +623,34 @@ pub(crate) async fn renew_invalid(
     } else {
         state.view(held)?
     };
+
     let authority = trusted.as_ref().map(TrustState::issuing_root);
     let has_external_key = authority.is_some_and(|authority| authority.key.is_none());
     let Some(authority) = authority.filter(|_| !has_external_key || external.is_some()) else {
         if has_token {
             return Ok(credentials);
         }
-        let advice = match has_external_key {
-            true => {
-                "start it with --external-signer, or readmit it with a token: `raft-kv start \
-                 --token-file FILE`"
-            }
-            false => "readmit it with a token: `raft-kv start --token-file FILE`",
+        let advice = if has_external_key {
+            "start it with --external-signer, or readmit it with a token: `raft-kv start \
+             --token-file FILE`"
+        } else {
+            "readmit it with a token: `raft-kv start --token-file FILE`"
         };
         credentials.check_date(SystemTime::now(), advice)?;
         return Ok(credentials);
     };
+
     let mut hosts = hosts_of(&node.advertise_addr, &client_url(node.client.as_ref()));
-    hosts.extend(
-        state.view(raft_kv_store::read::predecessors)?.into_iter().map(pki::predecessor_dns_name),
-    );
-    let leaf_signer =
+    let predecessors = state.view(raft_kv_store::read::predecessors)?;
+    hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
+    let signer =
         LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
-    let renewed =
-        reissued(credentials, hosts, authority, &leaf_signer).await.map_err(
-            |error| match error {
-                Error::Rejected(rejection) => rejection,
-                other => Rejection::CertificateRejected { why: other.to_string() },
-            },
-        )?;
+    let renewed = match reissued(credentials, hosts, authority, &signer).await {
+        Ok(renewed) => renewed,
+        Err(Error::Rejected(rejection)) => return Err(rejection.into()),
+        Err(other) => return Err(Rejection::CertificateRejected { why: other.to_string() }.into()),
+    };
+
     keystore.save(&renewed)?;
     tracing::warn!("renewed this member's certificate, which was not valid at this time");
     Ok(renewed)

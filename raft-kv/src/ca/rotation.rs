@@ -1,4 +1,11 @@
 //! CA rotation: starts and aborts it, and advances it on the leader.
+//!
+//! The state machine decides what each step may be (`store/src/trust/rotation.rs`). This file does
+//! what it can't: it generates keys, signs certificates, and reads the clock.
+//!
+//! *Cross-signing* means that the old root certifies the key of the new one (RFC 5280, §3.2; "new
+//! with old" in RFC 4210, §4.4.1). A certificate of the new root is then also valid for a node that
+//! trusts only the old one. SwarmKit rotates its root in the same way.
 
 use std::time::SystemTime;
 
@@ -24,16 +31,32 @@ const NODES_PER_SECOND: u64 = 20;
 
 pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
     if seconds > MAX_DEADLINE {
-        return Err(Rejection::invalid(
-            "deadline",
-            format!("{seconds} s exceeds the maximum of {MAX_DEADLINE} s"),
-        ));
+        let why = format!("{seconds} s exceeds the maximum of {MAX_DEADLINE} s");
+        return Err(Rejection::invalid("deadline", why));
+    }
+    Ok(())
+}
+
+/// Rejects a root that shares a key with an earlier one, also in its intermediates.
+fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) -> Result<(), Error> {
+    let keys = pki::ca_key_digests(&authority.root, &authority.via)?;
+    let mut old_keys: Vec<_> = trusted.revoked_keys.iter().map(|(key, _)| *key).collect();
+    for root in &trusted.roots {
+        old_keys.extend(pki::ca_key_digests(&root.root, &root.via)?);
+    }
+
+    if keys.iter().any(|key| old_keys.contains(key)) {
+        let why = "it uses a key of a root that is trusted or was revoked recently, so \
+                   certificates signed by that key would stay valid; use a root and intermediates \
+                   with new keys";
+        return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }
     Ok(())
 }
 
 impl Ca {
-    /// Starts a CA rotation.
+    /// Starts a CA rotation, to the root `new` or to a generated one. `deadline` is in seconds; 0
+    /// selects the default.
     pub(crate) async fn rotate(
         &self,
         new: Option<CustomRoot>,
@@ -41,15 +64,15 @@ impl Ca {
         stolen: bool,
     ) -> Result<(), Error> {
         check_deadline(deadline)?;
-        let deadline = match deadline {
-            0 => {
-                DEFAULT_DEADLINE
-                    + self.member.read(raft_kv_store::read::nodes)?.len() as u64 / NODES_PER_SECOND
-            }
-            given => given,
-        };
-        self.rotate_from(self.member.read(raft_kv_store::read::trusted)?, new, deadline, stolen)
-            .await
+        let deadline = if deadline == 0 { self.default_deadline()? } else { deadline };
+
+        let trusted = self.member.read(raft_kv_store::read::trusted)?;
+        self.rotate_from(trusted, new, deadline, stolen).await
+    }
+
+    fn default_deadline(&self) -> Result<u64, Error> {
+        let nodes = self.member.read(raft_kv_store::read::nodes)?.len() as u64;
+        Ok(DEFAULT_DEADLINE + nodes / NODES_PER_SECOND)
     }
 
     /// Starts a rotation that was requested in the state `trusted`. Every change of that state
@@ -63,21 +86,22 @@ impl Ca {
         stolen: bool,
     ) -> Result<(), Error> {
         loop {
-            let rejection =
-                match self.propose_rotation(&trusted, new.clone(), deadline, stolen).await {
-                    Err(Error::Rejected(rejection)) => rejection,
-                    other => return other,
-                };
-            let now = self.member.read(raft_kv_store::read::trusted)?;
+            let proposed = self.propose_rotation(&trusted, new.clone(), deadline, stolen).await;
+            let Err(Error::Rejected(rejection)) = proposed else { return proposed };
+
+            let current = self.member.read(raft_kv_store::read::trusted)?;
             let is_known = |root: &CertificateAuthority| {
                 trusted.roots.iter().any(|old| old.digest == root.digest)
             };
-            let is_purged = now.rotation_requested && !trusted.rotation_requested;
-            let is_overtaken = is_purged || !now.roots.iter().all(is_known);
-            if is_overtaken || now.trust_revision == trusted.trust_revision {
+            let is_purged = current.rotation_requested && !trusted.rotation_requested;
+            // Somebody else has asked for a rotation, which the caller knows nothing of.
+            let is_overtaken = is_purged || !current.roots.iter().all(is_known);
+            // If the state has not changed, the request itself was rejected.
+            let is_unchanged = current.trust_revision == trusted.trust_revision;
+            if is_overtaken || is_unchanged {
                 return Err(rejection.into());
             }
-            trusted = now;
+            trusted = current;
         }
     }
 
@@ -89,9 +113,12 @@ impl Ca {
         stolen: bool,
     ) -> Result<(), Error> {
         let authority = self.next_authority(trusted, new).await?;
-        let id =
-            trusted.rotation.as_ref().map_or(trusted.trust_revision, |rotation| rotation.id) + 1;
-        let id = id.max(trusted.trust_revision + 1);
+
+        // The state machine accepts only an ID above its trust revision. That is how it notices
+        // that `trusted` is outdated.
+        let last_id = trusted.rotation.as_ref().map_or(0, |rotation| rotation.id);
+        let id = last_id.max(trusted.trust_revision) + 1;
+
         let now = now_seconds();
         let deadline = now + i64::try_from(deadline).expect("bounded above");
         self.propose_trust(TrustChange::Rotate { id, authority, deadline, stolen, now }).await
@@ -106,12 +133,11 @@ impl Ca {
         if let Some(custom) = custom {
             return self.custom_authority(trusted, custom).await;
         }
+
         let root = RootKey::generate(self.member.cluster, SystemTime::now());
         let cross = self.cross_sign(trusted, &root).await?;
-        Ok(CertificateAuthority {
-            cross: Some(cross),
-            ..authority_of(&root, &self.member.keyring)?
-        })
+        let authority = authority_of(&root, &self.member.keyring)?;
+        Ok(CertificateAuthority { cross: Some(cross), ..authority })
     }
 
     /// Cross-signs `other` with the active root. Returns the certificate with its chain to that
@@ -121,6 +147,7 @@ impl Ca {
         let now = SystemTime::now();
         let cross = match root_key(active, &self.member.keyring)? {
             Some(key) => key.cross_sign(other.cert_der(), now, CROSS_VALIDITY)?.into(),
+            // The cluster does not have the key of the active root.
             None => {
                 let leaf_signer = self.leaf_signer();
                 let request = other.cross_request()?;
@@ -128,6 +155,7 @@ impl Ca {
                 signer.cross(active, &request, other.cert_der(), now + CROSS_VALIDITY).await?
             }
         };
+
         // Use the current time: the external signer may have taken a while, and its certificate may
         // start after this call began.
         Ok(pki::check_cross_certificate(&cross, other.cert_der(), active, SystemTime::now())?)
@@ -140,17 +168,8 @@ impl Ca {
         own: CustomRoot,
     ) -> Result<CertificateAuthority, Error> {
         let authority = authority_of_custom_root(&own, &self.member.keyring)?;
-        let keys = pki::ca_key_digests(&authority.root, &authority.via)?;
-        let mut old: Vec<_> = trusted.revoked_keys.iter().map(|(key, _)| *key).collect();
-        for trusted_root in &trusted.roots {
-            old.extend(pki::ca_key_digests(&trusted_root.root, &trusted_root.via)?);
-        }
-        if keys.iter().any(|key| old.contains(key)) {
-            let why = "it uses a key of a root that is trusted or was revoked recently, so \
-                       certificates signed by that key would stay valid; use a root and \
-                       intermediates with new keys";
-            return Err(Rejection::CertificateRejected { why: why.into() }.into());
-        }
+        check_keys_are_new(trusted, &authority)?;
+
         let signing = authority.via.first().unwrap_or(&authority.root);
         let cross = match (&own.cross, root_key(&authority, &self.member.keyring)?) {
             (Some(cross), _) => pki::check_cross_certificate(
@@ -166,6 +185,7 @@ impl Ca {
                 return Err(Rejection::invalid("cross certificate", why).into());
             }
         };
+
         let authority = CertificateAuthority { cross: Some(cross), ..authority };
         self.check_new_authority(trusted, &authority).await?;
         Ok(authority)
@@ -178,28 +198,26 @@ impl Ca {
         trusted: &TrustState,
         authority: &CertificateAuthority,
     ) -> Result<(), Error> {
-        let hosts = Vec::new();
-        let name = String::new();
         let subject = Subject {
             cluster: self.member.cluster,
             node: self.member.me,
             role: Role::Manager,
-            name,
-            hosts,
+            name: String::new(),
+            hosts: Vec::new(),
         };
         let key = NodeKey::generate();
         let chain =
             self.leaf_signer().sign(authority, &subject, &key.public(), &key.request()).await?;
         let chain: Vec<Vec<u8>> = chain.iter().map(|cert| cert.to_vec()).collect();
+
+        // The signer has checked it under the new root.
         let roots = vec![trusted.active_root().root.to_vec()];
-        check_chain(&Credentials { roots, ..Credentials::default() }, &chain, true).map_err(
-            |rejection| {
-                let why = format!(
-                    "the cross certificate is not valid under the active root: {rejection}"
-                );
-                Rejection::CertificateRejected { why }
-            },
-        )?;
+        let old_node = Credentials { roots, ..Credentials::default() };
+        if let Err(rejection) = check_chain(&old_node, &chain, true) {
+            let why =
+                format!("the cross certificate is not valid under the active root: {rejection}");
+            return Err(Rejection::CertificateRejected { why }.into());
+        }
         Ok(())
     }
 
@@ -215,12 +233,16 @@ impl Ca {
         &self,
         awaited: &mut Option<AwaitedNodes>,
     ) -> Result<(), Error> {
+        // After a key compromise, the state machine would settle as soon as a quorum has new
+        // certificates, and exclude the rest. So until the deadline, the leader waits for the nodes
+        // that are connected.
         let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
         match rotation.filter(|it| it.stolen && SystemTime::now() < it.deadline) {
             Some(rotation) if awaited.as_ref().is_some_and(|it| it.rotation == rotation.id) => {}
             Some(rotation) => *awaited = Some(AwaitedNodes::find(&self.member, rotation.id).await?),
             None => *awaited = None,
         }
+
         let now = now_seconds();
         match self.member.read(|view| raft_kv_store::read::rotation_action(view, now))? {
             RotationAction::Stable | RotationAction::Wait { blocked: false, .. } => Ok(()),
@@ -240,6 +262,8 @@ impl Ca {
                 {
                     return Ok(());
                 }
+
+                // Join tokens pin the old root, so they get new secrets in the same entry.
                 let tokens = self.member.read(raft_kv_store::read::tokens)?;
                 let tokens =
                     tokens.into_iter().map(|(token, _)| (token, self.fresh_secret())).collect();

@@ -60,8 +60,9 @@ pub(crate) fn belongs_to_cluster(
             let secret = token.secret();
             let known = raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?;
             // One that can't be decrypted could be the same.
-            known
-                .is_some_and(|known| !secret_of(&known, keyring).is_ok_and(|known| known != secret))
+            let differs =
+                |record: &TokenRecord| secret_of(record, keyring).is_ok_and(|it| it != secret);
+            known.is_some_and(|record| !differs(&record))
         }
     })
 }
@@ -114,15 +115,18 @@ impl Ca {
             self.join_limiter.failed(from, why, Instant::now());
             error
         };
+
         let Some(secret) = JoinSecret::from_text(&secret.0) else {
             self.join_limiter.admit(from, Instant::now())?;
             return Err(failed(JoinFailure::Malformed, unknown()));
         };
         self.admit(from, &secret)?;
+
         // Rejects a token that was rotated before this request.
         self.member.barrier(self.member.runtime.request_timeout()).await?;
         // Other requests from this address may have failed in the meantime.
         self.admit(from, &secret)?;
+
         let Some((id, record)) = self.find_token(|own| *own == secret)? else {
             return Err(failed(JoinFailure::Unknown, unknown()));
         };
@@ -146,6 +150,7 @@ impl Ca {
         let Some(key) = self.unlock_key(&self.member.read(raft_kv_store::read::sealing)?)? else {
             return Ok(());
         };
+
         let why = match proof {
             Some(proof) if key.verify(session, proof) => return Ok(()),
             Some(_) => "it is not the current one of the cluster",
@@ -178,6 +183,7 @@ impl Ca {
             self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
             found = find()?;
         }
+
         let failed = |why, error| {
             self.join_limiter.failed(from, why, Instant::now());
             Err(error)
@@ -186,6 +192,7 @@ impl Ca {
         if let Some((failure, why)) = unusable(&record, SystemTime::now()) {
             return failed(failure, bad(why));
         }
+
         let proof = secret_of(&record, &self.member.keyring)?.prove(TokenClaim::Member, session);
         Ok(Response::FoundCluster { proof })
     }
@@ -213,15 +220,9 @@ impl Ca {
     /// Rejects a token that was rotated or revoked while the certificate was being issued. The
     /// certificate must then not be handed out.
     pub(crate) fn still_valid(&self, accepted: &AcceptedToken) -> Result<(), Error> {
-        let record = self
-            .member
-            .read(|view| raft_kv_store::read::token(view, &accepted.id))?
-            .ok_or_else(unknown)?;
-        if secret_of(&record, &self.member.keyring)? == accepted.secret {
-            Ok(())
-        } else {
-            Err(unknown())
-        }
+        let record = self.member.read(|view| raft_kv_store::read::token(view, &accepted.id))?;
+        let secret = secret_of(&record.ok_or_else(unknown)?, &self.member.keyring)?;
+        if secret == accepted.secret { Ok(()) } else { Err(unknown()) }
     }
 
     /// The token whose secret matches. `matches` must take constant time.
@@ -288,6 +289,7 @@ impl Ca {
             0 => None,
             _ => Some(created.checked_add(Duration::from_secs(ttl)).ok_or_else(too_long)?),
         };
+
         // Short enough to type. The state machine rejects an ID that is in use.
         let id = format!("{role}-{:08x}", random::<u64>() as u32);
         let uses = Some(uses).filter(|uses| *uses > 0);
@@ -322,6 +324,7 @@ impl Ca {
             self.store_cluster_token(&token).await?;
             return Ok(CaResponse::Token { id, text: token.to_string().into() });
         }
+
         let change = TrustChange::TokenRotate {
             id: id.clone(),
             secret: self.fresh_secret(),
@@ -337,9 +340,8 @@ impl Ca {
     }
 
     pub(super) fn fresh_secret(&self) -> SealedSecret {
-        self.member
-            .keyring
-            .seal(TOKEN_SECRET, JoinSecret::generate(&mut rand::rng()).to_text().as_bytes())
+        let secret = JoinSecret::generate(&mut rand::rng());
+        self.member.keyring.seal(TOKEN_SECRET, secret.to_text().as_bytes())
     }
 }
 

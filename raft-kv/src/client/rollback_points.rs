@@ -139,9 +139,9 @@ impl Client {
     ) -> Result<(Header, RollbackResult), Error> {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
         let point = point.to_owned();
-        let author = String::new();
-        let now = 0;
-        let change = PointChange::Rollback { point, prefix, author, now, secrets };
+        // The member fills in the author and the time.
+        let change =
+            PointChange::Rollback { point, prefix, author: String::new(), now: 0, secrets };
         client.command_for(Command::Point(change)).await
     }
 

@@ -4,6 +4,9 @@
 //! It can't keep its old ID, because it may have lost a vote or an acknowledged entry. Its data is
 //! kept until the cluster has accepted the new ID, and is never removed if there are no other
 //! members.
+//!
+//! Raft assumes that a disk forgets nothing. A server that has lost its state must return as a new
+//! one (thesis, §3.8).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,6 +39,7 @@ pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
     // Several tasks notice the same damage, and each relies on the record when this returns.
     static WRITING: Mutex<()> = Mutex::new(());
     let _writing = WRITING.lock();
+
     let path = dir.join(DAMAGE_FILE);
     if path.exists() {
         return;
@@ -55,6 +59,7 @@ pub(crate) fn recorded_damage(dir: &Path) -> Option<StorageFailure> {
         Err(_) if !dir.join(DAMAGE_FILE).exists() => return None,
         Err(_) => String::new(),
     };
+
     let (file, why) = text.split_once('\n').unwrap_or(("", ""));
     let file = if file.is_empty() { dir.display().to_string() } else { file.to_owned() };
     let why = if why.is_empty() {
@@ -72,16 +77,15 @@ pub(crate) fn log_damage(dir: &DataDir, damage: &StorageFailure) {
         why = damage.why,
         "the data on this disk is damaged and will not be used"
     );
-    let mut places = locate(&dir.join("state"));
-    places.extend(
-        check_log(&dir.join("log"), false, &mut |_| true)
-            .map(|(problems, _)| problems)
-            .unwrap_or_default(),
-    );
-    for Problem { file, offset, description: what, .. } in
-        places.into_iter().filter(|problem| problem.severity == Severity::Damage)
-    {
-        tracing::error!(file, offset, what, "damaged");
+
+    let mut problems = locate(&dir.join("state"));
+    if let Ok((in_log, _)) = check_log(&dir.join("log"), false, &mut |_| true) {
+        problems.extend(in_log);
+    }
+    for Problem { file, offset, description: what, severity, .. } in problems {
+        if severity == Severity::Damage {
+            tracing::error!(file, offset, what, "damaged");
+        }
     }
 }
 
@@ -125,10 +129,12 @@ pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Resu
     let aside = dir.join(DAMAGED_FOLDER);
     remove_folder(&aside)?;
     make_folder(&aside)?;
+
     for name in KEPT_FOLDERS {
         let moved = fs::rename(dir.join(name), aside.join(name));
         unless_missing(moved).map_err(failed(&aside, "moving damaged files to it"))?;
     }
+
     write_private(&aside.join("report"), format!("{}\n{}\n", damage.file, damage.why).as_bytes())?;
     Ok(())
 }
@@ -142,6 +148,7 @@ pub(crate) async fn guard(member: Arc<MemberContext>, dir: PathBuf) {
         // If the data directory is an old copy, the loop has ended.
         _ = ended.wait_for(Option::is_some) => {}
     }
+
     if let Some(damage) = damage_of(&member) {
         tracing::error!(
             file = damage.file,
@@ -163,6 +170,7 @@ pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure
     if failure.is_damage {
         return Some(failure);
     }
+
     let (_, files) = member.runtime.state().sst_files().ok()?;
     let end = Instant::now() + SEARCH_TIMEOUT;
     let look = move || check_files(&files, &mut |_| Instant::now() < end).ok();

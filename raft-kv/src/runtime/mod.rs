@@ -145,6 +145,8 @@ impl NodeRuntime {
         if let Some(members) = &start.members {
             transport.members(members);
         }
+
+        // What the threads publish for the rest of the member.
         let watches = Arc::new(WatchRegistry::new(start.revision));
         let first_auth = start.auth.unwrap_or_default();
         let (auth_sender, auth) = watch::channel(first_auth.revision);
@@ -153,6 +155,7 @@ impl NodeRuntime {
         let space = Arc::new(Mutex::new(start.space));
         let own_kind = Arc::new(OwnKind::new(identity.me));
         own_kind.update(&start);
+
         let engine = Engine::new(&identity, log, start)?.with_log_retention(log_retention);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
@@ -216,6 +219,7 @@ impl NodeRuntime {
             wake: None,
             client_probe: client_probe::ClientProbe::new(tokio::runtime::Handle::current()),
         };
+
         let others = [
             spawn("raft-kv log", move || log_thread.run(&log_inbox)),
             spawn("raft-kv apply", move || {
@@ -227,6 +231,7 @@ impl NodeRuntime {
             let _guards = (AbortOnPanic, running);
             raft_thread.run().await;
         });
+
         Ok(Self {
             to_raft,
             election_timeout: identity.election_timeout,
@@ -277,8 +282,7 @@ impl NodeRuntime {
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
         let message = RaftThreadMessage::Request { request, arrived, timeout, answer, traced };
-        let sent = self.to_raft.send(message);
-        if sent.is_err() {
+        if self.to_raft.send(message).is_err() {
             return Err(self.why_ended());
         }
         response.await.unwrap_or_else(|_| Err(self.why_ended()))

@@ -104,6 +104,7 @@ impl RaftThread {
         let mut next_tick = Instant::now() + limits::TICK;
         let mut timer = pin!(sleep_until(TimerInstant::from_std(next_tick)));
         let mut arrived = Vec::new();
+
         loop {
             let delayed_ticks = self.engine.ticks_together() - 1;
             let last_tick = next_tick + limits::TICK * delayed_ticks;
@@ -117,6 +118,7 @@ impl RaftThread {
                 count = self.inbox.recv_many(&mut arrived, MAX_INPUTS) => if count == 0 { return },
                 () = &mut timer => {}
             }
+
             let now = Instant::now();
             let mut inputs = Vec::with_capacity(arrived.len() + 1);
             // The ticks that an idle engine leaves for the last one were due before anything
@@ -128,12 +130,13 @@ impl RaftThread {
             }
             inputs.extend(self.client_probe.check(now).map(EngineInput::ClientThreadsHang));
             add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
+            // This thread is far behind. The remaining ticks are dropped.
             if now >= next_tick {
                 next_tick = now + limits::TICK;
-                self.counts
-                    .late_heartbeats
-                    .fetch_add(self.leadership.borrow().ready.into(), Ordering::Relaxed);
+                let leads = self.leadership.borrow().ready;
+                self.counts.late_heartbeats.fetch_add(leads.into(), Ordering::Relaxed);
             }
+
             if let Err(error) = self.handle(inputs).await {
                 return self.end(error).await;
             }
@@ -149,6 +152,7 @@ impl RaftThread {
                 // The frames leave first. Their connections have tasks on this thread.
                 tokio::task::yield_now().await;
             }
+
             let written = if writes.is_empty() { Ok(None) } else { self.log.write(writes) };
             match written.map_err(|failed| self.storage_failed(&failed))? {
                 Some(proof) => inputs = vec![EngineInput::Durable(proof)],
@@ -160,20 +164,23 @@ impl RaftThread {
     /// Calls the engine and carries out what comes back. Returns the writes for the log that are
     /// left to this thread, and whether frames are to be sent.
     fn step(&mut self, inputs: Vec<EngineInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
-        let received = inputs.iter().any(has_snapshot);
+        let has_received_snapshot = inputs.iter().any(has_snapshot);
         let now = Instant::now();
         self.engine.set_wall_clock(SystemTime::now());
         let effects = self
             .engine
             .process(now - self.clock, inputs)
             .map_err(|failed| self.storage_failed(&failed))?;
+
         self.measure_commits(&effects, now);
         self.wake = effects.wake.map(|wake| self.clock + wake);
         self.traced.observe(&self.engine, &effects);
-        if received {
-            self.incoming
-                .settle(effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_))));
+        if has_received_snapshot {
+            let is_installed =
+                effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_)));
+            self.incoming.settle(is_installed);
         }
+
         if let Some(stale) = effects.stale_directory {
             // Nothing that this call returned is sent.
             self.stale.get_or_init(|| stale);
@@ -182,6 +189,8 @@ impl RaftThread {
         self.carry_out(effects)
     }
 
+    /// Turns messages into inputs of the engine. All frames become one input, and so do all
+    /// requests.
     fn sort(
         &mut self,
         arrived: Vec<RaftThreadMessage>,
@@ -238,6 +247,7 @@ impl RaftThread {
                 }
             }
         }
+
         self.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if !frames.is_empty() {
             inputs.push(EngineInput::Frames(frames));
@@ -283,6 +293,7 @@ impl RaftThread {
         &mut self,
         effects: EngineOutput<LogWrite>,
     ) -> Result<(Vec<LogWrite>, bool), Error> {
+        // The network.
         if let Some(members) = &effects.members {
             self.transport.members(members);
         }
@@ -293,6 +304,8 @@ impl RaftThread {
         if let Some(id) = effects.silent_leader {
             self.transport.check_process(id);
         }
+
+        // The log and the state machine, which work while the frames travel.
         let mut writes = effects.writes;
         let is_direct = self.may_wait() && !effects.stopped && self.log.is_quick(&writes);
         if !writes.is_empty() && !is_direct {
@@ -301,6 +314,8 @@ impl RaftThread {
         for work in effects.apply {
             self.apply.push(work, self.engine.applied_index());
         }
+
+        // The clients.
         for (ticket, result) in effects.answers {
             if let Some(callers) = self.callers.remove(&ticket) {
                 if let Callers::Reads(_, taken) = callers {
@@ -313,6 +328,8 @@ impl RaftThread {
         if let Some(leadership) = effects.leadership {
             self.leadership.send_replace(leadership);
         }
+
+        // Flushes and snapshots.
         if effects.make_checkpoint {
             self.apply.send(ApplyThreadMessage::Checkpoint);
         }
@@ -330,6 +347,7 @@ impl RaftThread {
         if let Some(index) = effects.truncated_to {
             self.checkpoints.forget_before(index);
         }
+
         if effects.stopped {
             Err(Error::NotDone(NotDone::ShuttingDown))
         } else {
@@ -342,6 +360,7 @@ impl RaftThread {
         if !clean {
             tracing::error!(%error, "the node has stopped");
         }
+
         self.ended.send_replace(Some(error));
         for (_, callers) in self.callers.drain() {
             // The other requests may have been done, or may still be done.
@@ -350,6 +369,7 @@ impl RaftThread {
         if clean {
             self.apply.send(ApplyThreadMessage::FlushAndEnd);
         }
+
         // A message that is being sent at this moment would stay in the channel if that were only
         // dropped, and its caller would wait forever.
         self.inbox.close();

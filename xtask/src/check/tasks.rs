@@ -49,7 +49,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/runtime/client_probe.rs", 1),
     ("raft-kv/src/runtime/stages.rs", 2),
     ("raft-kv/src/service/access/costly_writes.rs", 1),
-    ("raft-kv/src/service/start/form_cluster.rs", 3),
+    ("raft-kv/src/service/start/form_cluster.rs", 1),
     ("raft-kv-server/crates/grpc/src/worker_client.rs", 1),
 ];
 

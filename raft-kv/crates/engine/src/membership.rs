@@ -2,6 +2,9 @@
 //! voter.
 //!
 //! A change that would cost the cluster its quorum is rejected before it gets into the log.
+//!
+//! Members are added and removed one at a time, which needs no joint consensus (thesis, §4.1). A
+//! new one is a learner until it has caught up (§4.2.1).
 
 use std::time::Duration;
 
@@ -32,24 +35,7 @@ pub fn check(
         }
         ConfChange::Promote(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
-            if member.role.votes() {
-                return Err(Rejection::InvalidMemberChange {
-                    id: *id,
-                    why: "is already a voter".into(),
-                }
-                .into());
-            }
-            if member.role == MemberRole::Replica {
-                let why =
-                    "is a read replica, which never votes; remove it and let it join as a voter"
-                        .into();
-                return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
-            }
-            if !caught_up(status, *id) {
-                let why = "has not caught up yet; wait for that".into();
-                return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
-            }
-            Ok(())
+            Ok(check_promotion(member, status)?)
         }
         ConfChange::Remove(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
@@ -61,6 +47,21 @@ pub fn check(
     }
 }
 
+fn check_promotion(member: &Member, status: &RaftStatus) -> Result<(), Rejection> {
+    let id = member.record.id;
+    let why = if member.role.votes() {
+        "is already a voter"
+    } else if member.role == MemberRole::Replica {
+        "is a read replica, which never votes; remove it and let it join as a voter"
+    } else if !caught_up(status, id) {
+        "has not caught up yet; wait for that"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::InvalidMemberChange { id, why: why.into() })
+}
+
+/// Rejects a new member whose name or address is taken, or for which there is no room.
 fn check_record(
     record: &MemberRecord,
     is_replica: bool,
@@ -83,6 +84,7 @@ fn check_record(
             });
         }
     }
+
     let known = members.iter().any(|member| member.record.id == record.id);
     if known { Ok(()) } else { check_room(members, is_replica) }
 }
@@ -96,12 +98,15 @@ fn check_removal(
     let voters = members.iter().filter(|member| member.role.votes());
     let others: Vec<NodeId> =
         voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
+
     let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
     if !members.iter().any(has_data) {
         let why =
             "it is the last voter with data; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }
+
+    // The remaining voters must be a quorum of the new configuration.
     let active = others.iter().filter(|voter| **voter == me || is_active(status, **voter)).count();
     if active < others.len() / 2 + 1 {
         let why = format!(
@@ -111,6 +116,7 @@ fn check_removal(
         );
         return Err(Rejection::MemberRequired { id, why }.into());
     }
+
     if id == me {
         // The leader transfers leadership first. The member that the client asked then retries with
         // the next leader.
@@ -126,10 +132,8 @@ fn is_active(status: &RaftStatus, id: NodeId) -> bool {
 /// Whether the follower's log ends close to the commit index.
 pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
     let close = |matched: Index| matched > 0 && matched + CAUGHT_UP_WITHIN >= status.commit;
-    status
-        .progress
-        .get(&id)
-        .is_some_and(|progress| progress.recent_active && close(progress.matched))
+    let Some(progress) = status.progress.get(&id) else { return false };
+    progress.recent_active && close(progress.matched)
 }
 
 /// The learners that have caught up, and wait for their promotion.

@@ -9,6 +9,9 @@
 //! waits for the rest no longer than [`REMAINING_RESPONSES_TIMEOUT`]. What a member did in its
 //! current incarnation is never evidence against it. docs/src/internals/disk-format.md has the
 //! reasoning.
+//!
+//! Raft has no such check, because it assumes that a disk forgets nothing (thesis, §3.8). The check
+//! only delays a member, which is always safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +26,7 @@ const REMAINING_RESPONSES_TIMEOUT: Duration = limits::TICK.saturating_mul(10);
 /// What this member knows of all members' incarnations, including its own.
 pub(crate) struct StaleDirectoryCheck {
     pub(crate) incarnation: Incarnation,
+    /// The term and the last log entry at the start.
     pub(crate) began: (Term, Index),
     /// The check is over: this member may make promises.
     pub(crate) finished: bool,
@@ -122,11 +126,13 @@ impl StaleDirectoryCheck {
         end: Option<(Term, Index)>,
     ) -> Option<StaleDirectory> {
         let newest = self.newest_incarnation(from);
-        let later = incarnation.number < newest.number
+        // With the same number but another `boot`, two processes have started from the same copy.
+        let is_outdated = incarnation.number < newest.number
             || (incarnation.number == newest.number && incarnation.boot != newest.boot);
-        if later {
+        if is_outdated {
             return Some(StaleDirectory::Incarnation { newest: newest.number });
         }
+
         let (term, index) = self.promises.get(&from).copied().unwrap_or_default();
         end.is_some_and(|end| end < (term, index))
             .then_some(StaleDirectory::Promised { term, index })
@@ -145,15 +151,20 @@ impl StaleDirectoryCheck {
         self.newer_conf.as_ref().map_or_else(|| own.clone(), |(_, conf)| conf.clone())
     }
 
+    /// Ends the check if a leader or a quorum has confirmed the directory, and the others have had
+    /// their time.
     pub(crate) fn settle(&mut self, now: Duration, me: NodeId, own: &ConfState) {
         if self.finished {
             return;
         }
+
         let conf = self.voters(own);
         let has_confirmed = |id| id == me || self.confirmed_by.contains(&id);
-        if !self.leader_confirmed && (self.witness_objects || !conf.is_quorum(has_confirmed)) {
+        let quorum_confirmed = !self.witness_objects && conf.is_quorum(has_confirmed);
+        if !self.leader_confirmed && !quorum_confirmed {
             return;
         }
+
         let all = conf.voters.iter().copied().all(has_confirmed);
         let since = *self.quorum_since.get_or_insert(now);
         self.finished = all || now.saturating_sub(since) >= REMAINING_RESPONSES_TIMEOUT;

@@ -147,6 +147,7 @@ impl LiveTrust {
                 why: "it belongs to another node or cluster".into(),
             });
         }
+
         self.trust.store(Arc::new(new));
         self.note_change();
         Ok(())
@@ -204,11 +205,10 @@ impl LiveTrust {
     /// # Errors
     /// [`Rejection::CertificateRejected`] if one can't be read.
     pub fn set_stolen_cross(&self, chains: &[Bytes]) -> Result<(), Rejection> {
-        let certs = chains
-            .iter()
-            .map(crate::pki::split_certificates)
-            .collect::<Result<Vec<_>, _>>()?
-            .concat();
+        let mut certs = Vec::new();
+        for chain in chains {
+            certs.extend(crate::pki::split_certificates(chain)?);
+        }
         *self.stolen_cross.lock() = certs.iter().map(|cert| cert.to_vec().into()).collect();
         Ok(())
     }
@@ -284,12 +284,11 @@ impl LiveTrust {
 
     fn add_unknown_manager(&self, identity: &Identity) {
         // Forged IDs must not displace the members.
-        let known = self.record(identity.node).is_some();
+        let has_record = self.record(identity.node).is_some();
         let mut waiting = self.unknown_managers.waiting.lock();
-        if identity.role.is_member()
-            && (known || waiting.len() < MAX_UNKNOWN_MANAGERS)
-            && waiting.insert(identity.node)
-        {
+        let has_room = has_record || waiting.len() < MAX_UNKNOWN_MANAGERS;
+
+        if identity.role.is_member() && has_room && waiting.insert(identity.node) {
             self.unknown_managers.added.notify_one();
         }
     }
@@ -334,19 +333,23 @@ impl LiveTrust {
     ) -> Result<Option<()>, Rejection> {
         let record = self.record(node);
         let vouched = self.vouched_key(node);
-        let accepts = |record: &CertifiedNode| {
-            record.accepts_key(key, now)
-                || certificate_validity(leaf)
-                    .is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
+        let is_vouched = vouched == Some(*key);
+        let Some(record) = record else {
+            return Ok((vouched.is_none() || is_vouched).then_some(()));
         };
-        let known = record.as_ref().map_or(vouched.is_none(), accepts);
-        if known {
+
+        let may_be_renewed = || {
+            certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
+        };
+        if record.accepts_key(key, now) || may_be_renewed() {
             return Ok(Some(()));
         }
-        if record.is_some_and(|record| record.previous_key == Some(*key)) {
+
+        // No confirmation brings back a key that this member knows to be replaced.
+        if record.previous_key == Some(*key) {
             return Err(Rejection::CertificateRejected { why: NOT_NEWEST.into() });
         }
-        Ok((vouched == Some(*key)).then_some(()))
+        Ok(is_vouched.then_some(()))
     }
 
     /// Checks whether a node may still use this key on an open connection.
@@ -366,13 +369,11 @@ impl LiveTrust {
 
     /// Whether this is a key in the record of the node, or the one that this member uses now.
     pub fn knows_key(&self, node: NodeId, key: &KeyDigest) -> bool {
-        let own = self
-            .current()
-            .credentials
-            .chain
-            .first()
-            .and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
-        own == Some(*key)
+        let current = self.current();
+        let own_leaf = current.credentials.chain.first();
+        let own_key = own_leaf.and_then(|leaf| crate::pki::key_digest_of(leaf).ok());
+
+        own_key == Some(*key)
             || self.record(node).is_some_and(|record| record.accepts_key(key, SystemTime::now()))
     }
 
@@ -407,12 +408,12 @@ impl LiveTrust {
         key: &KeyDigest,
         leaf: &[u8],
     ) -> Result<(), Rejection> {
-        self.wait(identity, NOT_NEWEST, || {
-            self.key_admitted(identity.node, key, leaf, SystemTime::now())
-        })
-        .await
+        let admitted = || self.key_admitted(identity.node, key, leaf, SystemTime::now());
+        self.wait(identity, NOT_NEWEST, admitted).await
     }
 
+    /// Asks `admitted` until it knows the answer. If it does not in time, the node is rejected with
+    /// `why`.
     async fn wait(
         &self,
         identity: &Identity,
@@ -422,7 +423,8 @@ impl LiveTrust {
         let deadline = Instant::now() + UNKNOWN_NODE_TIMEOUT;
         let mut asked = false;
         while admitted()?.is_none() {
-            if !std::mem::replace(&mut asked, true) {
+            if !asked {
+                asked = true;
                 self.add_unknown_manager(identity);
             }
             if Instant::now() >= deadline {

@@ -3,6 +3,8 @@
 //! The rules are in `pki`; this module connects them to the rustls handshake. Sessions are never
 //! resumed and early data is disabled, so that each connection is verified with the current
 //! credentials and roots.
+//!
+//! Members use TLS 1.3 (RFC 8446) within QUIC (RFC 9001).
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -69,6 +71,7 @@ impl VerifiedPeer {
         let chain =
             chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
         let leaf = chain.first().ok_or_else(|| bad("there is no certificate"))?;
+
         let identity = Identity::from_cert(leaf)?;
         let key = key_digest_of(leaf)?;
         let certificate =
@@ -82,19 +85,19 @@ impl VerifiedPeer {
         connection: &quinn::Connection,
         live: &LiveTrust,
     ) -> Result<(ConnectionPurpose, Option<Self>), Rejection> {
-        let data =
+        let handshake =
             connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-        let purpose = data
-            .and_then(|data| data.protocol)
+        let protocol = handshake.and_then(|handshake| handshake.protocol);
+        let purpose = protocol
             .and_then(|name| ConnectionPurpose::from_alpn(&name))
             .ok_or_else(|| bad("the client did not request a supported protocol"))?;
         if purpose == ConnectionPurpose::Join {
             return Ok((purpose, None));
         }
+
         let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
-        admit(&peer.identity, purpose, live.identity().cluster, |cluster| {
-            live.is_predecessor(cluster)
-        })?;
+        let is_predecessor = |cluster| live.is_predecessor(cluster);
+        admit(&peer.identity, purpose, live.identity().cluster, is_predecessor)?;
         live.admitted(&peer.identity)?;
         Ok((purpose, Some(peer)))
     }
@@ -138,6 +141,7 @@ pub(crate) fn listener_config(
         .expect("each version has a suite")
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::new(resolver));
+
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -155,12 +159,8 @@ pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
         verify: |live, leaf, others, now| live.current().verifier.verify_client(leaf, others, now),
     };
     let protocols = ConnectionPurpose::ALL.map(ConnectionPurpose::alpn);
-    let config = listener_config(
-        verifier,
-        QuicServerTls(live),
-        &protocols,
-        ClientPolicy::default().cipher_suites,
-    );
+    let suites = ClientPolicy::default().cipher_suites;
+    let config = listener_config(verifier, QuicServerTls(live), &protocols, suites);
     let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     quinn::ServerConfig::with_crypto(Arc::new(crypto))
 }
@@ -289,11 +289,14 @@ impl DialVerifier {
     ) -> Result<(), Rejection> {
         let (trust, cluster, node) = match &self.expect {
             ExpectedServer::Member { trust, cluster, node, successors, .. } => {
-                let succeeds =
+                // A cluster that was restored from the expected one has another ID, and names the
+                // old one.
+                let is_successor =
                     *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
-                (trust.clone(), Some(*cluster).filter(|_| !succeeds), *node)
+                (trust.clone(), Some(*cluster).filter(|_| !is_successor), *node)
             }
             ExpectedServer::Pinned(digest) => {
+                // The server sends its root, and the token has the digest of the right one.
                 let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
                     bad("the server does not belong to the token's cluster, or the cluster's root \
                          was replaced since the token was created; nothing was sent to it")
@@ -304,6 +307,7 @@ impl DialVerifier {
             }
             ExpectedServer::Unverified => return Ok(()),
         };
+
         trust.verify_server(leaf, others, now).map_err(|error| {
             let why = certificate_error(&error);
             let advice = match error {
@@ -315,12 +319,13 @@ impl DialVerifier {
             };
             bad(format!("the server's certificate {why}{advice}"))
         })?;
+
         let server = Identity::from_cert(leaf)?;
         check_server_identity(&server, cluster, node)?;
+
         // It is not trusted with tokens, data, or the issuing of certificates.
-        if server.role == Role::Witness
-            && !matches!(self.expect, ExpectedServer::Member { witness: true, .. })
-        {
+        let accepts_witness = matches!(self.expect, ExpectedServer::Member { witness: true, .. });
+        if server.role == Role::Witness && !accepts_witness {
             return Err(Rejection::NotAllowed { role: server.role.to_string() });
         }
         Ok(())
@@ -336,12 +341,11 @@ impl ServerCertVerifier for DialVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(leaf, others, now).map(|()| ServerCertVerified::assertion()).map_err(
-            |rejection| {
-                *self.why.lock() = Some(rejection.clone());
-                CertificateError::Other(OtherError(Arc::new(rejection))).into()
-            },
-        )
+        if let Err(rejection) = self.check(leaf, others, now) {
+            *self.why.lock() = Some(rejection.clone());
+            return Err(CertificateError::Other(OtherError(Arc::new(rejection))).into());
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
     verify_signatures!();
@@ -381,6 +385,7 @@ fn dial_config(
         .expect("the provider supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
+
     let mut config = match credentials {
         Some(own) => {
             let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
@@ -390,6 +395,7 @@ fn dial_config(
         }
         None => builder.with_no_client_auth(),
     };
+
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
     config.enable_early_data = false;
@@ -404,24 +410,30 @@ const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue
                                     --token-file FILE`";
 
 /// Translates a TLS alert from the peer into a rejection; `None` if the alert is not about this
-/// side's certificate or protocol.
+/// side's certificate or protocol. Alerts are defined in RFC 8446, §6.
 pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
-    let why = match alert {
-        45 => {
+    use rustls::AlertDescription::*;
+
+    let why = match u8::try_from(alert).ok()?.into() {
+        CertificateExpired => {
             "it has expired, or a clock is wrong; get a new one with a token: `raft-kv enroll`, \
              for a member `raft-kv start --token-file FILE`; or use `raft-kv cert issue NAME --out \
              DIR --data-dir D` on a machine that runs a member"
         }
-        48 | 51 => {
+        UnknownCA | DecryptError => {
             return Some(bad(format!(
                 "the peer does not trust its root: it belongs to another cluster, or the cluster's \
                  root was replaced{REPLACED_ROOT_ADVICE}"
             )));
         }
-        44 => "it was revoked",
-        42 | 43 | 46 | 49 => "the peer rejected it",
-        116 => "the peer requires a certificate",
-        120 => "the peer does not support this protocol; check that both run the same version",
+        CertificateRevoked => "it was revoked",
+        BadCertificate | UnsupportedCertificate | CertificateUnknown | AccessDenied => {
+            "the peer rejected it"
+        }
+        CertificateRequired => "the peer requires a certificate",
+        NoApplicationProtocol => {
+            "the peer does not support this protocol; check that both run the same version"
+        }
         _ => return None,
     };
     Some(bad(why))

@@ -3,12 +3,15 @@
 //! The token pins no root, so the server at an endpoint can be anyone. It is trusted only after it
 //! has proven on the same connection that it knows the token; see `pki/token_proof.rs`. Until then,
 //! nothing secret is sent.
+//!
+//! The proofs are bound to the TLS session (channel binding, RFC 5056), so a server can't pass one
+//! on.
 
 use std::time::Duration;
 
 use raft_kv_formats::etcd_directory::EtcdDirectory;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
-use raft_kv_net::pki::{JoinSecret, MemberToken, Prover, TokenClaim};
+use raft_kv_net::pki::{JoinSecret, MemberToken, Prover, TlsSessionId, TokenClaim};
 use raft_kv_net::{MemberConnection, connect_first};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
@@ -47,6 +50,17 @@ pub struct Announcement<'a> {
     pub is_searching: bool,
 }
 
+impl Announcement<'_> {
+    fn prove(self, secret: &dyn Prover, session: &TlsSessionId) -> WaitingMember {
+        WaitingMember {
+            endpoints: secret.prove(TokenClaim::Endpoints(self.endpoints), session),
+            position: self.position as u64,
+            can_create: self.can_create,
+            is_searching: self.is_searching,
+        }
+    }
+}
+
 /// Asks the server at `endpoint` whether its cluster knows `secret`. A member without data says so
 /// with `new_member`.
 ///
@@ -63,35 +77,26 @@ pub async fn find_cluster(
     let asked = async {
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
-        let new_member =
-            new_member.map(|Announcement { endpoints, position, can_create, is_searching }| {
-                WaitingMember {
-                    endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
-                    position: position as u64,
-                    can_create,
-                    is_searching,
-                }
-            });
+        let new_member = new_member.map(|announcement| announcement.prove(secret, &session));
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;
-        let verify = |proof| {
-            secret
-                .verify_member(endpoint, &session, &proof)
-                .map_err(|why| Error::NotDone(NotDone::Unreachable(why)))
-        };
-        match response {
-            Response::FoundCluster { proof } => {
-                verify(proof).map(|()| FoundServer::Member(connection))
-            }
+
+        let (proof, found) = match response {
+            Response::FoundCluster { proof } => (proof, FoundServer::Member(connection)),
             Response::Converting { proof, directory } => {
-                verify(proof).map(|()| FoundServer::Converting(directory))
+                (proof, FoundServer::Converting(directory))
             }
             Response::NoCluster { proof, same_endpoints } => {
-                verify(proof).map(|()| FoundServer::Waiting { same_endpoints })
+                (proof, FoundServer::Waiting { same_endpoints })
             }
-            other => Err(unexpected(&other)),
+            other => return Err(unexpected(&other)),
+        };
+        match secret.verify_member(endpoint, &session, &proof) {
+            Ok(()) => Ok(found),
+            Err(why) => Err(Error::NotDone(NotDone::Unreachable(why))),
         }
     };
+
     let no_response = |_| Err(Error::NotDone(NotDone::Unreachable("there is no response".into())));
     tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response).map_err(untrusted)
 }
@@ -133,6 +138,7 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
             Err(error) => Err(error),
         }
     };
+
     connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect).await.map_err(|errors| {
         let rejected = errors.iter().find(|error| matches!(error, Error::Rejected(_)));
         let none =

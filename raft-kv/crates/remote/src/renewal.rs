@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::certificate_response::next_credentials_from;
-use crate::connection::RemoteConnection;
+use crate::connection::{OpenStream, RemoteConnection};
 use crate::managers;
 use crate::outgoing::{content_of, decode_response, unexpected};
 use crate::readmission::send_readmission;
@@ -61,7 +61,8 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
     let endpoints = &managers::with_learned(endpoints, dir);
     let remote = RemoteConnection::connect(endpoints, credentials.clone()).await?;
-    let new = renewed(&remote, &credentials, dir).await?;
+
+    let new = request_certificate(&remote, &credentials, dir).await?;
     // Connect with the new certificate, so that the cluster sees it in use.
     RemoteConnection::connect(endpoints, new.clone()).await?;
     Ok(RenewalStatus::of(&new, 1)?)
@@ -73,14 +74,12 @@ pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejecti
     let status =
         RenewalStatus { managers: managers::read(&dir), ..RenewalStatus::of(&credentials, 0)? };
     let (status, renewals) = watch::channel(status);
-    let pause = FIRST_PAUSE;
     let due = renewal_time(&credentials)?;
-    let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
-    let task =
-        tokio::spawn(log_panic(
-            "certificate-renewal",
-            async move { while renewer.round().await {} },
-        ));
+
+    let mut renewer =
+        ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause: FIRST_PAUSE };
+    let renewing = async move { while renewer.round().await {} };
+    let task = tokio::spawn(log_panic("certificate-renewal", renewing));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
 }
@@ -99,12 +98,14 @@ pub fn reload(
             let Some(remote) = weak.upgrade() else { return };
             let old = remote.credentials();
             let Some(new) = load().filter(|new| *new != old) else { continue };
+
             let renewed = sender.borrow().renewed + u64::from(new.chain != old.chain);
             match RenewalStatus::of(&new, renewed) {
                 Ok(status) => {
                     remote.switch_credentials(new).await;
                     sender.send_replace(status);
                 }
+                // It was reported already.
                 Err(_) if unusable.as_ref() == Some(&new) => {}
                 Err(error) => {
                     tracing::warn!(%error, "the new certificate can't be used; the previous one \
@@ -134,7 +135,7 @@ fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
 }
 
 /// Requests a new certificate from the cluster and writes it to the files.
-async fn renewed(
+async fn request_certificate(
     remote: &RemoteConnection,
     old: &Credentials,
     dir: &Path,
@@ -142,12 +143,14 @@ async fn renewed(
     let key = stored_next_key(dir, old).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
     let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
+
     let credentials = next_credentials_from(reply, &key, old)?;
     if let Err(rejection) = credentials.check_date(SystemTime::now(), "ask another member") {
         // The member's clock is wrong. The current certificate stays in use.
         remote.leave_endpoint();
         return Err(rejection.into());
     }
+
     store(dir, old, credentials, key).await
 }
 
@@ -168,6 +171,7 @@ async fn store(
         let why = "the cluster returned a certificate without its root";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }
+
     let folder = dir.to_path_buf();
     let old = old.clone();
     on_disk(move || {
@@ -199,6 +203,7 @@ pub(crate) fn next_key(dir: &Path, old: &Credentials) -> Result<NodeKey, Storage
     if let Some(key) = left.and_then(|key| NodeKey::from_der(&key).ok()) {
         return Ok(key);
     }
+
     let key = NodeKey::generate();
     let pem = Credentials { key: key.der().to_vec(), ..Credentials::default() }.to_pem().key;
     write_private(&path, pem.as_bytes())?;
@@ -242,10 +247,12 @@ impl ClientRenewer {
         if error == Error::NotDone(NotDone::Deadline) {
             self.pause = self.pause.max(DEFAULT_REQUEST_TIMEOUT);
         }
+
         self.status.send_modify(|status| {
             let times = status.failed.as_ref().map_or(0, |(_, times)| *times);
             status.failed = Some((error, times + 1));
         });
+
         self.sleep_up_to(self.pause).await;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
         self.remote.strong_count() > 0
@@ -263,6 +270,7 @@ impl ClientRenewer {
         if self.load_replaced_files(&remote).await? {
             self.pause = FIRST_PAUSE;
         }
+
         // Other clients keep the endpoints that they were given.
         let is_worker = remote.credentials().identity()?.role == Role::Worker;
         let endpoints =
@@ -274,12 +282,20 @@ impl ClientRenewer {
             }
             opened => opened?,
         };
+        // This task must not keep the client alive while it waits.
         drop(remote);
+
         self.status.send_if_modified(|status| status.failed.take().is_some());
+        self.follow_stream(opened, is_worker).await
+    }
+
+    /// Acts on the roots that the cluster announces, and on the passing of time.
+    async fn follow_stream(&mut self, opened: OpenStream, is_worker: bool) -> Result<(), Error> {
         let mut message = opened.first;
         let mut stream = opened.stream;
         let since = Instant::now();
         let interval = if is_worker { WORKER_FILE_CHECK_INTERVAL } else { FILE_CHECK_INTERVAL };
+
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
             let is_replaced = self.handle_message(&remote, &message).await?;
@@ -289,6 +305,7 @@ impl ClientRenewer {
                 return Ok(());
             }
             drop(remote);
+
             match self.next(&mut stream, message.clone(), interval).await? {
                 Some(Response::Trust(CaResponse::Managers(managers))) => {
                     self.learn(managers).await?
@@ -314,12 +331,14 @@ impl ClientRenewer {
         let mut endpoints = remote.endpoints();
         // A member that is cut off does not know of the readmission.
         endpoints.shuffle(&mut rand::rng());
+
         let key = stored_next_key(&self.dir, &old).await?;
         let connecting = MemberConnection::rejoin(&endpoints, &old);
         let new = send_readmission(&old, &key, String::new().into(), connecting).await?;
         let new = store(&self.dir, &old, new, key).await?;
+
         tracing::info!("this worker was readmitted");
-        self.exchange(remote, new, 1).await
+        self.switch_to(remote, new, true).await
     }
 
     /// Uses these managers from now on, and after a restart.
@@ -327,6 +346,7 @@ impl ClientRenewer {
         let Some(remote) = self.remote.upgrade().filter(|_| !managers.is_empty()) else {
             return Ok(());
         };
+
         let addrs = |managers: &[ManagerAddress]| {
             Vec::from_iter(managers.iter().map(|it| it.member_addr.clone()))
         };
@@ -334,6 +354,7 @@ impl ClientRenewer {
         self.status.send_if_modified(|status| {
             std::mem::replace(&mut status.managers, managers.clone()) != managers
         });
+
         let dir = self.dir.clone();
         on_disk(move || {
             if managers::read(&dir) == managers { Ok(()) } else { managers::write(&dir, &managers) }
@@ -341,8 +362,8 @@ impl ClientRenewer {
         .await
     }
 
-    /// The next message of the cluster, or `told` again when it is time for a check. `None` if the
-    /// member shut down or the connection broke.
+    /// The next message of the cluster, or `message` again when it is time for a check. `None` if
+    /// the member shut down or the connection broke.
     async fn next(
         &self,
         stream: &mut ResponseStream,
@@ -368,58 +389,74 @@ impl ClientRenewer {
         };
         let credentials = remote.credentials();
         let roots: Vec<Vec<u8>> = roots.iter().map(|root| root.to_vec()).collect();
-        let moved = direct_root_of(&credentials)? == Some(*issuing);
-        if moved && SystemTime::now() < self.due {
-            if credentials.roots != roots && !roots.is_empty() {
-                let new = Credentials { roots, ..credentials.clone() };
-                let folder = self.dir.clone();
-                let old = credentials.clone();
-                let new = on_disk(move || update_credentials(&folder, &old, new)).await?;
-                let another = new.chain != credentials.chain;
-                self.exchange(remote, new, another.into()).await?;
-                return Ok(another);
-            }
-            return Ok(false);
+        let has_migrated = direct_root_of(&credentials)? == Some(*issuing);
+        if has_migrated && SystemTime::now() < self.due {
+            return self.update_roots(remote, credentials, roots).await;
         }
-        if !moved {
+
+        if !has_migrated {
+            // All clients learn of a new root at the same moment.
             tokio::time::sleep(random_part_of(SPREAD)).await;
         }
+        // A process that shares the files may have renewed them already.
         if self.load_replaced_files(remote).await? {
             return Ok(true);
         }
-        let new = renewed(remote, &remote.credentials(), &self.dir).await?;
-        self.exchange(remote, new, 1).await?;
+
+        let new = request_certificate(remote, &remote.credentials(), &self.dir).await?;
+        self.switch_to(remote, new, true).await?;
         tracing::info!(root = %issuing, "renewed this client's certificate");
         Ok(true)
+    }
+
+    /// Stores and uses the cluster's roots. Returns whether the files had a newer certificate.
+    async fn update_roots(
+        &mut self,
+        remote: &Arc<RemoteConnection>,
+        old: Credentials,
+        roots: Vec<Vec<u8>>,
+    ) -> Result<bool, Error> {
+        if roots.is_empty() || roots == old.roots {
+            return Ok(false);
+        }
+
+        let (folder, old_chain) = (self.dir.clone(), old.chain.clone());
+        let new = Credentials { roots, ..old.clone() };
+        let stored = on_disk(move || update_credentials(&folder, &old, new)).await?;
+
+        let is_renewed = stored.chain != old_chain;
+        self.switch_to(remote, stored, is_renewed).await?;
+        Ok(is_renewed)
     }
 
     /// Switches to the certificate in the files if it is a different one. Returns whether it did.
     async fn load_replaced_files(&mut self, remote: &Arc<RemoteConnection>) -> Result<bool, Error> {
         let here = remote.credentials();
-        let there = read_credentials_in(&self.dir);
-        let Ok(there) = there else { return Ok(false) };
+        let Ok(there) = read_credentials_in(&self.dir) else { return Ok(false) };
         let same_node =
             matches!((here.identity(), there.identity()), (Ok(a), Ok(b)) if a.node == b.node);
         if here.chain == there.chain || !same_node {
             return Ok(false);
         }
-        self.exchange(remote, there, 1).await?;
+        self.switch_to(remote, there, true).await?;
         Ok(true)
     }
 
-    async fn exchange(
+    /// Uses new credentials. Unless `is_renewed`, only their roots have changed.
+    async fn switch_to(
         &mut self,
         remote: &Arc<RemoteConnection>,
         new: Credentials,
-        more: u64,
+        is_renewed: bool,
     ) -> Result<(), Error> {
-        let renewed = self.status.borrow().renewed + more;
+        let renewed = self.status.borrow().renewed + u64::from(is_renewed);
         let managers = self.status.borrow().managers.clone();
         let status = RenewalStatus { managers, ..RenewalStatus::of(&new, renewed)? };
-        if more > 0 {
+        if is_renewed {
             // Prevents a busy loop if the new certificate is due for renewal already.
             self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
         }
+
         remote.switch_credentials(new).await;
         self.status.send_replace(status);
         Ok(())

@@ -37,7 +37,7 @@ use crate::generations::{
     Database, generation_folder, generations, install, io_failed, make_private_dir,
 };
 use crate::shared_snapshot::SharedSnapshot;
-use crate::state_version::{StateVersion, with_own_memory};
+use crate::state_version::{RecentWrites, StateVersion, with_own_memory};
 
 /// The most removed records that a brief read skips at once.
 const MAX_BRIEFLY_SKIPPED: u64 = 1000;
@@ -88,6 +88,7 @@ impl StateDb {
     /// The directory is in use by another process, unreadable, damaged, or of a newer version.
     pub fn open(dir: &Path, options: StateOptions) -> Result<Self, StorageFailure> {
         make_private_dir(dir)?;
+
         let setup = DatabaseSetup::new(options);
         let generations = generations(dir)?;
         let generation = match generations.last() {
@@ -97,29 +98,24 @@ impl StateDb {
         let folder = generation_folder(dir, generation);
         let db = setup.open(&folder, false)?;
         reject_truncated_files(&db, &folder)?;
+
         // Only now, with the lock held, is it certain that no other process uses the directory.
         for older in generations.into_iter().filter(|other| *other != generation) {
             let folder = generation_folder(dir, older);
             fs::remove_dir_all(&folder).map_err(|error| io_failed(&folder, "removing", &error))?;
         }
+
         let stored = SharedSnapshot::new(Arc::new(Database::new(db, folder, generation)));
-        let current = Mutex::new(Arc::new(StateVersion::new(stored)));
-        let flushing = Mutex::new(());
-        let failure = OnceLock::new();
-        let failed = Notify::new();
-        let lock = OnceLock::new();
-        let durations = StateDurations::default();
-        let is_behind = AtomicBool::new(false);
         let shared = StateShared {
             dir: dir.into(),
             setup,
-            current,
-            flushing,
-            is_behind,
-            failure,
-            failed,
-            lock,
-            durations,
+            current: Mutex::new(Arc::new(StateVersion::new(stored))),
+            flushing: Mutex::new(()),
+            is_behind: AtomicBool::new(false),
+            failure: OnceLock::new(),
+            failed: Notify::new(),
+            lock: OnceLock::new(),
+            durations: StateDurations::default(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -195,12 +191,14 @@ impl StateDb {
     /// duration depends on the size.
     pub fn rewrite(&self, table: Table) -> Result<(), StorageFailure> {
         let database = self.shared.flush()?;
+
         let newest = database.db().latest_sequence_number();
         let oldest = || database.db().property_int_value(OLDEST_SNAPSHOT).ok().flatten();
         // It is 0 if there is none, because this database was replaced in the meantime.
         while oldest().is_some_and(|oldest| (1..newest).contains(&oldest)) {
             thread::sleep(Duration::from_millis(10));
         }
+
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         let all = None::<&[u8]>;
@@ -216,6 +214,7 @@ impl StateDb {
         let mut files =
             files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
         files.sort_by_key(|file| file.level);
+
         let step = |file: rocksdb::LiveFile| {
             let table =
                 Table::ALL.into_iter().find(|table| table.name() == file.column_family_name)?;
@@ -280,6 +279,7 @@ impl StateDb {
             self.shared.check_known()
         };
         let broken = looked.err();
+
         let view = StateDbView {
             db: database.db(),
             snapshot: stored.snapshot(),
@@ -290,6 +290,7 @@ impl StateDb {
             is_too_long,
         };
         let result = read(&view);
+
         if let Some(is_too_long) = is_too_long
             && view.skipped.get() > MAX_BRIEFLY_SKIPPED
         {
@@ -307,12 +308,16 @@ impl StateStore for StateDb {
     fn write(&self, batch: StateBatch) -> Result<(), StorageFailure> {
         let begun = Instant::now();
         self.shared.check_known()?;
+
         let batch = with_own_memory(batch);
         let (before, unflushed) = self.shared.change(|version| {
             let before = version.unflushed_bytes();
             version.write(batch);
             (before, version.unflushed_bytes())
         });
+
+        // Back-pressure: writes slow down while compactions are behind, and wait if the buffer is
+        // full.
         if self.shared.is_behind.load(Ordering::Relaxed) {
             let mebibytes = unflushed.saturating_sub(before) as f64 / f64::from(1 << 20);
             thread::sleep(self.shared.update_delay().mul_f64(mebibytes));
@@ -320,6 +325,7 @@ impl StateStore for StateDb {
         if unflushed >= self.shared.setup.options.write_buffer_bytes {
             self.shared.flush()?;
         }
+
         self.shared.durations.write.record(begun.elapsed());
         Ok(())
     }
@@ -351,33 +357,20 @@ impl StateShared {
         self.check(&database)?;
         let Some(writes) = self.change(StateVersion::begin_flush) else { return Ok(database) };
         let begun = Instant::now();
+
         // One batch, because RocksDB may flush at any time, and must then have all or nothing.
-        let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
-        for table in Table::ALL {
-            let family = family(database.db(), table);
-            // A file that removes only unknown keys would reach the last level unchanged, and stay
-            // there. Each search for the head of a queue would step over it.
-            let mut removes_nothing = table == Table::Live;
-            for (key, value) in writes.table(table) {
-                match value {
-                    Some(value) => batch.put_cf(family, key, value),
-                    None if removes_nothing
-                        && matches!(database.db().get_pinned_cf(family, key), Ok(None)) => {}
-                    None => {
-                        removes_nothing = false;
-                        batch.delete_cf(family, key);
-                    }
-                }
-            }
-        }
+        let batch = write_batch(database.db(), &writes);
         let mut options = WriteOptions::default();
+        // The Raft log has all that a crash can lose.
         options.disable_wal(true);
         let written = database.db().write_opt(batch, &options);
         written.map_err(|error| self.fail(failed(&database.folder, "writing", &error)))?;
+
         let stored = before.renewed();
         self.change(|version| version.end_flush(stored));
         // RocksDB has a copy.
         drop((before, writes));
+
         let families: Vec<&ColumnFamily> =
             Table::ALL.into_iter().map(|table| family(database.db(), table)).collect();
         let families: Vec<&&ColumnFamily> = families.iter().collect();
@@ -385,6 +378,7 @@ impl StateShared {
         options.set_wait(true);
         let flushed = database.db().flush_cfs_opt(&families, &options);
         flushed.map_err(|error| self.fail(failed(&database.folder, "flushing", &error)))?;
+
         self.durations.flush.record(begun.elapsed());
         self.update_delay();
         Ok(database)
@@ -430,6 +424,31 @@ impl StateShared {
         self.failed.notify_waiters();
         first
     }
+}
+
+/// The writes that were in memory, for RocksDB.
+fn write_batch(db: &DB, writes: &RecentWrites) -> WriteBatch {
+    let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
+    for table in Table::ALL {
+        let family = family(db, table);
+        // A file that removes only unknown keys would reach the last level unchanged, and stay
+        // there. Each search for the head of a queue would step over it. So such removals are left
+        // out, until one is needed.
+        let mut removes_nothing = table == Table::Live;
+        let is_unknown = |key: &Bytes| matches!(db.get_pinned_cf(family, key), Ok(None));
+
+        for (key, value) in writes.table(table) {
+            match value {
+                Some(value) => batch.put_cf(family, key, value),
+                None if removes_nothing && is_unknown(key) => {}
+                None => {
+                    removes_nothing = false;
+                    batch.delete_cf(family, key);
+                }
+            }
+        }
+    }
+    batch
 }
 
 impl Drop for StateShared {
@@ -550,6 +569,8 @@ impl StateView for StateDbView<'_> {
             return Err(failure.clone());
         }
         let Some(options) = self.scan_options(from, to) else { return Ok(()) };
+
+        // Merges the writes in memory with RocksDB's keys. For the same key, memory is newer.
         let mut written = self.written_in(table, from, to).peekable();
         let mut pairs = self.snapshot.raw_iterator_cf_opt(family(self.db, table), options);
         pairs.seek(from);
@@ -559,6 +580,7 @@ impl StateView for StateDbView<'_> {
                 // A failure may hide a key that comes before the next one in memory.
                 pairs.status().map_err(|error| self.failed(error))?;
             }
+
             let is_next =
                 |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
             let (key, value) = match (written.next_if(is_next), stored) {
@@ -566,6 +588,7 @@ impl StateView for StateDbView<'_> {
                 (None, Some((key, value))) => (key, Some(value)),
                 (None, None) => return Ok(()),
             };
+
             if value.is_some_and(|value| visit(key, value).is_break()) {
                 return Ok(());
             }

@@ -75,23 +75,36 @@ pub fn range_counted<K: KeyCollector>(
     request: &RangeRequest,
     remembered: Option<CachedCount>,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
-    split_rejection((|| {
+    with_rejection(|| {
         request.validate()?;
-        let bounds @ (current, compacted) = (current_revision(view)?, compacted(view)?);
-        check_revision(view, &request.range, request.revision, current, compacted)?;
+        let bounds @ (current, _) = readable_revisions(view, request)?;
         let at = read_at(view, request.revision, current)?;
-        let known = match remembered {
-            Some(known) => count_cache::update_count(
-                view,
-                &request.range,
-                known,
-                at.unwrap_or(current),
-                bounds,
-            )?,
+
+        // The count is that of an earlier revision, and is brought up to this one.
+        let revision = at.unwrap_or(current);
+        let count = match remembered {
+            Some(known) => {
+                count_cache::update_count(view, &request.range, known, revision, bounds)?
+            }
             None => None,
         };
-        Ok((current, range::collect(view, request, at, known)?))
-    })())
+        Ok((current, range::collect(view, request, at, count)?))
+    })
+}
+
+/// Runs a read, and separates a rejection of the request from a failure of the store.
+fn with_rejection<T>(read: impl FnOnce() -> Result<T, ApplyError>) -> StateResult<T> {
+    split_rejection(read())
+}
+
+/// Returns the current and the compacted revision, if the revision of the request can be read.
+fn readable_revisions(
+    view: &dyn StateView,
+    request: &RangeRequest,
+) -> Result<(Revision, Revision), ApplyError> {
+    let (current, compacted) = (current_revision(view)?, compacted(view)?);
+    check_revision(view, &request.range, request.revision, current, compacted)?;
+    Ok((current, compacted))
 }
 
 /// Reads one part of a range: at most `keys` keys in order and about `bytes` bytes, but at least
@@ -103,14 +116,13 @@ pub fn page(
     keys: usize,
     bytes: usize,
 ) -> StateResult<(Revision, Vec<KeyValue>, bool)> {
-    split_rejection((|| {
+    with_rejection(|| {
         request.validate()?;
-        let current = current_revision(view)?;
-        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
-        let (kvs, more) =
-            range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
+        let (current, _) = readable_revisions(view, request)?;
+        let at = read_at(view, request.revision, current)?;
+        let (kvs, more) = range::page(view, request, at, keys, bytes)?;
         Ok((current, kvs, more))
-    })())
+    })
 }
 
 /// Sums the result of `weigh` over all keys in the response to `request`, without reading values;
@@ -120,13 +132,12 @@ pub fn measure(
     request: &RangeRequest,
     weigh: fn(&KeyValue, u64) -> u64,
 ) -> StateResult<(Revision, RangeMeasure)> {
-    split_rejection((|| {
+    with_rejection(|| {
         request.validate()?;
-        let current = current_revision(view)?;
-        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
+        let (current, _) = readable_revisions(view, request)?;
         let at = read_at(view, request.revision, current)?;
         Ok((current, range::measure(view, request, at, weigh)?))
-    })())
+    })
 }
 
 /// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a
@@ -138,11 +149,7 @@ pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage
 
 /// Checks that the revision of a request can be read. Returns the current revision.
 pub fn check_readable(view: &dyn StateView, request: &RangeRequest) -> StateResult<Revision> {
-    split_rejection((|| {
-        let current = current_revision(view)?;
-        check_revision(view, &request.range, request.revision, current, compacted(view)?)?;
-        Ok(current)
-    })())
+    split_rejection(readable_revisions(view, request).map(|(current, _)| current))
 }
 
 /// Returns the revision to read at. `None` means that the newest versions can be read directly,
@@ -164,7 +171,7 @@ fn read_at(
 /// It is equal on all members with the same revision and the same compacted revision, regardless of
 /// what each has physically removed. It reads the whole store.
 pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHash> {
-    split_rejection((|| {
+    with_rejection(|| {
         let current = current_revision(view)?;
         let compacted = compacted(view)?;
         if revision > 0 && revision < compacted {
@@ -173,32 +180,28 @@ pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHas
             return Err(Rejection::Compacted { requested: revision, compacted }.into());
         }
         check_revision(view, &KeyRange::all(), revision, current, compacted)?;
+
         let revision = if revision > 0 { revision } else { current };
-        Ok(StateHash {
-            hash: crate::kv::hash::keys(view, revision, compacted)?,
-            revision,
-            compacted,
-        })
-    })())
+        let hash = crate::kv::hash::keys(view, revision, compacted)?;
+        Ok(StateHash { hash, revision, compacted })
+    })
 }
 
 /// Executes a read-only transaction. Also returns the current revision. A transaction that may
 /// write is rejected, because it must go through the log.
 pub fn txn_read_only(view: &dyn StateView, request: &Txn) -> StateResult<(Revision, TxnResponse)> {
-    split_rejection((|| {
+    with_rejection(|| {
         validate_txn(request)?;
         if !request.is_read_only() {
-            let rejection = Rejection::invalid(
-                "transaction",
-                "it may write, so it can't be executed as a read",
-            );
-            return Err(ApplyError::Rejected(rejection));
+            let why = "it may write, so it can't be executed as a read";
+            return Err(Rejection::invalid("transaction", why).into());
         }
+
         let current = current_revision(view)?;
         let at = read_at(view, 0, current)?;
         let response = txn::read_only(view, request, at, (current, compacted(view)?))?;
         Ok((current, response))
-    })())
+    })
 }
 
 /// Returns the changes of the existing revisions in `from..=to_inclusive`. The result starts with
@@ -214,11 +217,11 @@ pub fn history(
     to_inclusive: Revision,
     max_bytes: usize,
 ) -> StateResult<(Vec<RevisionEvents>, Option<u32>)> {
-    split_rejection((|| {
+    with_rejection(|| {
         // Exclude the revision of a rollback in progress.
         let to = to_inclusive.min(current_revision(view)?);
         history::history(view, compacted(view)?, (from, part), to, max_bytes)
-    })())
+    })
 }
 
 /// Returns the number of members, without those that are only announced.
@@ -236,15 +239,13 @@ pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
 /// Without a rotation, other members reject these members until they have a new certificate.
 pub fn stranded(view: &dyn StateView) -> Result<StrandedMembers, StorageFailure> {
     let trusted = trusted(view)?;
-    let target = trusted
-        .rotation
-        .as_ref()
-        .filter(|it| it.phase == RotationPhase::Reissue)
-        .map(|it| it.target);
+    let reissuing = trusted.rotation.as_ref().filter(|it| it.phase == RotationPhase::Reissue);
+    let target = reissuing.map(|rotation| rotation.target);
     let stays = |issuer| match target {
         Some(target) => issuer == target,
         None => trusted.accepts(issuer),
     };
+
     let mut stranded = Vec::new();
     for member in members(view)? {
         let record = node(view, member.record.id)?;

@@ -45,7 +45,8 @@ wire_struct!(KeyringContent { keys, node_keys });
 #[derive(Clone)]
 struct OpenKeyring {
     version: u64,
-    held: StoredMemberKey,
+    /// The member key as it is in the file.
+    stored_key: StoredMemberKey,
     member_key: DataKey,
     content: KeyringContent,
 }
@@ -63,7 +64,7 @@ impl OpenKeyring {
         let file = KeyringFile {
             format: FORMAT,
             version: self.version,
-            member_key: self.held.clone(),
+            member_key: self.stored_key.clone(),
             content: self.member_key.seal(CONTENT, &plain),
         };
         write_private(&dir.join(KEYRING_FILE), &with_checksum(&file.to_bytes()))?;
@@ -76,7 +77,7 @@ impl OpenKeyring {
     fn rekey(&mut self, version: u64, unlock: Option<&UnlockKey>) {
         self.member_key = DataKey::generate(0);
         self.version = version;
-        self.held = match unlock {
+        self.stored_key = match unlock {
             Some(unlock) => {
                 StoredMemberKey::Wrapped { version, key: unlock.wrap(&self.member_key) }
             }
@@ -94,6 +95,7 @@ fn read(dir: &Path) -> Result<KeyringFile, StartError> {
              {DAMAGED}"
         ))
     })?;
+
     let body = without_checksum(&bytes).map(Bytes::copy_from_slice);
     let file = body.and_then(|body| KeyringFile::from_bytes(body).ok());
     let file =
@@ -127,12 +129,13 @@ impl Keystore {
             Some((version, key)) => (*version, UnlockKey::from_bytes(key.key.as_ref())),
             None => (0, None),
         };
+
         let member_key = DataKey::generate(0);
         let content =
             KeyringContent { keys: SealingKeys { unlock: None, ..keys }, node_keys: Vec::new() };
         let mut open = OpenKeyring {
             version,
-            held: StoredMemberKey::Clear(member_key.clone()),
+            stored_key: StoredMemberKey::Clear(member_key.clone()),
             member_key,
             content,
         };
@@ -140,6 +143,7 @@ impl Keystore {
             open.content.node_keys = vec![Bytes::copy_from_slice(node_key)];
             open.rekey(version, unlock.as_ref());
         }
+
         open.save(dir)?;
         Ok(Self { dir: dir.into(), keyring, open: Mutex::new(open) })
     }
@@ -163,6 +167,7 @@ impl Keystore {
                 unlock.unwrap(key).ok_or_else(|| locked(true))?
             }
         };
+
         let plain = member_key.open(CONTENT, &file.content);
         let content =
             plain.and_then(|plain| KeyringContent::from_bytes(Bytes::copy_from_slice(&plain)).ok());
@@ -170,9 +175,10 @@ impl Keystore {
             let why = format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}");
             return Err(StartError::data_dir(dir, why));
         };
+
         let keyring = Keyring::from_keys(content.keys.keys.clone(), content.keys.active)?;
         let open =
-            OpenKeyring { version: file.version, held: file.member_key, member_key, content };
+            OpenKeyring { version: file.version, stored_key: file.member_key, member_key, content };
         Ok(Self { dir: dir.into(), keyring, open: Mutex::new(open) })
     }
 
@@ -186,6 +192,7 @@ impl Keystore {
         self.open.lock().version
     }
 
+    /// Changes a copy and saves it. The keyring in memory follows only if that succeeds.
     fn change(&self, change: impl FnOnce(&mut OpenKeyring)) -> Result<(), StorageFailure> {
         let mut held = self.open.lock();
         let mut open = held.clone();
@@ -235,6 +242,7 @@ impl Keystore {
             // Write the private key to its own file before it is removed from the keyring.
             write_private(&pem, credentials.to_pem().key.as_bytes())?;
         }
+
         self.change(|open| {
             // A newer certificate may have been saved since `credentials` were read: keep its key.
             let key = Bytes::copy_from_slice(&credentials.key);
@@ -243,6 +251,7 @@ impl Keystore {
             }
             open.rekey(version, unlock);
         })?;
+
         if unlock.is_none() {
             return Ok(());
         }
@@ -258,6 +267,7 @@ impl Keystore {
         if let Some(key) = newest.and_then(|key| NodeKey::from_der(&key).ok()) {
             return Ok(key);
         }
+
         let key = NodeKey::generate();
         let keys = vec![Bytes::copy_from_slice(key.der()), Bytes::copy_from_slice(current)];
         self.change(|open| open.content.node_keys = keys)?;
@@ -275,9 +285,10 @@ impl Keystore {
             open.content.node_keys.insert(0, key);
             open.content.node_keys.truncate(NODE_KEYS);
         })?;
+
         // Nobody can lock the disk before the key is written in plaintext.
         let open = self.open.lock();
-        if matches!(open.held, StoredMemberKey::Clear(_)) {
+        if matches!(open.stored_key, StoredMemberKey::Clear(_)) {
             write_credentials(&dir, credentials)?;
         } else {
             let files = credentials.to_pem();
@@ -294,7 +305,7 @@ impl Keystore {
         let open = self.open.lock();
         let text = fs::read_to_string(&path).unwrap_or_default();
         let known = open.content.node_keys.iter().any(|key| text == key_text(key));
-        match &open.held {
+        match &open.stored_key {
             StoredMemberKey::Clear(_) if !certified || known => Ok(()),
             StoredMemberKey::Clear(_) => {
                 let what = "it is missing or damaged; the next start restores it from the keyring";
@@ -317,11 +328,11 @@ impl Keystore {
         let pem = self.dir.join("cert").join("key.pem");
         let there = fs::read(&pem).unwrap_or_default();
         let right = credentials.to_pem().key;
-        if matches!(self.open.lock().held, StoredMemberKey::Wrapped { .. })
-            || there == right.as_bytes()
-        {
+        let is_locked = matches!(self.open.lock().stored_key, StoredMemberKey::Wrapped { .. });
+        if is_locked || there == right.as_bytes() {
             return Ok(());
         }
+
         tracing::warn!(file = %pem.display(), "restored a missing, damaged or outdated private key");
         write_private(&pem, right.as_bytes())
     }
@@ -332,7 +343,7 @@ impl Keystore {
         let at = |name: &str| dir.join(name);
         let open = self.open.lock();
         let mut last = Rejection::CertificateRejected { why: "its private key is missing".into() };
-        if matches!(open.held, StoredMemberKey::Clear(_)) {
+        if matches!(open.stored_key, StoredMemberKey::Clear(_)) {
             match read_credentials(&at("cacert.pem"), &at("cert.pem"), &at("key.pem")) {
                 // After an interrupted renewal or damage of the file, the keyring has the key.
                 Err(rejection) => last = rejection,
@@ -342,6 +353,7 @@ impl Keystore {
             // A crash right after locking may have left the file.
             let _ = fs::remove_file(at("key.pem"));
         }
+
         let text = |name: &str| {
             fs::read_to_string(at(name)).map_err(|error| {
                 Rejection::invalid(format!("file {}", at(name).display()), error.to_string())
@@ -349,13 +361,10 @@ impl Keystore {
         };
         let cacert = text("cacert.pem")?;
         let cert = text("cert.pem")?;
+        // The certificate belongs to one of the stored keys.
         for key in &open.content.node_keys {
-            let key = key_text(key);
-            match Credentials::from_pem(&PemFiles {
-                cacert: cacert.clone(),
-                cert: cert.clone(),
-                key,
-            }) {
+            let files = PemFiles { cacert: cacert.clone(), cert: cert.clone(), key: key_text(key) };
+            match Credentials::from_pem(&files) {
                 Ok(credentials) => return Ok(credentials),
                 Err(rejection) => last = rejection,
             }

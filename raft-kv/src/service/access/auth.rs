@@ -142,32 +142,33 @@ impl AccessControl {
         if current_certificate {
             Box::pin(require_current_certificate(&self.member, origin, timeout)).await?;
         }
-        // A client of the etcd API may have no certificate.
-        if let Request::Command { command, .. } = call
-            && (origin.node.is_some() || *caller != Caller::Internal)
-            && let Err(rejection) = reserved_keys::check(command)
+
+        // Only this process may write the reserved keys. A client of the etcd API may have no
+        // certificate, and so no node.
+        let is_external = origin.node.is_some() || *caller != Caller::Internal;
+        if is_external
+            && let Request::Command { command, .. } = call
+            && let Err(denied) = reserved_keys::check(command)
         {
-            // Invalid arguments are reported before missing permissions, as in etcd.
-            raft_kv_store::validate(command)?;
-            return Err(rejection.into());
+            return Err(first_rejection(call, denied));
         }
+
         // A request that is not a log command is not authorized again, so check it on an up-to-date
         // state.
-        if let Some(node) =
-            origin.cluster_node(self.member.me).filter(|_| authorize_on == AuthorizeOn::UpToDate)
-        {
+        let needs_current_state = authorize_on == AuthorizeOn::UpToDate;
+        if needs_current_state && let Some(node) = origin.cluster_node(self.member.me) {
             self.member.barrier(timeout).await?;
             self.member.read(|view| raft_kv_store::read::check_node(view, node))??;
         }
-        if caller.is_unrestricted()
-            || permission == AccessRequest::Open
-            || authorize_on == AuthorizeOn::Served
-        {
+
+        let needs_no_permission = caller.is_unrestricted() || permission == AccessRequest::Open;
+        if needs_no_permission || authorize_on == AuthorizeOn::Served {
             return Ok(());
         }
-        if authorize_on == AuthorizeOn::UpToDate {
+        if needs_current_state {
             self.member.barrier(timeout).await?;
         }
+
         // The cluster and the leases of workers are protected even while authentication is
         // disabled.
         let is_protected =
@@ -175,22 +176,19 @@ impl AccessControl {
         if !self.member.runtime.auth_enabled() && !is_protected {
             return Ok(());
         }
-        let refused = self.member.read(|view| match call {
+
+        let verdict = self.member.read(|view| match call {
             // A stream of lease renewals may last for hours. Changes of users and roles must not
             // end it.
             Request::LeaseKeepAlive(_) => still_authorized(view, caller, &permission),
             _ => authorize(view, caller, &permission),
         })?;
-        let refused = refused.err();
-        match (refused, call) {
-            (None, _) => Ok(()),
-            // Invalid arguments are reported before missing permissions, as in etcd.
-            (Some(rejection), Request::Command { command, .. }) => {
-                raft_kv_store::validate(command)?;
-                Err(rejection.into())
-            }
-            (Some(rejection), _) => Err(rejection.into()),
-        }
+        verdict.map_err(|denied| first_rejection(call, denied))
+    }
+
+    /// Checks a permission with the users and roles that this member has now.
+    fn check_now(&self, caller: &Caller, access: &AccessRequest) -> Result<(), Error> {
+        Ok(self.member.read(|view| still_authorized(view, caller, access))??)
     }
 
     /// Rejects a watch if the caller may not read the keys now.
@@ -199,9 +197,7 @@ impl AccessControl {
             Caller::Bearer { token } => &self.bearer(token)?.unwrap_or(Caller::Anonymous),
             known => known,
         };
-        Ok(self
-            .member
-            .read(|view| still_authorized(view, caller, &AccessRequest::Watch(range)))??)
+        self.check_now(caller, &AccessRequest::Watch(range))
     }
 
     /// Rejects further parts of a read if the caller may no longer read the keys.
@@ -209,17 +205,13 @@ impl AccessControl {
         if caller.is_unrestricted() || !self.member.runtime.auth_enabled() {
             return Ok(());
         }
-        Ok(self
-            .member
-            .read(|view| still_authorized(view, caller, &AccessRequest::Range(range)))??)
+        self.check_now(caller, &AccessRequest::Range(range))
     }
 
     /// Rejects a caller that may not write these keys now.
     pub(crate) fn may_write(&self, caller: &Caller, range: &KeyRange) -> Result<(), Error> {
         let delete = Command::Delete(DeleteRequest::new(range.clone()));
-        Ok(self
-            .member
-            .read(|view| still_authorized(view, caller, &AccessRequest::Command(&delete)))??)
+        self.check_now(caller, &AccessRequest::Command(&delete))
     }
 
     /// Rejects a caller that may not change the tasks and the state of an orchestrator.
@@ -229,9 +221,7 @@ impl AccessControl {
         timeout: Duration,
     ) -> Result<(), Error> {
         let caller = self.resolve_origin(origin, timeout).await?.caller;
-        Ok(self
-            .member
-            .read(|view| still_authorized(view, &caller, &AccessRequest::Orchestration))??)
+        self.check_now(&caller, &AccessRequest::Orchestration)
     }
 
     /// Rejects a caller that is not an administrator. Does not wait for other members, so it works
@@ -242,7 +232,7 @@ impl AccessControl {
         timeout: Duration,
     ) -> Result<(), Error> {
         let caller = self.resolve_origin(origin, timeout).await?.caller;
-        Ok(self.member.read(|view| still_authorized(view, &caller, &AccessRequest::Admin))??)
+        self.check_now(&caller, &AccessRequest::Admin)
     }
 
     /// Rejects a caller that is not an administrator before it sends `request`. The audit log shows
@@ -309,11 +299,9 @@ impl AccessControl {
     async fn wait_for_token_key(&self, timeout: Duration) -> Result<(), Error> {
         let mut changes = self.member.runtime.trust_changes();
         let deadline = tokio::time::Instant::now() + timeout;
-        while self
-            .member
-            .read(status)
-            .map(|status| status.enabled && status.token_key.0.is_empty())?
-        {
+        let lacks_key = |status: AuthStatus| status.enabled && status.token_key.0.is_empty();
+
+        while lacks_key(self.member.read(status)?) {
             if !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
@@ -334,6 +322,7 @@ impl AccessControl {
                        wait for that with `raft-kv ca status --watch`, and try again";
             return Err(Rejection::invalid("request", why).into());
         }
+
         self.seal_secrets(&mut change)?;
         let (header, _) = origin.apply(&self.member, Command::Auth(change), timeout).await?;
         Ok((header, Response::Done))
@@ -360,6 +349,7 @@ impl AccessControl {
         if !status.enabled {
             return Err(AuthRejection::NotEnabled.into());
         }
+
         let password_revision = user.as_ref().map_or(0, |user| user.password_revision);
         let hash =
             self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
@@ -369,19 +359,12 @@ impl AccessControl {
             let hash = hash.as_deref().unwrap_or(DUMMY_PASSWORD_HASH);
             bcrypt::verify(password, hash).unwrap_or(false) && known
         };
-        if !self
-            .logins
-            .check(
-                (origin.node, origin.source()),
-                &name,
-                guess.as_bytes(),
-                origin.queue_timeout(timeout),
-                is_correct,
-            )
-            .await?
-        {
+        let sender = (origin.node, origin.source());
+        let timeout = origin.queue_timeout(timeout);
+        if !self.logins.check(sender, &name, guess.as_bytes(), timeout, is_correct).await? {
             return Err(AuthRejection::Failed.into());
         }
+
         // If the password has changed in the meantime, the token is already invalid.
         let claims = Claims {
             user: name,
@@ -434,6 +417,7 @@ impl AccessControl {
                 ExternalRights::Etcd { .. } => Ok(Caller::EtcdClient),
             };
         }
+
         let identity = certificate.identity();
         match identity.role {
             Role::Manager => return Ok(Caller::Internal),
@@ -442,6 +426,8 @@ impl AccessControl {
             }
             Role::Client | Role::Worker => {}
         }
+
+        // The rights of a certificate never change, so they are read once for each connection.
         let issued_for = match certificate.issued_for().get() {
             Some(known) => known,
             None => match self.member.read(|view| raft_kv_store::read::node(view, identity.node)) {
@@ -451,6 +437,7 @@ impl AccessControl {
                 Err(error) => return Err(error),
             },
         };
+
         match issued_for {
             IssuedFor::Administrator => Ok(Caller::Administrator),
             IssuedFor::Orchestrator => Ok(Caller::Orchestrator),
@@ -466,14 +453,15 @@ impl AccessControl {
         let invalid = || Error::from(AuthRejection::InvalidToken);
         let token = Token::read(text);
         let claims = token.as_ref().map(|token| &token.claims);
-        let (status, held) = self.member.read(|view| {
+        let (status, stored_user) = self.member.read(|view| {
             let status: AuthStatus = status(view)?;
-            let held = match claims {
+            let stored_user = match claims {
                 Some(claims) if status.enabled => user(view, &claims.user)?,
                 _ => None,
             };
-            Ok((status, held))
+            Ok((status, stored_user))
         })?;
+
         let key = status.token_key.key().unwrap_or_default();
         if claims.is_some_and(|claims| claims.revision > status.revision || claims.key > key) {
             // The token may depend on changes of users or keys that this member has not applied
@@ -483,11 +471,13 @@ impl AccessControl {
         if !status.enabled {
             return Ok(None);
         }
+
         let token = token.ok_or_else(invalid)?;
-        let is_held = held.is_some_and(|user| {
+        // A new password ends the tokens of the old one.
+        let has_same_password = stored_user.is_some_and(|user| {
             user.password.is_some() && user.password_revision == token.claims.password_revision
         });
-        if !is_held || self.use_token(&token, &status)?.is_none() {
+        if !has_same_password || self.use_token(&token, &status)?.is_none() {
             return Err(invalid());
         }
         Ok(Some(Caller::User { name: token.claims.user, revision: status.revision }))
@@ -505,6 +495,16 @@ impl AccessControl {
             !status.token_key.0.is_empty() && token.is_signed_with(&self.token_key(status)?);
         Ok(is_signed.then(|| self.token_uses.begin(&token.claims, now_millis())).flatten())
     }
+}
+
+/// The error for a request without permission. As in etcd, invalid arguments are reported first.
+fn first_rejection(call: &Request, denied: Rejection) -> Error {
+    if let Request::Command { command, .. } = call
+        && let Err(invalid) = raft_kv_store::validate(command)
+    {
+        return invalid.into();
+    }
+    denied.into()
 }
 
 /// The token in the value of the header `Authorization`.

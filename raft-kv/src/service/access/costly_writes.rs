@@ -28,10 +28,8 @@ pub(crate) struct CostlyWrites {
 
 impl CostlyWrites {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self {
-            member,
-            turns: FairQueue::new(MAX_TXN_READ_KEYS as usize, MAX_TXN_READ_KEYS as usize),
-        }
+        let keys = MAX_TXN_READ_KEYS as usize;
+        Self { member, turns: FairQueue::new(keys, keys) }
     }
 
     /// Checks the cost of a command, then waits until it is applied. The limits of `sender` apply.
@@ -48,11 +46,13 @@ impl CostlyWrites {
     ) -> Result<(Header, CommandResponse), Error> {
         // Invalid arguments are reported first, as when the command is applied.
         raft_kv_store::validate(&command)?;
+
         let since = Instant::now();
-        let has_key = origin.idempotency_key.is_some();
+        let is_repeatable = origin.idempotency_key.is_some();
         let node = sender.node;
         let queue_timeout = || sender.queue_timeout(timeout).saturating_sub(since.elapsed());
         let left = || queue_timeout().min(timeout);
+
         let mut keys = self.cost(node, &origin, &command, queue_timeout()).await;
         if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
             // Others may have deleted the keys, which this member may not know yet.
@@ -61,25 +61,28 @@ impl CostlyWrites {
         }
         let keys = match keys {
             // The members reject it too, and store the rejection for retries.
-            Err(Error::Rejected(_)) if has_key => MAX_TXN_READ_KEYS,
+            Err(Error::Rejected(_)) if is_repeatable => MAX_TXN_READ_KEYS,
             // Members can't reject it, because they differ in the deleted keys that they still
             // have. A rejection that is not stored would be wrong for a retry that arrives later.
-            Ok(None) if has_key => return Err(Error::NotDone(NotDone::Busy)),
+            Ok(None) if is_repeatable => return Err(Error::NotDone(NotDone::Busy)),
             keys => keys?.ok_or_else(too_many_skipped)?,
         };
+
         // A delete that has more keys than there are turns waits until it is the only one.
         let turns = keys.clamp(1, MAX_TXN_READ_KEYS) as usize;
         let turn = tokio::time::timeout(queue_timeout(), self.turns.turn(node, turns));
         let turn = turn.await.map_err(|_| Error::NotDone(NotDone::Busy))?;
+
         if command.must_apply_alone() {
             // More keys may have changed while it waited for its turn.
             self.member.barrier(left()).await?;
             let checked = self.cost(node, &origin, &command, queue_timeout()).await;
-            if has_key && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
+            if is_repeatable && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
             checked?.ok_or_else(too_many_skipped)?;
         }
+
         let member = self.member.clone();
         let left = left();
         if left.is_zero() {

@@ -1,5 +1,7 @@
 //! Adds members to the cluster: new ones with a join token or as peers, and damaged ones under a
 //! new ID.
+//!
+//! A new member starts as a learner, which does not count for the quorum (thesis, §4.2.1).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::service::context::Service;
 const REJOIN_TRIES: u32 = 20;
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
 
+/// Adds a member that has sent a token.
 pub(crate) async fn join(
     service: &Arc<Service>,
     from: IpAddr,
@@ -43,6 +46,7 @@ pub(crate) async fn join(
         }
     };
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
+
     if token.role == Role::Manager {
         service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
         if request.kind == Some(MemberKind::Witness) {
@@ -53,6 +57,7 @@ pub(crate) async fn join(
             );
         }
     }
+
     admit_new(service, request, Admission::Token(token)).await
 }
 
@@ -76,6 +81,19 @@ enum Admission {
     Rejoin(OldMember),
 }
 
+impl Admission {
+    /// Whether a purge (`ca rotate --stolen`) has happened since this was checked. Each one raises
+    /// `stolen`.
+    fn is_older_than_purge(&self, stolen: DataKeyId) -> bool {
+        match self {
+            // A purge revokes the token, which is checked again.
+            Self::Token(_) => false,
+            Self::Peer(_) => stolen != 0,
+            Self::Rejoin(old) => stolen != old.stolen,
+        }
+    }
+}
+
 async fn admit_new(
     service: &Arc<Service>,
     request: JoinRequest,
@@ -85,18 +103,34 @@ async fn admit_new(
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
     let admitted =
         admit_member(service, &request.request, requested.clone(), request.kind, admission).await;
+
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
-        && let (Some(owner), _) = service.member.node_records(owner)?
-        && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
-        && (request.kind != Some(MemberKind::Witness)
-            || service.member.read(|view| raft_kv_store::witness::is_witness(view, owner.id))?)
-        && !service.member.responds(&owner).await
+        && is_earlier_attempt(service, owner, &requested, request.kind).await?
     {
-        // An interrupted attempt of the same member was completed in the meantime. The next one
-        // replaces it.
+        // The next attempt replaces it.
         return Err(Error::NotDone(NotDone::ChangeInProgress));
     }
     admitted
+}
+
+/// Whether the member `id` comes from an interrupted attempt of the node that asks to join now.
+async fn is_earlier_attempt(
+    service: &Service,
+    id: NodeId,
+    requested: &RequestedMember,
+    kind: Option<MemberKind>,
+) -> Result<bool, Error> {
+    let (Some(record), _) = service.member.node_records(id)? else { return Ok(false) };
+    if record.name != requested.name || record.addr != requested.addr {
+        return Ok(false);
+    }
+
+    // A witness replaces only a witness.
+    let is_witness = || service.member.read(|view| raft_kv_store::witness::is_witness(view, id));
+    if kind == Some(MemberKind::Witness) && !is_witness()? {
+        return Ok(false);
+    }
+    Ok(!service.member.responds(&record).await)
 }
 
 /// While it exists, connections of a member stay open even if its old ID is removed.
@@ -134,6 +168,7 @@ pub(crate) async fn rejoin(
     let Some(identity) = identity else {
         return Err(Rejection::NotAllowed { role: "client".into() }.into());
     };
+
     // Do not start without a quorum or after the node has disconnected. The next steps remove its
     // old ID, after which it could not ask again.
     tokio::select! {
@@ -141,34 +176,38 @@ pub(crate) async fn rejoin(
         confirmed = service.member.barrier(service.member.runtime.request_timeout()) => confirmed?,
     }
     let (standing, sealing) = service.member.read(|view| {
-        Ok((
-            raft_kv_store::read::standing(view, identity.node)?,
-            raft_kv_store::read::sealing(view)?,
-        ))
+        let standing = raft_kv_store::read::standing(view, identity.node)?;
+        Ok((standing, raft_kv_store::read::sealing(view)?))
     })?;
     if standing == NodeStanding::Removed {
         return Err(purged());
     }
+
     let old = OldMember { id: identity.node, stolen: sealing.stolen };
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
+
     // A read replica or a witness stays one.
     let kind = service.member.read(raft_kv_store::read::kinds)?.remove(&identity.node);
     // Another request may just have removed the member.
     let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
+
     let mut tries = 0;
     loop {
         let answered =
             admit_member(service, &request, requested.clone(), kind, Admission::Rejoin(old)).await;
+
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
         let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
         let repeatable = taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
         let members = service.member.runtime.read(raft_kv_store::read::members)?;
-        let known = members.iter().any(|member| member.record.id == identity.node);
-        if !repeatable || known || tries == REJOIN_TRIES {
+        // While its old ID exists, the node can ask again by itself.
+        let can_ask_again = members.iter().any(|member| member.record.id == identity.node);
+        if !repeatable || can_ask_again || tries == REJOIN_TRIES {
             return answered;
         }
+
         tries += 1;
         tokio::time::sleep(REJOIN_PAUSE).await;
     }
@@ -205,10 +244,11 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
     if service.member.responds(old).await {
         return Ok(());
     }
+
     tracing::info!(id = %old.id, name = old.name, "a new member replaces one that does not respond");
     let removal = ConfChange::Remove(old.id);
-    match service.member.change_membership(removal, service.member.runtime.request_timeout()).await
-    {
+    let timeout = service.member.runtime.request_timeout();
+    match service.member.change_membership(removal, timeout).await {
         // The others may return, so the new member can try again.
         Err(Error::Rejected(Rejection::MemberRequired { why, .. })) => {
             let why =
@@ -235,7 +275,55 @@ async fn add_in_turn(
     }
 }
 
-/// Adds a member, under a new ID unless it was announced.
+/// The place that a new member gets in the cluster.
+struct Place {
+    id: NodeId,
+    kind: Option<MemberKind>,
+    role: Role,
+    /// A lost member with the same name and address, which must be removed first.
+    replaces: Option<MemberRecord>,
+}
+
+impl Place {
+    /// A member with a new ID, unless `member add` has announced one for this address.
+    fn find(
+        service: &Service,
+        members: &[Member],
+        requested: &RequestedMember,
+        kind: Option<MemberKind>,
+        admission: &Admission,
+    ) -> Result<Self, Error> {
+        let is_own = |record: &&MemberRecord| {
+            let is_announced = record.is_announced() && kind.is_none();
+            record.addr == requested.addr && (record.name == requested.name || is_announced)
+        };
+        let previous = members.iter().map(|member| &member.record).find(is_own);
+        if let Admission::Peer(id) = admission
+            && previous.is_none_or(|record| record.id != *id)
+        {
+            // Its place was removed since it was checked.
+            return Err(Error::NotDone(NotDone::ChangeInProgress));
+        }
+
+        // Unless it asks for another kind, it continues as what the lost member was.
+        let kinds = service.member.read(raft_kv_store::read::kinds)?;
+        let previous_kind = previous.and_then(|record| kinds.get(&record.id).copied());
+        let kind = kind.or(previous_kind);
+        let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
+
+        // A witness must not push a member with data out. Its name and address are then simply
+        // taken.
+        let previous = previous.filter(|_| role != Role::Witness || previous_kind == kind);
+        Ok(match previous {
+            Some(record) if record.is_announced() => {
+                Self { id: record.id, kind, role, replaces: None }
+            }
+            _ => Self { id: NodeId(random()), kind, role, replaces: previous.cloned() },
+        })
+    }
+}
+
+/// Adds a member: frees its name and address, issues its certificate, and changes the membership.
 async fn admit_member(
     service: &Arc<Service>,
     request: &[u8],
@@ -243,85 +331,69 @@ async fn admit_member(
     kind: Option<MemberKind>,
     admission: Admission,
 ) -> ServiceResult {
-    let RequestedMember { name, addr, client_url } = requested;
-    check_name(&name)?;
-    check_addr(&addr)?;
-    check_client_url(&client_url)?;
+    let member = &service.member;
+    let timeout = member.runtime.request_timeout();
+
     // Reject an invalid request before anything is changed for it.
+    check_name(&requested.name)?;
+    check_addr(&requested.addr)?;
+    check_client_url(&requested.client_url)?;
     raft_kv_net::pki::request_public_key(request)?;
-    let members = service.member.runtime.read(raft_kv_store::read::members)?;
-    let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
-    let is_own =
-        |record: &MemberRecord| record.name == name || (record.is_announced() && kind.is_none());
-    let replaced =
-        members.iter().find(|member| member.record.addr == addr && is_own(&member.record));
-    let stolen_before = match admission {
-        Admission::Token(_) => None,
-        Admission::Rejoin(old) => Some(old.stolen),
-        Admission::Peer(id) if replaced.is_some_and(|it| it.record.id == id) => Some(0),
-        // Its place was removed since it was checked.
-        Admission::Peer(_) => return Err(Error::NotDone(NotDone::ChangeInProgress)),
-    };
-    // Unless it asks for another kind, it continues as what the lost member was.
-    let kinds = service.member.read(raft_kv_store::read::kinds)?;
-    let kind = kind.or_else(|| kinds.get(&replaced?.record.id).copied());
-    let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
-    // A witness must not push a member with data out. Its name and address are then simply taken.
-    let replaced =
-        replaced.filter(|it| role != Role::Witness || kinds.get(&it.record.id).copied() == kind);
-    let announced = replaced.filter(|it| it.record.is_announced()).map(|it| it.record.id);
-    let node = announced.unwrap_or_else(|| NodeId(random()));
+
+    let members = member.read(raft_kv_store::read::members)?;
+    let Place { id, kind, role, replaces } =
+        Place::find(service, &members, &requested, kind, &admission)?;
+    let RequestedMember { name, addr, client_url } = requested;
     let hosts = hosts_of(&addr, &client_url);
-    let change =
-        ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
+    let change = ConfChange::add(MemberRecord { id, name: name.clone(), addr, client_url }, kind);
+
     if let Admission::Rejoin(old) = admission
-        && is_known(&old.id)
+        && members.iter().any(|known| known.record.id == old.id)
     {
-        service
-            .member
-            .change_membership(ConfChange::Remove(old.id), service.member.runtime.request_timeout())
-            .await?;
-    } else if let Some(replaced) = replaced.filter(|_| announced.is_none()) {
-        let id = replaced.record.id;
-        service.member.read(|view| raft_kv_store::read::admit_replacement(view, &change, id))??;
-        remove_replaced(service, &replaced.record).await?;
+        member.change_membership(ConfChange::Remove(old.id), timeout).await?;
+    } else if let Some(lost) = replaces {
+        member.read(|view| raft_kv_store::read::admit_replacement(view, &change, lost.id))??;
+        remove_replaced(service, &lost).await?;
     }
-    // Wait until this member has applied the removal, so that the name and address are free in the
-    // check below.
-    service.member.barrier(service.member.runtime.request_timeout()).await?;
-    let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
-    let token_id = token.map_or(String::new(), |token| token.id.clone());
-    let wanted =
-        CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
-    service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+    // Wait until this member has applied the removal, so that the name and address are free.
+    member.barrier(timeout).await?;
+    member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.
+    let token = if let Admission::Token(token) = &admission { Some(token) } else { None };
+    let token_id = token.map_or(String::new(), |token| token.id.clone());
+    let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(id, role, name) };
     let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;
     if let Some(token) = token {
-        service.ca.confirm_token(node, token).await?;
+        service.ca.confirm_token(id, token).await?;
     }
-    // A purge can't see a member between its two IDs.
-    let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
-    let added = match stolen_before.is_some_and(|before| before != stolen) {
-        true => Err(purged()),
-        false => add_in_turn(service, change).await,
+
+    // A purge can't see a member between its two IDs, so it would not have removed this one.
+    let stolen = member.read(raft_kv_store::read::sealing)?.stolen;
+    let added = if admission.is_older_than_purge(stolen) {
+        Err(purged())
+    } else {
+        add_in_turn(service, change).await
     };
     if added.is_err() {
         // Nobody has received the certificate. If the node was added after all, this request is
         // rejected.
-        let forget = TrustChange::NodeRemove { id: node, now: now_seconds() };
+        let forget = TrustChange::NodeRemove { id, now: now_seconds() };
         let _ = service.ca.propose_trust(forget).await;
     }
     let (_, members) = added?;
+
     let keys = match role {
         // A keyring can't be empty. This key seals nothing.
         Role::Witness => SealingKeys { keys: vec![DataKey::generate(0)], active: 0, unlock: None },
         _ => service.ca.handed_keys()?,
     };
     // After a purge, these may already be the new keys.
-    if service.member.read(|view| raft_kv_store::read::removed(view, node))? {
+    if member.read(|view| raft_kv_store::read::removed(view, id))? {
         return Err(purged());
     }
-    let joined = Joined { cluster: service.member.cluster, node, chain, roots, members, keys };
-    Ok((service.member.now()?, Response::Joined(joined)))
+
+    let joined = Joined { cluster: member.cluster, node: id, chain, roots, members, keys };
+    Ok((member.now()?, Response::Joined(joined)))
 }

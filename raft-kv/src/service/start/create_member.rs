@@ -63,8 +63,10 @@ impl NewCluster {
     ) -> Result<Self, StartError> {
         let cluster = ClusterId(random());
         let identity = log::LogIdentity { cluster, node: member.id };
+
         let keyring = Keyring::generate();
         let authority = initial_authority(config, cluster, &keyring)?;
+
         let external = config.external_signer.as_ref().map(Signer::new).transpose()?;
         let roots = [authority.root.clone()];
         let signer = LeafSigner {
@@ -72,17 +74,17 @@ impl NewCluster {
             external: external.as_ref(),
             validity: config.tuning.leaf_validity,
         };
-        let (credentials, node) = signer
-            .first_member(&authority, &roots, (cluster, &[]), &member, NodeKey::generate())
-            .await?;
+        let key = NodeKey::generate();
+        let (credentials, node) =
+            signer.first_member(&authority, &roots, (cluster, &[]), &member, key).await?;
+
         let tokens = Vec::from_iter(token.map(|token| cluster_token_record(token, &keyring)));
-        let voters = voters as u64;
+        let genesis = Genesis { cluster, member, authority, node, tokens, voters: voters as u64 };
+
+        // Up to here, nothing was written.
         dir.begin_data()?;
         let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
-        StateMachine::create(
-            &state,
-            &Genesis { cluster, member, authority, node, tokens, voters },
-        )?;
+        StateMachine::create(&state, &genesis)?;
         Ok(Self { state, keyring, identity, credentials })
     }
 
@@ -96,6 +98,7 @@ impl NewCluster {
         let Self { state, keyring, identity, credentials } = self;
         create_log(dir.path(), tuning, identity, state.view(raft_kv_store::read::applied)?)?;
         drop(state);
+
         let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
         save_credentials(dir, &keystore, &credentials)?;
         dir.write_config(node)?;
@@ -110,12 +113,15 @@ impl NewMember {
         if config.kind == Some(MemberKind::Witness) {
             config.tuning = config.tuning.for_witness();
         }
+
         let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
         let addr = validate_config(&config)?;
         let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
+
         let dir = DataDir::open(&config.data_dir, true)?;
         dir.ensure_vacant()?;
         check_listen_addr(config.listen_addr)?;
+
         let is_addr_set = config.advertise_addr.is_some();
         Ok(Self { config, addr, is_addr_set, client_endpoint, signer, dir })
     }
@@ -139,6 +145,7 @@ impl NewMember {
                 unlock_proof: self.config.unlock_key.as_ref().map(|key| key.prove(session)),
             })
         };
+
         let joined = send_with_proof(connecting, request, JOIN_TIMEOUT).await?;
         Ok((key, joined))
     }
@@ -177,6 +184,7 @@ impl NewMember {
                 "a read replica or a witness can't create a cluster; let it join one that exists";
             return Err(Rejection::invalid("kind of member", why).into());
         }
+
         let client_url = self.client_endpoint.url();
         let member = MemberRecord {
             id: NodeId(random()),
@@ -209,8 +217,10 @@ pub(crate) fn store_joined_member(
     credentials.check()?;
     let keystore = Keystore::create(dir.path(), joined.keys, &credentials.key)?;
     save_credentials(dir, &keystore, &credentials)?;
+
     let identity = log::LogIdentity { cluster: joined.cluster, node: joined.node };
     create_log(dir.path(), tuning, identity, SnapshotMeta::default())?;
+
     let addr_of = |member: &Member| (member.record.id, member.record.addr.clone());
     let members = joined.members.iter().map(addr_of).collect();
     let node_config =
@@ -231,20 +241,20 @@ pub(crate) async fn open_parts(
     endpoints: &[String],
     token: Option<&ReadmissionToken>,
 ) -> Result<(RuntimeParts, NodeConfig, Keystore), StartError> {
-    match open_disk(dir, &node, tuning) {
-        Ok(parts) => Ok((parts, node, keystore)),
-        Err(StartError::Storage(damage)) if damage.is_damage => {
-            damage::log_damage(dir, &damage);
-            if let Some(token) = token
-                && token.is_needed(&credentials).await
-            {
-                credentials =
-                    token.request(&credentials, &keystore.next_key(&credentials.key)?).await?;
-            }
-            Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints)).await
-        }
-        Err(other) => Err(other),
+    let damage = match open_disk(dir, &node, tuning) {
+        Ok(parts) => return Ok((parts, node, keystore)),
+        Err(StartError::Storage(damage)) if damage.is_damage => damage,
+        Err(other) => return Err(other),
+    };
+    damage::log_damage(dir, &damage);
+
+    if let Some(token) = token
+        && token.is_needed(&credentials).await
+    {
+        let key = keystore.next_key(&credentials.key)?;
+        credentials = token.request(&credentials, &key).await?;
     }
+    Box::pin(rejoin(dir, node, tuning, credentials, damage, endpoints)).await
 }
 
 fn open_disk(
@@ -255,6 +265,7 @@ fn open_disk(
     if let Some(damage) = damage::recorded_damage(dir.path()) {
         return Err(damage.into());
     }
+
     // A background task reports a disk that can't be measured.
     let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
     let mut options = state_options(tuning);
@@ -263,6 +274,7 @@ fn open_disk(
         options = disk.limit_state(options);
         log_retention = disk.limit_log(log_retention);
     }
+
     // Clients and threads may use the disk for a short time after the node has ended.
     let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
@@ -270,14 +282,17 @@ fn open_disk(
     let is_witness =
         applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
     let tuning = &if is_witness { tuning.for_witness() } else { tuning.clone() };
+
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
     let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
         OpenedLog::Ready { log, writer, .. } => (log, writer),
+        // The disk has lost what this member has promised.
         OpenedLog::Incomplete { marker, end } => {
             let folder = dir.join("log").display().to_string();
             return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
         }
     };
+
     let identity = EngineIdentity {
         me: node.node,
         boot: random(),
@@ -289,6 +304,7 @@ fn open_disk(
     Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
 }
 
+/// Has the cluster replace this member by a new one, and begins again with an empty directory.
 async fn rejoin(
     dir: &DataDir,
     node: NodeConfig,
@@ -301,11 +317,10 @@ async fn rejoin(
     if endpoints.is_empty() {
         return Err(damage::no_other_member(damage));
     }
+    let advice = "readmit it with a token: `raft-kv start --token-file FILE`";
+    credentials.check_date(SystemTime::now(), advice)?;
+
     let key = NodeKey::generate();
-    credentials.check_date(
-        SystemTime::now(),
-        "readmit it with a token: `raft-kv start --token-file FILE`",
-    )?;
     let request = call::Rejoin {
         request: key.request().into(),
         name: node.name.clone(),
@@ -317,6 +332,8 @@ async fn rejoin(
         Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
     };
     let joined = damage::retry(ask).await?;
+
+    // The old files are touched only now that the cluster has accepted the new ID.
     damage::keep_damaged_files(dir, &damage)?;
     dir.clear()?;
     let old = node.node;
@@ -325,6 +342,7 @@ async fn rejoin(
         %old, new = %node_config.node,
         "rejoined with a new id; the other members will send the state"
     );
+
     let credentials = keystore.load()?;
     open_parts(dir, node_config, tuning, credentials, keystore, &endpoints, None).await
 }

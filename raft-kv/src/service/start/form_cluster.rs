@@ -146,29 +146,19 @@ pub(crate) async fn form_cluster(
     prover: Box<dyn Prover>,
     endpoints: &[String],
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
-    if endpoints.is_empty() {
-        return Err(Rejection::invalid(
-            "endpoints",
-            "none is given; list the members of the cluster",
-        )
-        .into());
-    }
-    if let Some(twice) = (1..endpoints.len()).find(|at| endpoints[..*at].contains(&endpoints[*at]))
-    {
-        let why = format!("{} is in the list twice", endpoints[twice]);
-        return Err(Rejection::invalid("endpoints", why).into());
-    }
+    check_list(endpoints)?;
+
+    let own_position = endpoints.iter().position(|endpoint| *endpoint == new.addr);
     let formation = Arc::new(Formation {
         prover,
         endpoints: endpoints.to_vec(),
-        own: endpoints
-            .iter()
-            .position(|endpoint| *endpoint == new.addr)
-            .filter(|_| !new.config.no_create),
+        // A member that only joins does not announce itself.
+        own: own_position.filter(|_| !new.config.no_create),
         can_create: new.config.kind.is_none(),
         list_option: new.config.tuning.list_option,
         converting: None.into(),
     });
+
     let listener = FormingListener::open(new.config.listen_addr, formation.clone())?;
     let joined = join_or_create(new, &formation, &listener).await;
     // This member will listen on the same port.
@@ -176,65 +166,123 @@ pub(crate) async fn form_cluster(
     joined
 }
 
+fn check_list(endpoints: &[String]) -> Result<(), Rejection> {
+    if endpoints.is_empty() {
+        let why = "none is given; list the members of the cluster";
+        return Err(Rejection::invalid("endpoints", why));
+    }
+    for (position, endpoint) in endpoints.iter().enumerate() {
+        if endpoints[..position].contains(endpoint) {
+            let why = format!("{endpoint} is in the list twice");
+            return Err(Rejection::invalid("endpoints", why));
+        }
+    }
+    Ok(())
+}
+
+/// The servers that a new member asks for a cluster, and their last responses.
+struct Search {
+    formation: Arc<Formation>,
+    /// The members of the list, and then those that have called.
+    servers: Vec<String>,
+    /// For each server; `None` until it was asked.
+    obstacles: Vec<Option<Obstacle>>,
+    requests: JoinSet<(usize, Result<FoundServer, Error>)>,
+}
+
+impl Search {
+    /// Asks all members of the list, except the one at `own_addr`.
+    fn begin(formation: &Arc<Formation>, own_addr: &str, is_searching: bool) -> Self {
+        let servers = formation.endpoints.clone();
+        let obstacles = servers.iter().map(|_| None).collect();
+        let mut search =
+            Self { formation: formation.clone(), servers, obstacles, requests: JoinSet::new() };
+
+        for (position, server) in formation.endpoints.iter().enumerate() {
+            if server != own_addr {
+                search.ask(position, Duration::ZERO, is_searching);
+            }
+        }
+        search
+    }
+
+    fn ask(&mut self, position: usize, pause: Duration, is_searching: bool) {
+        let server = (position, self.servers[position].clone());
+        self.requests.spawn(ask(self.formation.clone(), server, pause, is_searching));
+    }
+
+    /// Asks a server that has called this member, unless it is known.
+    fn add_caller(&mut self, caller: String) {
+        if !self.servers.contains(&caller) {
+            self.servers.push(caller);
+            self.obstacles.push(None);
+            self.ask(self.servers.len() - 1, Duration::ZERO, true);
+        }
+    }
+
+    fn listed(&self) -> usize {
+        self.formation.endpoints.len()
+    }
+
+    fn has_asked_callers(&self) -> bool {
+        self.obstacles[self.listed()..].iter().all(Option::is_some)
+    }
+
+    fn has_asked_list(&self, own_addr: &str) -> bool {
+        let mut listed = self.servers.iter().zip(&self.obstacles).take(self.listed());
+        listed.all(|(server, obstacle)| server == own_addr || obstacle.is_some())
+    }
+
+    /// The response of a member of the list whose cluster has another token.
+    fn other_token(&self) -> Option<Rejection> {
+        self.obstacles[..self.listed()].iter().find_map(|obstacle| match obstacle {
+            Some(Obstacle::OtherToken(rejection)) => Some(rejection.clone()),
+            _ => None,
+        })
+    }
+}
+
+/// Asks the other servers again and again, until one lets this member join, or until this member
+/// must create the cluster.
 async fn join_or_create(
     new: &NewMember,
     formation: &Arc<Formation>,
     listener: &FormingListener,
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
-    // The members of the list, and then those that have called.
-    let mut servers = formation.endpoints.clone();
-    let listed = servers.len();
-    let mut obstacles: Vec<Option<Obstacle>> = servers.iter().map(|_| None).collect();
     let listen_time = new.config.tuning.listen_before_create;
     let heeds_callers = formation.has_token() && !listen_time.is_zero();
-    let mut asked = JoinSet::new();
-    for server in servers.iter().cloned().enumerate().filter(|(_, server)| *server != new.addr) {
-        asked.spawn(ask(formation.clone(), server, Duration::ZERO, heeds_callers));
-    }
+    let mut search = Search::begin(formation, &new.addr, heeds_callers);
     let listens_until = Instant::now() + listen_time;
+
     // The servers whose last response was that of a member.
     let mut members = BTreeSet::new();
+    // Once this is set, this member only joins, even if that is not possible yet.
     let mut found_cluster = false;
     let mut log = WaitLog::new();
+
     loop {
-        for caller in listener.callers().iter().map(ToString::to_string) {
-            if !servers.contains(&caller) {
-                asked.spawn(ask(
-                    formation.clone(),
-                    (servers.len(), caller.clone()),
-                    Duration::ZERO,
-                    true,
-                ));
-                servers.push(caller);
-                obstacles.push(None);
-            }
+        for caller in listener.callers() {
+            search.add_caller(caller.to_string());
         }
-        let has_listened =
-            Instant::now() >= listens_until && obstacles[listed..].iter().all(Option::is_some);
+        let has_listened = Instant::now() >= listens_until && search.has_asked_callers();
         if has_listened && !found_cluster && listener.is_creator() {
-            if listed == 1 {
-                tracing::warn!(
-                    "creating a new cluster, because {0} lists no other member and none has \
-                     called. If this member belongs to an existing cluster, stop it now, empty its \
-                     data directory, and add the other members to {0}",
-                    formation.list_option
-                );
-            }
+            warn_if_alone(formation);
             return Ok(None);
         }
+
         let (position, found) = tokio::select! {
-            Some(answered) = asked.join_next() => answered.expect("no task panics"),
+            Some(answered) = search.requests.join_next() => answered.expect("no task panics"),
             () = tokio::time::sleep(PAUSE / 10) => {
-                if asked.is_empty() {
+                if search.requests.is_empty() {
                     log.write(|| describe_wait(formation, &new.addr, &[], std::iter::empty()));
                 }
                 continue;
             }
         };
+
         members.remove(&position);
-        obstacles[position] = Some(match found {
-            Ok(FoundServer::Member(connection)) => {
-                // From now on, this member only joins, even if that is not possible yet.
+        let obstacle = match member_or_obstacle(found) {
+            Ok(connection) => {
                 found_cluster = true;
                 members.insert(position);
                 match new.ask_to_join(&*formation.prover, ready(Ok(connection))).await {
@@ -242,44 +290,51 @@ async fn join_or_create(
                     Err(error) => Obstacle::Temporary(temporary(error)?),
                 }
             }
-            Ok(FoundServer::Converting(_)) => {
-                Obstacle::Temporary("it converts the data of etcd".into())
-            }
-            Ok(FoundServer::Waiting { same_endpoints: true }) => Obstacle::NoData,
-            Ok(FoundServer::Waiting { same_endpoints: false }) => {
-                Obstacle::Temporary("it was started with another list of addresses".into())
-            }
-            Err(Error::Rejected(rejection @ Rejection::InvalidJoinToken { .. })) => {
-                Obstacle::OtherToken(rejection)
-            }
-            Err(Error::NotDone(why)) => Obstacle::Temporary(why.to_string()),
-            Err(error) => Obstacle::Temporary(error.to_string()),
-        });
+            Err(obstacle) => obstacle,
+        };
+        search.obstacles[position] = Some(obstacle);
+
+        // While this member may still find a cluster, its announcement must not count.
         let is_searching = (heeds_callers && !has_listened) || !members.is_empty();
-        asked.spawn(ask(
-            formation.clone(),
-            (position, servers[position].clone()),
-            PAUSE,
-            is_searching,
-        ));
-        if (0..listed)
-            .any(|position| servers[position] != new.addr && obstacles[position].is_none())
-        {
+        search.ask(position, PAUSE, is_searching);
+
+        if !search.has_asked_list(&new.addr) {
             continue;
         }
-        // All members of the list were asked, and none of them belongs to a cluster that knows the
-        // token.
-        let other_token =
-            obstacles[..listed].iter().flatten().find_map(|obstacle| match obstacle {
-                Obstacle::OtherToken(rejection) => Some(rejection.clone()),
-                _ => None,
-            });
-        if let Some(rejection) = other_token.filter(|_| !found_cluster) {
+        if !found_cluster && let Some(rejection) = search.other_token() {
             return Err(rejection.into());
         }
-        log.write(|| {
-            describe_wait(formation, &new.addr, &listener.missing(), servers.iter().zip(&obstacles))
-        });
+        let obstacles = search.servers.iter().zip(&search.obstacles);
+        log.write(|| describe_wait(formation, &new.addr, &listener.missing(), obstacles));
+    }
+}
+
+/// The connection to a server whose cluster knows the token, or why the server is no such one.
+fn member_or_obstacle(found: Result<FoundServer, Error>) -> Result<MemberConnection, Obstacle> {
+    let why = match found {
+        Ok(FoundServer::Member(connection)) => return Ok(connection),
+        Ok(FoundServer::Waiting { same_endpoints: true }) => return Err(Obstacle::NoData),
+        Err(Error::Rejected(rejection @ Rejection::InvalidJoinToken { .. })) => {
+            return Err(Obstacle::OtherToken(rejection));
+        }
+        Ok(FoundServer::Converting(_)) => "it converts the data of etcd".into(),
+        Ok(FoundServer::Waiting { same_endpoints: false }) => {
+            "it was started with another list of addresses".into()
+        }
+        Err(Error::NotDone(why)) => why.to_string(),
+        Err(error) => error.to_string(),
+    };
+    Err(Obstacle::Temporary(why))
+}
+
+fn warn_if_alone(formation: &Formation) {
+    if formation.endpoints.len() == 1 {
+        tracing::warn!(
+            "creating a new cluster, because {0} lists no other member and none has called. If \
+             this member belongs to an existing cluster, stop it now, empty its data directory, \
+             and add the other members to {0}",
+            formation.list_option
+        );
     }
 }
 
@@ -304,6 +359,7 @@ fn describe_wait<'a>(
         Some(format!("{server}: {why}"))
     };
     let reasons: Vec<String> = obstacles.enumerate().filter_map(reason).collect();
+
     let what = match own {
         Some(0) if *can_create => {
             "all members of the list, to join their cluster or to create one".to_owned()

@@ -12,7 +12,7 @@ use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_net::{Endpoint, FairQueue, LiveTrust, PeerNet, PeerProver, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
-use raft_kv_types::NodeStanding;
+use raft_kv_types::{NodeStanding, TrustState};
 use tokio::sync::{mpsc, watch};
 
 use super::create_member::{NewMember, open_parts, store_joined_member};
@@ -70,6 +70,9 @@ use crate::service::node::Node;
 use crate::service::server;
 use raft_kv_remote::find_cluster::connect_with_token;
 
+/// The frames and other events of connections that can wait for the Raft loop.
+const MAX_QUEUED_PEER_EVENTS: usize = 1024;
+
 /// What a member was started with.
 struct Startup {
     dir: DataDir,
@@ -122,31 +125,9 @@ impl Node {
     /// [`StartError::DataDir`] if the directory holds a member with another name.
     pub async fn start(mut config: Config) -> Result<Self, StartError> {
         if holds_member(&config.data_dir) {
-            if let Ok(stored) = read_config_from(&config.data_dir)
-                && stored.name != config.name
-                && !stored.is_provisional
-            {
-                let why = format!("it holds the member {}, not {}", stored.name, config.name);
-                return Err(StartError::data_dir(&config.data_dir, why));
-            }
-            let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
-            let overrides = Overrides {
-                name: Some(config.name),
-                listen_addr: Some(config.listen_addr),
-                advertise_addr: config.advertise_addr,
-                client_addr: Some(config.client_addr),
-                advertise_client_addr: config.advertise_client_addr,
-                client_url: config.client_url,
-                hide_addresses: config.hide_addresses,
-                endpoints: endpoints.unwrap_or_default(),
-                readmission: token.map(|token| Readmission { token }),
-                external_signer: config.external_signer,
-                peers: config.peers,
-                unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
-                ..Overrides::default()
-            };
-            return Self::open(&config.data_dir, overrides, config.tuning).await;
+            return Self::restart(config).await;
         }
+
         match config.join.take() {
             Some(join) => Self::join_or_create(config, &join.token.0, &join.endpoints).await,
             None => match config.peers.clone() {
@@ -156,6 +137,37 @@ impl Node {
         }
     }
 
+    /// Opens the member in the data directory, with the addresses of `config`.
+    async fn restart(config: Config) -> Result<Self, StartError> {
+        // A restored member gets its name only now.
+        if let Ok(stored) = read_config_from(&config.data_dir)
+            && stored.name != config.name
+            && !stored.is_provisional
+        {
+            let why = format!("it holds the member {}, not {}", stored.name, config.name);
+            return Err(StartError::data_dir(&config.data_dir, why));
+        }
+
+        let (token, endpoints) = config.join.map(|join| (join.token, join.endpoints)).unzip();
+        let overrides = Overrides {
+            name: Some(config.name),
+            listen_addr: Some(config.listen_addr),
+            advertise_addr: config.advertise_addr,
+            client_addr: Some(config.client_addr),
+            advertise_client_addr: config.advertise_client_addr,
+            client_url: config.client_url,
+            hide_addresses: config.hide_addresses,
+            endpoints: endpoints.unwrap_or_default(),
+            readmission: token.map(|token| Readmission { token }),
+            external_signer: config.external_signer,
+            peers: config.peers,
+            unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
+            ..Overrides::default()
+        };
+        Self::open(&config.data_dir, overrides, config.tuning).await
+    }
+
+    /// Forms a cluster without a token, as etcd's members do.
     async fn start_with_peers(
         config: Config,
         Peers { members, certificates }: Peers,
@@ -170,10 +182,13 @@ impl Node {
                 Err(_) => Ok(node),
             };
         }
+
         let mut new = NewMember::prepare(config)?;
+        // While this member waits, its clients should use another one.
         new.client_endpoint.close();
         let joined = form_cluster(&new, Box::new(prover), &members).await?;
         new.client_endpoint.reopen()?;
+
         match joined {
             Some((key, joined)) => Self::run_joined(new, &key, joined, None).await,
             None => Self::run_first(new, None, voters_of_new_cluster(members.len())).await,
@@ -189,12 +204,14 @@ impl Node {
     ) -> Result<Self, StartError> {
         let readmission = Readmission::new(token);
         let token: MemberToken = token.parse()?;
+
         let is_addr_set = config.advertise_addr.is_some();
         if !is_addr_set {
             // With a cluster token, the member's position in the list matters.
             let wait = matches!(token, MemberToken::Cluster(_));
             config.advertise_addr = find_own_endpoint(config.listen_addr, endpoints, wait).await?;
         }
+
         let mut new = NewMember::prepare(config)?;
         new.is_addr_set = is_addr_set;
         new.client_endpoint.close();
@@ -205,6 +222,7 @@ impl Node {
             }
         };
         new.client_endpoint.reopen()?;
+
         match joined {
             Some((key, joined)) => Self::run_joined(new, &key, joined, Some(readmission)).await,
             None => {
@@ -285,42 +303,25 @@ impl Node {
     ) -> Result<Self, StartError> {
         tuning.check()?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
+
         let dir = DataDir::open(data_dir, false)?;
         metadata_copies::restore_damaged(dir.path());
         let mut node_config = dir.read_config()?;
         dir.repair_modes()?;
         metadata_copies::refresh(dir.path())?;
+
         let keystore = open_keystore(dir.path(), &overrides.unlocking).await?;
         keystore.restore_private_key(&keystore.load()?)?;
-        let before = node_config.advertise_addr.clone();
-        let has_default_addr = node_config.has_default_addr(overrides.listen_addr);
-        if let Some(listen) = overrides.listen_addr {
-            node_config.listen_addr = listen;
-        }
-        if has_default_addr || overrides.advertise_addr.is_some() {
-            let addr = match overrides.advertise_addr.clone() {
-                None => {
-                    find_own_endpoint(node_config.listen_addr, &overrides.endpoints, false).await?
-                }
-                set => set,
-            };
-            node_config.advertise_addr = advertised(node_config.listen_addr, addr.as_deref())?;
-            node_config.is_addr_set = overrides.advertise_addr.is_some();
-        }
+
+        let addr_before = node_config.advertise_addr.clone();
+        update_addresses(&mut node_config, &overrides).await?;
         // Members can be given the list of all of them.
-        let earlier = overrides
-            .endpoints
-            .iter()
-            .take_while(|addr| **addr != node_config.advertise_addr)
-            .count();
-        overrides.endpoints.retain(|endpoint| *endpoint != node_config.advertise_addr);
-        if overrides.advertise_addr.is_some() {
-            // The address is announced, even if it is the one that the cluster last had.
-            let own = node_config.node;
-            node_config.members.retain(|(id, _)| *id != own);
-        }
-        let client_endpoint = ClientEndpoint::for_restart(&node_config, &before, &overrides)?;
+        let own_addr = &node_config.advertise_addr;
+        let earlier = overrides.endpoints.iter().take_while(|addr| *addr != own_addr).count();
+        overrides.endpoints.retain(|addr| addr != own_addr);
+        let client_endpoint = ClientEndpoint::for_restart(&node_config, &addr_before, &overrides)?;
         node_config.client = client_endpoint.addresses.clone();
+
         if node_config.is_provisional {
             node_config.name = overrides.name.take().unwrap_or(node_config.name);
             let keys = (&keystore, signer.as_ref());
@@ -328,6 +329,7 @@ impl Node {
                 .await?;
         }
         dir.write_config(&node_config)?;
+
         let Overrides { endpoints, readmission, peers, hide_addresses, .. } = overrides;
         let list = MemberList { others: endpoints, earlier };
         let startup = Startup {
@@ -360,6 +362,8 @@ impl Node {
             hide_addresses,
         } = startup;
         let endpoints = list.others.clone();
+
+        // The disk. If it is damaged, the member rejoins here, under a new ID.
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
         let token = readmission.map(|Readmission { token: text }| ReadmissionToken {
@@ -379,7 +383,8 @@ impl Node {
             list,
             &tuning,
         )?;
-        // Load them again: a rejoin under a new id has replaced them.
+
+        // The certificates. They are loaded again, because a rejoin has replaced them.
         let credentials = renew_invalid(
             &keystore,
             signer.as_ref(),
@@ -395,14 +400,15 @@ impl Node {
         if hide_addresses {
             trust.hide_addresses();
         }
+
+        // The network, and on it the threads of Raft.
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
+        let budget = |full| tuning.memory.budget(full);
         let endpoint =
-            Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), |full| {
-                tuning.memory.budget(full)
-            })?;
+            Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle(), budget)?;
         admit_by_state(&trust, &state);
-        let (events, incoming) = mpsc::channel(1024);
+        let (events, incoming) = mpsc::channel(MAX_QUEUED_PEER_EVENTS);
         let peers = PeerNet::new(endpoint.clone(), events);
         peers.set_peers(node.members.clone());
         let own = (node.node, node.advertise_addr.clone());
@@ -412,6 +418,8 @@ impl Node {
         // After a crash, the state may be older than this file. If all members have moved since,
         // the addresses in the state are useless.
         transport.others.learn_addresses(None, node.members.clone());
+
+        // What serves requests.
         let member = Arc::new(MemberContext {
             tasks: Arc::new(TaskRegistry::new(&runtime)),
             runtime,
@@ -441,24 +449,15 @@ impl Node {
             controllers: Mutex::default(),
         });
         let service = Arc::new(new_service(&member, signer, admitted, &dir, &tuning)?);
-        let ca = &service.ca;
         transport.connect(&member);
-        let has_external_key =
-            |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
-        if ca.external_signer.is_none()
-            && !member.is_witness()
-            && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key)
-        {
-            tracing::warn!(
-                "the cluster's signing key is external, but this member has no --external-signer: \
-                 it can't renew its certificate or let nodes join"
-            );
-        }
+        warn_of_missing_signer(&service, &state);
+
         // Some requests are never completed, so one node can't have all turns.
         let served =
             FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
         let served = Arc::new(served);
 
+        // The background tasks.
         let mut tasks = BackgroundTasks::new(member.tasks.clone());
         let path = dir.path().to_path_buf();
         let frames = forward_frames(Arc::downgrade(&member), incoming);
@@ -471,19 +470,57 @@ impl Node {
         tasks.serve("member-connections", async {
             panic!("the task {} has panicked", panicked.await)
         });
-        let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
+        let renewer = MemberRenewer::new(service.ca.clone(), endpoint.clone(), token);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
         let updater =
             AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
+
         let client_listener = Mutex::new(client_endpoint.listener);
         let _exit_guard = ExitGuard::new(&dir.lock());
         let mut node = Self { service, endpoint, served, tasks, dir, client_listener, _exit_guard };
+
+        // Clients are served only when the member has its newest state, and knows of no second
+        // cluster.
         wait_for_replay(&node.service.member).await;
         gate.pass(&mut node).await?;
         Ok(node)
+    }
+}
+
+/// Applies the addresses that a member is restarted with.
+async fn update_addresses(node: &mut NodeConfig, overrides: &Overrides) -> Result<(), StartError> {
+    let has_default_addr = node.has_default_addr(overrides.listen_addr);
+    if let Some(listen_addr) = overrides.listen_addr {
+        node.listen_addr = listen_addr;
+    }
+
+    if let Some(addr) = &overrides.advertise_addr {
+        node.advertise_addr = advertised(node.listen_addr, Some(addr))?;
+        node.is_addr_set = true;
+        // The address is announced, even if it is the one that the cluster last had.
+        let own = node.node;
+        node.members.retain(|(id, _)| *id != own);
+    } else if has_default_addr {
+        let found = find_own_endpoint(node.listen_addr, &overrides.endpoints, false).await?;
+        node.advertise_addr = advertised(node.listen_addr, found.as_deref())?;
+        node.is_addr_set = false;
+    }
+    Ok(())
+}
+
+/// Warns if this member can't sign certificates.
+fn warn_of_missing_signer(service: &Service, state: &StateDb) {
+    let has_external_key = |trusted: TrustState| trusted.issuing_root().key.is_none();
+    let needs_signer = !service.member.is_witness()
+        && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key);
+    if needs_signer && service.ca.external_signer.is_none() {
+        tracing::warn!(
+            "the cluster's signing key is external, but this member has no --external-signer: it \
+             can't renew its certificate or let nodes join"
+        );
     }
 }
 

@@ -2,7 +2,9 @@
 //! reverts the changes.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
+use raft_kv_types::{
+    CommittedEntry, CommittedPayload, ConfChange, ConfState, Index, RequestId, Term,
+};
 
 use super::batch::{ApplyBatch, CurrentCommand, ReadResults};
 use super::error::{ApplyError, split_rejection};
@@ -33,47 +35,59 @@ pub fn apply_entry(
     batch: &mut ApplyBatch,
     entry: CommittedEntry,
 ) -> Result<Option<MultiBatchEntry>, StorageFailure> {
-    batch.entry.index = entry.index;
-    match entry.payload {
-        CommittedPayload::Proposals(data) if data.is_empty() => {}
-        CommittedPayload::Proposals(data) => {
-            let EntryData { mut proposals, time } =
-                EntryData::from_bytes(data).unwrap_or_else(|error| {
-                    panic!("entry {} does not contain valid proposals: {error}", entry.index)
-                });
-            if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
-                let proposal = proposals.remove(0);
-                return Ok(Some(MultiBatchEntry {
-                    index: entry.index,
-                    term: entry.term,
-                    time,
-                    proposal,
-                }));
-            }
-            batch.entry.authors.begin(time);
-            batch.entry.term = entry.term;
-            for proposal in proposals {
-                let outcome = apply_proposal(batch, &proposal)?;
-                batch.output.outcomes.push(outcome);
-            }
-        }
+    let CommittedEntry { index, term, payload } = entry;
+    batch.entry.index = index;
+
+    let data = match payload {
         CommittedPayload::Config { change, request, after } => {
-            batch.overlay.begin();
-            batch.cache.node_checks.clear();
-            // Which alarms are effective depends on the voters.
-            batch.cache.alarms = None;
-            batch.output.alarms_changed = true;
-            let result = split_rejection(members::changes::config(batch, &change, after))?;
-            audit::membership(batch, &change, request.map(|request| request.member))?;
-            if let Some(request) = request {
-                let revision = batch.state.revision;
-                batch.output.outcomes.push(ProposalResult { request, revision, result });
-            }
+            apply_membership(batch, &change, request, after)?;
+            return Ok(None);
         }
+        // The first entry of each leader (thesis, §6.4), or one that the witness gets without its
+        // content.
+        CommittedPayload::Proposals(data) if data.is_empty() => return Ok(None),
+        CommittedPayload::Proposals(data) => data,
+    };
+    let EntryData { mut proposals, time } = EntryData::from_bytes(data)
+        .unwrap_or_else(|error| panic!("entry {index} does not contain valid proposals: {error}"));
+
+    if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
+        return Ok(Some(MultiBatchEntry { index, term, time, proposal: proposals.remove(0) }));
+    }
+
+    batch.entry.authors.begin(time);
+    batch.entry.term = term;
+    for proposal in proposals {
+        let outcome = apply_proposal(batch, &proposal)?;
+        batch.output.outcomes.push(outcome);
     }
     Ok(None)
 }
 
+/// Records a membership change that Raft has made. `after` is the configuration with it.
+fn apply_membership(
+    batch: &mut ApplyBatch,
+    change: &ConfChange,
+    request: Option<RequestId>,
+    after: ConfState,
+) -> Result<(), StorageFailure> {
+    batch.overlay.begin();
+    batch.cache.node_checks.clear();
+    // Which alarms are effective depends on the voters.
+    batch.cache.alarms = None;
+    batch.output.alarms_changed = true;
+
+    let result = split_rejection(members::changes::config(batch, change, after))?;
+    audit::membership(batch, change, request.map(|request| request.member))?;
+
+    if let Some(request) = request {
+        let revision = batch.state.revision;
+        batch.output.outcomes.push(ProposalResult { request, revision, result });
+    }
+    Ok(())
+}
+
+/// Executes one command as a transaction: a rejected one leaves no change.
 fn apply_proposal(
     batch: &mut ApplyBatch,
     proposal: &Proposal,
@@ -86,10 +100,12 @@ fn apply_proposal(
     if let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(outcome);
     }
+
     batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
     batch.command.sender = origin.node;
     batch.command.proposer = request.member;
+    // Only the member at which the client waits needs what a transaction reads.
     batch.command.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
         None if batch.options.clients == Some((request.member, request.boot)) => {
@@ -97,6 +113,7 @@ fn apply_proposal(
         }
         None => ReadResults::Ignored,
     };
+
     let result = match origin.idempotency_key {
         Some(_) => apply_repeatable(batch, command),
         None => apply_command(batch, command),
@@ -127,10 +144,12 @@ pub fn apply_step(
     if first && let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(Some(outcome));
     }
+
     batch.entry.index = *index;
     batch.entry.authors.begin(*time);
     batch.entry.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
+
     let Proposal { command, .. } = proposal;
     let Command::Point(change) = command else {
         unreachable!("no other command needs several batches")
@@ -147,6 +166,7 @@ pub fn apply_step(
         Ok(Some(response)) => Ok(response),
         Err(rejection) => Err(rejection),
     };
+
     assert!(first || result.is_ok(), "a partially applied command is never rejected");
     finish_proposal(batch, proposal, result).map(Some)
 }
@@ -156,13 +176,11 @@ pub fn check_point_change(batch: &mut ApplyBatch, command: &Command) -> Result<(
     let Command::Point(change) = command else {
         unreachable!("the caller passes only changes of points")
     };
+
     validate(command)?;
     alarm::check(batch, command)?;
-    points::check_stolen_secrets(
-        batch.view(),
-        change,
-        trust::sealing(batch.view())?.stolen_object_keys,
-    )?;
+    let stolen_keys = trust::sealing(batch.view())?.stolen_object_keys;
+    points::check_stolen_secrets(batch.view(), change, stolen_keys)?;
     quota::check_rollback(batch, change)?;
     Ok(())
 }
@@ -174,30 +192,25 @@ fn result_without_execution(
     proposal: &Proposal,
 ) -> Result<Option<ProposalResult>, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
-    let rejected = |batch: &ApplyBatch, rejection| {
-        Ok(Some(ProposalResult {
-            request: *request,
-            revision: batch.state.revision,
-            result: Err(rejection),
-        }))
-    };
+    let revision = batch.state.revision;
+    let rejected = |why| Ok(Some(ProposalResult { request: *request, revision, result: Err(why) }));
+
+    // The node may have been removed since its request was admitted.
     if let Some(node) = origin.node
         && let Err(rejection) = split_rejection(trust::admit(batch, node))?
     {
-        return rejected(batch, rejection);
+        return rejected(rejection);
     }
+
     // Check permissions before returning a stored response, because the caller may not be allowed
     // to see it. This rejection is not stored, since the request may already have been executed.
     if let Err(rejection) = split_rejection(auth::admit(batch, &origin.caller, command))? {
-        return rejected(batch, rejection);
+        return rejected(rejection);
     }
-    if let Some(key) = origin.idempotency_key
-        && let Some((revision, result)) =
-            idempotency::repeated(batch, key, origin.user().unwrap_or_default())?
-    {
-        return Ok(Some(ProposalResult { request: *request, revision, result }));
-    }
-    Ok(None)
+
+    let Some(key) = origin.idempotency_key else { return Ok(None) };
+    let stored = idempotency::repeated(batch, key, origin.user().unwrap_or_default())?;
+    Ok(stored.map(|(revision, result)| ProposalResult { request: *request, revision, result }))
 }
 
 /// Keeps the changes of a command, or reverts them if it was rejected.
@@ -214,6 +227,7 @@ fn finish_proposal(
         Err(_) => batch.revert()?,
     }
     batch.command = CurrentCommand::default();
+
     if let Some(key) = proposal.origin.idempotency_key {
         let owner = proposal.origin.user().unwrap_or_default();
         idempotency::keep(batch, key, owner, batch.state.revision, &result)?;
@@ -229,6 +243,8 @@ pub fn apply_command(
     validate(command)?;
     alarm::check(batch, command)?;
     let response = execute(batch, command)?;
+
+    // The quota is checked on the result, so that a write that frees space passes.
     if alarm::needs_space(command) {
         quota::check(batch, command)?;
     }
@@ -240,6 +256,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
     if matches!(command, Command::Trust(_) | Command::Auth(_) | Command::MemberUpdate(_)) {
         trust::admit_proposer(batch)?;
     }
+
     let budget = &mut RequestBudget::for_write(batch.command.is_limited);
     match command {
         Command::Put(request) => {

@@ -1,5 +1,11 @@
 //! The rotation of the root certificate: stable → introduce → reissue → settle.
 //!
+//! | entry | phase after it | effect |
+//! |---|---|---|
+//! | [`rotate`] | introduce | the new root is trusted; the old one still issues certificates |
+//! | [`reissue`] | reissue | the new root issues certificates, and every node gets one |
+//! | [`settle`] | stable | only the new root is trusted |
+//!
 //! From the first to the last log entry of a rotation, both the old and the new root are trusted.
 //! The last entry leaves only the new one. There is always at least one trusted root. A rotation
 //! never settles before listeners have verified certificates of the new root for a quorum of the
@@ -84,17 +90,17 @@ fn reject(why: impl Into<String>) -> ApplyError {
 pub(super) fn validate(authority: &CertificateAuthority) -> Result<(), Rejection> {
     let mut certificates =
         authority.via.iter().chain([&authority.root]).chain(authority.cross.as_ref());
-    if authority.via.len() > MAX_INTERMEDIATES
-        || certificates.any(|cert| cert.len() > MAX_CERTIFICATE_BYTES)
-    {
-        return Err(Rejection::invalid(
-            "root",
-            "it has too many certificates, or they are too large",
-        ));
+    let has_large_certificate = certificates.any(|cert| cert.len() > MAX_CERTIFICATE_BYTES);
+
+    if authority.via.len() > MAX_INTERMEDIATES || has_large_certificate {
+        let why = "it has too many certificates, or they are too large";
+        return Err(Rejection::invalid("root", why));
     }
     Ok(())
 }
 
+/// Begins a rotation: adds `authority` to the trusted roots. It takes the place of a rotation in
+/// progress.
 pub(super) fn rotate(
     batch: &mut ApplyBatch,
     id: u64,
@@ -104,28 +110,32 @@ pub(super) fn rotate(
     now: i64,
 ) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
-    if trusted
-        .roots
-        .iter()
-        .any(|root| root.digest == authority.digest || root.signer == authority.signer)
-    {
+
+    let is_same = |root: &CertificateAuthority| {
+        root.digest == authority.digest || root.signer == authority.signer
+    };
+    if trusted.roots.iter().any(is_same) {
         return Err(reject(
             "this root or its key is already trusted; use another one, or abort the rotation",
         ));
     }
+
     trusted.revoked_keys.retain(|(_, until)| *until > now);
     if trusted.revoked_keys.iter().any(|(key, _)| *key == authority.signer) {
         return Err(reject("the key of this root was revoked recently; use another one"));
     }
+
     // An attacker must not prevent the rotation after a purge by using up the limits.
     let is_after_purge = std::mem::take(&mut trusted.rotation_requested);
     let is_full =
         trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS;
-    if is_full && !(is_after_purge && trusted.roots.len() < 2 * MAX_TRUSTED_ROOTS) {
+    let may_exceed = is_after_purge && trusted.roots.len() < 2 * MAX_TRUSTED_ROOTS;
+    if is_full && !may_exceed {
         return Err(reject(
             "too many rotations are in progress; wait until one settles, or abort it",
         ));
     }
+
     // The number is derived from the trust revision that the leader read. If the trust state has
     // changed since, the new root may be cross-signed by a root that is no longer active. Nodes
     // that trust only the active root would then reject its certificates.
@@ -135,17 +145,19 @@ pub(super) fn rotate(
             "another rotation was started in the meantime; check its status and try again",
         ));
     }
-    trusted.roots.push(authority.clone());
+
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
-    let stolen = stolen
-        || is_after_purge
-        || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
-    let phase = RotationPhase::Introduce;
-    let target = authority.digest;
-    let started = from_seconds(now);
-    let deadline = from_seconds(deadline);
-    trusted.rotation =
-        Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });
+    let replaces_stolen = trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
+    trusted.roots.push(authority.clone());
+    trusted.rotation = Some(CaRotation {
+        id,
+        phase: RotationPhase::Introduce,
+        target: authority.digest,
+        started: from_seconds(now),
+        deadline: from_seconds(deadline),
+        stolen: stolen || is_after_purge || replaces_stolen,
+        aborting: false,
+    });
     put_trusted(batch, trusted);
     Ok(())
 }
@@ -163,6 +175,8 @@ fn rotation_with_id(trusted: &mut TrustState, id: u64) -> Result<&mut CaRotation
     }
 }
 
+/// Lets the new root issue certificates. The entry that introduced it is committed, so a quorum has
+/// it.
 pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
     let rotation = rotation_with_id(&mut trusted, id)?;
@@ -173,6 +187,8 @@ pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError>
     Ok(())
 }
 
+/// Turns the rotation around: the root that was active before becomes its target. Nodes that have a
+/// certificate of the new root must migrate back.
 pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
     let back = trusted.active_root().digest;
@@ -180,68 +196,85 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     if rotation.aborting {
         return Err(reject("it is being aborted already"));
     }
-    // A new number prevents a leader that does not know of the abort from settling the old
-    // rotation.
-    let id = rotation.id + 1;
-    let phase = RotationPhase::Reissue;
-    let started = from_seconds(now);
-    let deadline = from_seconds(deadline);
-    *rotation =
-        CaRotation { id, phase, target: back, started, deadline, stolen: false, aborting: true };
+
+    *rotation = CaRotation {
+        // A new number prevents a leader that does not know of the abort from settling the old
+        // rotation.
+        id: rotation.id + 1,
+        phase: RotationPhase::Reissue,
+        target: back,
+        started: from_seconds(now),
+        deadline: from_seconds(deadline),
+        stolen: false,
+        aborting: true,
+    };
     put_trusted(batch, trusted);
     Ok(())
 }
 
+/// Completes a rotation: only its target stays trusted. `new_secrets` are those of the join tokens.
 pub(super) fn settle(
     batch: &mut ApplyBatch,
     id: u64,
-    new: &[(String, SealedSecret)],
+    new_secrets: &[(String, SealedSecret)],
     now: i64,
 ) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
-    let (target, aborting, stolen) = {
-        let rotation = rotation_with_id(&mut trusted, id)?;
-        (rotation.target, rotation.aborting, rotation.stolen)
-    };
-    match next_action(batch.view(), &trusted, &batch.state.applied.conf, now)? {
-        RotationAction::Settle { .. } => {}
-        _ => return Err(reject("some nodes are still pending")),
+    let CaRotation { target, aborting, stolen, .. } = *rotation_with_id(&mut trusted, id)?;
+
+    // The leader has decided on an older state. A node may have joined since.
+    let action = next_action(batch.view(), &trusted, &batch.state.applied.conf, now)?;
+    if !matches!(action, RotationAction::Settle { .. }) {
+        return Err(reject("some nodes are still pending"));
     }
+
     let (kept, replaced): (Vec<_>, Vec<_>) =
         std::mem::take(&mut trusted.roots).into_iter().partition(|root| root.digest == target);
     trusted.roots = kept;
     trusted.rotation = None;
+
     trusted.revoked_keys.retain(|(_, until)| *until > now);
-    // An introduced root is cross-signed by the root that remains. Its key must not lead to that
-    // root any more.
-    let crossed = replaced
-        .iter()
-        .filter(|_| aborting)
-        .map(|root| (root.signer, now + MAX_REMAINING_VALIDITY));
-    trusted.revoked_keys.extend(crossed);
+    if aborting {
+        // An introduced root is cross-signed by the root that remains. Its key must not lead to
+        // that root any more.
+        let until = now + MAX_REMAINING_VALIDITY;
+        trusted.revoked_keys.extend(replaced.iter().map(|root| (root.signer, until)));
+    }
+
     if stolen {
         // Nothing that the stolen key has signed may lead to a trusted root or admit a node.
         trusted.replaced.clear();
-        trusted
-            .stolen_cross
-            .splice(..0, trusted.roots.iter_mut().filter_map(|root| root.cross.take()));
+        let cross_certificates = trusted.roots.iter_mut().filter_map(|root| root.cross.take());
+        trusted.stolen_cross.splice(..0, cross_certificates);
         trusted.stolen_cross.truncate(MAX_MISSED_COMPROMISES);
     } else {
         keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
     }
     put_trusted(batch, trusted);
     super::nodes::reject_later_keys_of_excluded(batch)?;
-    if aborting {
-        return Ok(());
+
+    if !aborting {
+        replace_tokens(batch, new_secrets, stolen, now)?;
     }
-    // The old join tokens pin a root that is no longer trusted.
+    Ok(())
+}
+
+/// Gives the join tokens new secrets, because the old ones pin a root that is no longer trusted.
+/// A token without a new secret is removed.
+fn replace_tokens(
+    batch: &mut ApplyBatch,
+    new_secrets: &[(String, SealedSecret)],
+    stolen: bool,
+    now: i64,
+) -> Result<(), StorageFailure> {
     for (token, record) in tokens(batch.view())? {
-        // A cluster token pins no root, and the members' machines have copies of it. But the
-        // attacker of a root's key has probably found it in the same place.
+        // A cluster token pins no root, and the members' machines have copies of it. But an
+        // attacker with a root's key has probably found it in the same place.
         if token == CLUSTER_TOKEN_ID && !stolen {
             continue;
         }
-        match new.iter().find(|(id, _)| *id == token) {
+
+        match new_secrets.iter().find(|(id, _)| *id == token) {
             Some((_, secret)) => {
                 let record =
                     TokenRecord { secret: secret.clone(), created: from_seconds(now), ..record };
@@ -265,24 +298,33 @@ fn keep_replaced_roots(
         .into_iter()
         .flat_map(|node| [node.issuer, node.verified.unwrap_or_default()])
         .collect();
-    let mut known: BTreeSet<RootDigest> = trusted.roots.iter().map(|root| root.digest).collect();
     let earlier = std::mem::take(&mut trusted.replaced)
         .into_iter()
         .filter(|root| used.contains(&root.digest));
-    let all = replaced.into_iter().rev().chain(earlier).filter(|root| known.insert(root.digest));
-    let public = |CertificateAuthority { digest, signer, root, .. }| CertificateAuthority {
-        digest,
-        signer,
-        root,
-        ..CertificateAuthority::default()
-    };
-    trusted.replaced = all.take(MAX_MISSED_ROTATIONS).map(public).collect();
+
+    // The newest first, each once, and without its private key.
+    let mut known: BTreeSet<RootDigest> = trusted.roots.iter().map(|root| root.digest).collect();
+    for CertificateAuthority { digest, signer, root, .. } in
+        replaced.into_iter().rev().chain(earlier)
+    {
+        if known.insert(digest) {
+            trusted.replaced.push(CertificateAuthority {
+                digest,
+                signer,
+                root,
+                ..CertificateAuthority::default()
+            });
+        }
+    }
+    trusted.replaced.truncate(MAX_MISSED_ROTATIONS);
     Ok(())
 }
 
 /// Returns what the leader should do next about a rotation. `now` is the leader's time.
 pub fn rotation_action(view: &dyn StateView, now: i64) -> Result<RotationAction, StorageFailure> {
-    next_action(view, &trusted(view)?, &load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf, now)
+    let trusted = trusted(view)?;
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    next_action(view, &trusted, &applied.conf, now)
 }
 
 fn next_action(
@@ -305,10 +347,12 @@ fn next_action(
     let keeps_newest_log =
         conf.voters.iter().copied().all(|id| is_ready(id) || Some(id) == witness)
             || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
-    let quorum = conf.is_quorum(is_ready) && keeps_newest_log;
-    let due = now >= to_seconds(rotation.deadline);
-    if quorum && (pending.is_empty() || rotation.stolen || due) {
+    let has_quorum = conf.is_quorum(is_ready) && keeps_newest_log;
+
+    // An ordinary rotation waits for all nodes until its deadline. A stolen root must go at once.
+    let is_overdue = now >= to_seconds(rotation.deadline);
+    if has_quorum && (pending.is_empty() || rotation.stolen || is_overdue) {
         return Ok(RotationAction::Settle { id: rotation.id, pending });
     }
-    Ok(RotationAction::Wait { pending, blocked: due && !quorum })
+    Ok(RotationAction::Wait { pending, blocked: is_overdue && !has_quorum })
 }

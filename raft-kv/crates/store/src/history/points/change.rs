@@ -54,54 +54,24 @@ pub fn remove_after(batch: &mut ApplyBatch, last: Revision) -> Result<(), ApplyE
 pub fn validate(change: &PointChange) -> Result<(), Rejection> {
     match change {
         PointChange::Create { name, at, expires, author, comment, now } => {
-            point_name("point name", name)?;
-            if name.starts_with(UNDO_PREFIX) {
-                let why = format!(
-                    "names that start with {UNDO_PREFIX:?} are reserved for rollbacks; choose \
-                        another one"
-                );
-                return Err(Rejection::invalid("point name", why));
-            }
+            validate_new_name(name)?;
             if at.is_some_and(|at| at <= 0) {
-                return Err(Rejection::invalid(
-                    "revision",
-                    "it must be positive; omit it for the current revision",
-                ));
+                let why = "it must be positive; omit it for the current revision";
+                return Err(Rejection::invalid("revision", why));
             }
             person(author)?;
-            if comment.len() > MAX_POINT_COMMENT_BYTES || comment.chars().any(char::is_control) {
-                let why = format!(
-                    "it contains control characters or has more than \
-                    {MAX_POINT_COMMENT_BYTES} bytes"
-                );
-                return Err(Rejection::invalid("comment", why));
-            }
+            validate_comment(comment)?;
             time("time", *now)?;
+
             match expires {
-                Some(expires) if expires <= now => Err(Rejection::invalid(
-                    "expiry",
-                    "it must be in the \
-                    future",
-                )),
+                Some(expires) if expires <= now => {
+                    Err(Rejection::invalid("expiry", "it must be in the future"))
+                }
                 Some(expires) => time("expiry", *expires),
                 None => Ok(()),
             }
         }
-        PointChange::SetSchedule(PointSchedule { name, every, keep }) => {
-            point_name("schedule name", name)?;
-            if !(MIN_SCHEDULE_SECONDS..=MAX_SCHEDULE_SECONDS).contains(&every.as_secs()) {
-                let why = format!(
-                    "{} seconds is not from {MIN_SCHEDULE_SECONDS} to {MAX_SCHEDULE_SECONDS}",
-                    every.as_secs()
-                );
-                return Err(Rejection::invalid("interval", why));
-            }
-            if !(1..=MAX_SCHEDULE_KEEP).contains(keep) {
-                let why = format!("{keep} is not from 1 to {MAX_SCHEDULE_KEEP}");
-                return Err(Rejection::invalid("number of points to keep", why));
-            }
-            Ok(())
-        }
+        PointChange::SetSchedule(schedule) => validate_schedule(schedule),
         PointChange::ExpirePoints { now } => time("time", *now),
         PointChange::Rollback { prefix, author, now, .. } => {
             validate_prefix(prefix.as_ref().map_or(b"", |prefix| prefix))?;
@@ -111,6 +81,45 @@ pub fn validate(change: &PointChange) -> Result<(), Rejection> {
         // Unknown names are detected when the command is executed.
         PointChange::Remove { .. } | PointChange::RemoveSchedule { .. } => Ok(()),
     }
+}
+
+fn validate_new_name(name: &str) -> Result<(), Rejection> {
+    point_name("point name", name)?;
+    if name.starts_with(UNDO_PREFIX) {
+        let why = format!(
+            "names that start with {UNDO_PREFIX:?} are reserved for rollbacks; choose another one"
+        );
+        return Err(Rejection::invalid("point name", why));
+    }
+    Ok(())
+}
+
+fn validate_comment(comment: &str) -> Result<(), Rejection> {
+    if comment.len() > MAX_POINT_COMMENT_BYTES || comment.chars().any(char::is_control) {
+        let why = format!(
+            "it contains control characters or has more than {MAX_POINT_COMMENT_BYTES} bytes"
+        );
+        return Err(Rejection::invalid("comment", why));
+    }
+    Ok(())
+}
+
+fn validate_schedule(PointSchedule { name, every, keep }: &PointSchedule) -> Result<(), Rejection> {
+    point_name("schedule name", name)?;
+
+    let seconds = every.as_secs();
+    if !(MIN_SCHEDULE_SECONDS..=MAX_SCHEDULE_SECONDS).contains(&seconds) {
+        let why = format!(
+            "{seconds} seconds is not from {MIN_SCHEDULE_SECONDS} to {MAX_SCHEDULE_SECONDS}"
+        );
+        return Err(Rejection::invalid("interval", why));
+    }
+
+    if !(1..=MAX_SCHEDULE_KEEP).contains(keep) {
+        let why = format!("{keep} is not from 1 to {MAX_SCHEDULE_KEEP}");
+        return Err(Rejection::invalid("number of points to keep", why));
+    }
+    Ok(())
 }
 
 /// Rejects the prefix of a rollback if it would separate objects from their indexes, or from each

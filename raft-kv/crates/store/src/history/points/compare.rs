@@ -36,8 +36,10 @@ impl Differing {
     /// Whether both versions exist, with the same value and lease.
     pub fn are_equal(&self, view: &dyn StateView, key: &[u8]) -> Result<bool, StorageFailure> {
         let (Some(then), Some(now)) = (&self.then, &self.now) else { return Ok(false) };
-        Ok((then.lease, then.value_len()) == (now.lease, now.value_len())
-            && then.value(view, key)? == now.value(view, key)?)
+
+        // Values may have to be read from the disk, so they are compared last.
+        let may_be_equal = then.lease == now.lease && then.value_len() == now.value_len();
+        Ok(may_be_equal && then.value(view, key)? == now.value(view, key)?)
     }
 
     /// Whether a rollback restores the key.
@@ -58,6 +60,7 @@ pub fn rewritten(
     if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
         return Ok(None);
     }
+
     // The version at `now` is newer than the point, so the one at the point was superseded.
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
     let lease = then.iter().chain(&now).map(|version| version.lease).find(|lease| *lease != 0);

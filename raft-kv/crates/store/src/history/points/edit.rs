@@ -23,14 +23,15 @@ pub(super) fn create(
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if at.is_some()
-        && at != &Some(batch.state.revision)
-        && !pin_exists(batch.view(), at.unwrap_or(0), &KeyRange::all())?
+    if let Some(at) = *at
+        && at != batch.state.revision
+        && !pin_exists(batch.view(), at, &KeyRange::all())?
     {
         // Recording the keys that changed since then needs its own steps.
         let why = "a point at an older revision must be the only command in its log entry";
         return Err(Rejection::invalid("command", why).into());
     }
+
     admit(batch, change)?;
     Ok(place(batch, change))
 }
@@ -59,14 +60,10 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         unreachable!("the caller passes only creations");
     };
     if let Some(at) = *at {
-        check_revision(
-            batch.view(),
-            &KeyRange::all(),
-            at,
-            batch.state.revision,
-            batch.state.compacted,
-        )?;
+        let state = &batch.state;
+        check_revision(batch.view(), &KeyRange::all(), at, state.revision, state.compacted)?;
     }
+
     if point(batch.view(), name)?.is_some() {
         let why = format!(
             "a point with the name {name:?} exists already; remove it first, or choose \
@@ -74,6 +71,7 @@ pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         );
         return Err(Rejection::invalid("point name", why).into());
     }
+
     if !has_free_point(&super::records::list(batch.view())?) {
         let why = format!("there are already {MAX_POINTS}, which is the limit; remove some first");
         return Err(Rejection::invalid("rollback points", why).into());
@@ -96,6 +94,7 @@ pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<RollbackPoint
     let point = known(batch.view(), name)?;
     batch.overlay.remove(Table::Points, named_key(name));
     batch.overlay.remove(Table::Points, pin_key(point.revision, name));
+
     if !pin_exists(batch.view(), point.revision, &KeyRange::all())? {
         segments::mark_for_sweep(&mut batch.overlay, point.revision);
     }
@@ -114,17 +113,19 @@ pub(super) fn put_undo(batch: &mut ApplyBatch, point: RollbackPoint) -> Result<(
     let mut older = list(batch.view())?;
     older.retain(|point| undone(point).is_some());
     older.sort_by_key(undone);
+
     let count = |author: &str| older.iter().filter(|point| point.author == author).count();
-    let author = if count(&point.author) >= MAX_UNDO_POINTS {
+    let losing_author = if count(&point.author) >= MAX_UNDO_POINTS {
         Some(&point.author)
     } else if older.len() >= MAX_ALL_UNDO_POINTS {
         older.iter().rev().map(|point| &point.author).max_by_key(|author| count(author))
     } else {
         None
     };
-    if let Some(oldest) = older.iter().find(|point| Some(&point.author) == author) {
+    if let Some(oldest) = older.iter().find(|point| Some(&point.author) == losing_author) {
         remove(batch, &oldest.name)?;
     }
+
     put(batch, &point);
     Ok(())
 }

@@ -1,8 +1,12 @@
 //! Commands that need several batches: rollbacks, and points at an older revision.
 //!
-//! Both process keys in a fixed order and a limited number in each step, so memory use is bounded.
-//! Each step also writes its progress. After a crash, the command continues where the last batch
-//! ended and produces the same bytes.
+//! A rollback does not rewind the log or the revision. It is one new revision, which gives each key
+//! that has changed since a point the value that it had then. So watchers see ordinary events, and
+//! the rollback can be undone like any other change.
+//!
+//! Both commands process keys in a fixed order and a limited number in each step, so memory use is
+//! bounded. Each step also writes its progress. After a crash, the command continues where the last
+//! batch ended and produces the same bytes.
 //!
 //! The versions that a rollback writes belong to the next revision, which becomes current only with
 //! the last step. Until then they must be invisible, so every read of the newest state uses the
@@ -14,7 +18,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
     Index, KeyRange, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint,
-    RollbackResult, undo_point_name,
+    RollbackResult, SecretRollback, undo_point_name,
 };
 
 use super::compare::{Differing, rewritten};
@@ -38,124 +42,146 @@ pub fn step(
     change: &PointChange,
     index: Index,
 ) -> Result<Option<CommandResponse>, ApplyError> {
-    let partial_entry = partial_entry(batch.view())?;
+    let stored = partial_entry(batch.view())?;
     assert!(
-        partial_entry.as_ref().is_none_or(|partial_entry| partial_entry.index == index),
+        stored.as_ref().is_none_or(|it| it.index == index),
         "another entry is partially applied"
     );
-    let first = partial_entry.is_none();
-    let mut partial_entry = partial_entry.unwrap_or(PartialEntry {
-        index,
-        used: batch.state.used,
-        ..PartialEntry::default()
-    });
-    batch.state.used = partial_entry.used;
+    let is_first = stored.is_none();
+    let mut progress =
+        stored.unwrap_or(PartialEntry { index, used: batch.state.used, ..PartialEntry::default() });
+
+    // The size of the data is not stored before the last step, so the progress carries it.
+    batch.state.used = progress.used;
     let reply = match change {
         PointChange::Rollback { point, .. } => {
             let point = known(batch.view(), point)?;
-            rollback_step(batch, change, &point, &mut partial_entry)?
+            rollback_step(batch, change, &point, &mut progress)?
                 .map(PointChangeResponse::RolledBack)
         }
         PointChange::Create { at: Some(at), .. } => {
-            if first {
+            if is_first {
                 admit(batch, change)?;
             }
-            let done = find_changed(batch, *at, &mut partial_entry)?;
-            done.then(|| PointChangeResponse::Created(place(batch, change)))
+            let is_done = find_changed(batch, *at, &mut progress)?;
+            if is_done { Some(PointChangeResponse::Created(place(batch, change))) } else { None }
         }
         _ => unreachable!("other changes fit into one batch"),
     };
-    partial_entry.used = batch.state.used;
-    match &reply {
-        None => batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &partial_entry),
-        Some(_) if !first => batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY),
-        Some(_) => {}
+    progress.used = batch.state.used;
+
+    if reply.is_none() {
+        batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &progress);
+    } else if !is_first {
+        batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY);
     }
     Ok(reply.map(CommandResponse::Point))
 }
 
-/// Executes one step of a rollback.
+/// Executes one step of a rollback. Returns the result after the last one.
 fn rollback_step(
     batch: &mut ApplyBatch,
     change: &PointChange,
     point: &RollbackPoint,
-    partial_entry: &mut PartialEntry,
+    progress: &mut PartialEntry,
 ) -> Result<Option<RollbackResult>, ApplyError> {
     let PointChange::Rollback { prefix, secrets, author, now, .. } = change else {
         unreachable!("the caller passes only rollbacks");
     };
     let Some(prefix) = point.common_prefix(prefix.as_ref()) else {
-        return Err(Rejection::invalid(
-            "prefix",
-            "the point undoes a rollback of other keys, and has only those",
-        )
-        .into());
+        let why = "the point undoes a rollback of other keys, and has only those";
+        return Err(Rejection::invalid("prefix", why).into());
     };
-    let range = KeyRange::prefix(prefix.clone());
+
+    // The last step adds a point at this revision, with which the rollback can be undone. The keys
+    // that the rollback changes must be recorded as changed since that point, so it is pinned
+    // already.
     let before = batch.state.revision;
-    // The keys that the rollback changes are those that changed since the point that undoes it.
     batch.pin(before, prefix.clone());
-    let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
-    let changed = ChangedSince::new(batch.view(), point.revision, &range, after)?;
-    let (keys, mut more) = next_keys(batch, point.revision, changed)?;
-    let many = keys.len();
-    let mut bytes = 0;
-    for (at, (key, found)) in keys.into_iter().enumerate() {
-        partial_entry.place = key.clone();
-        partial_entry.compared += 1;
-        if !secrets.keeps(&key) && !found.are_equal(batch.view(), &key)? {
-            if found.is_rolled_back() {
-                bytes += restore_key(batch, key, found)?;
-            } else {
-                partial_entry.kept.add(found.class);
-            }
-        }
-        if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
-            more = true;
-            break;
-        }
-    }
-    let events = batch.seal_part(partial_entry.parts, more || partial_entry.parts > 0);
+
+    let has_more = restore_next_keys(batch, point.revision, &prefix, *secrets, progress)?;
+
+    // The events of each step are one part of the new revision.
+    let has_several_parts = has_more || progress.parts > 0;
+    let events = batch.seal_part(progress.parts, has_several_parts);
     if events > 0 {
-        partial_entry.events += events;
-        partial_entry.parts += 1;
+        progress.events += events;
+        progress.parts += 1;
     }
-    if more {
+    if has_more {
         return Ok(None);
     }
-    let mut done = RollbackResult {
+
+    let result = RollbackResult {
         to: point.revision,
         revision: before,
-        compared: partial_entry.compared,
-        events: partial_entry.events,
-        kept: partial_entry.kept,
+        compared: progress.compared,
+        events: progress.events,
+        kept: progress.kept,
         undo: None,
     };
-    if partial_entry.events == 0 {
+    if progress.events == 0 {
+        // Nothing differed: there is no new revision, and nothing to undo.
         batch.repin()?;
-        return Ok(Some(done));
+        return Ok(Some(result));
     }
+
+    // This makes all parts visible at once.
     batch.seal_parts();
+    let revision = batch.state.revision;
     if batch.output.changes.is_empty() {
-        batch.output.large.push(batch.state.revision);
+        // The events are not in memory. Watchers read them from the store.
+        batch.output.large.push(revision);
     }
-    done.revision = batch.state.revision;
-    done.undo = Some(undo_point_name(batch.state.revision));
+
     let undo = RollbackPoint {
-        name: undo_point_name(batch.state.revision),
+        name: undo_point_name(revision),
         revision: before,
         created: from_millis(*now),
         expires: Some(from_millis(*now) + UNDO_POINT_LIFETIME),
         author: author.clone(),
         comment: String::new(),
-        origin: PointOrigin::Rollback {
-            to: point.name.clone(),
-            revision: batch.state.revision,
-            prefix,
-        },
+        origin: PointOrigin::Rollback { to: point.name.clone(), revision, prefix },
     };
+    let result = RollbackResult { revision, undo: Some(undo.name.clone()), ..result };
     put_undo(batch, undo)?;
-    Ok(Some(done))
+    Ok(Some(result))
+}
+
+/// Gives the next keys below `prefix` the values that they had at `target`. Returns whether there
+/// are more.
+fn restore_next_keys(
+    batch: &mut ApplyBatch,
+    target: Revision,
+    prefix: &Bytes,
+    secrets: SecretRollback,
+    progress: &mut PartialEntry,
+) -> Result<bool, ApplyError> {
+    let range = KeyRange::prefix(prefix.clone());
+    let last_done = (!progress.place.is_empty()).then_some(&progress.place[..]);
+    let changed = ChangedSince::new(batch.view(), target, &range, last_done)?;
+    let (keys, has_more) = next_keys(batch, target, changed)?;
+
+    let mut bytes = 0;
+    for (key, versions) in keys {
+        if bytes >= ROLLBACK_STEP_BYTES {
+            return Ok(true);
+        }
+        progress.place = key.clone();
+        progress.compared += 1;
+
+        // A key that was changed and changed back needs no event.
+        if secrets.keeps(&key) || versions.are_equal(batch.view(), &key)? {
+            continue;
+        }
+        if versions.is_rolled_back() {
+            bytes += restore_key(batch, key, versions)?;
+        } else {
+            // Such as a key with a lease, or what a worker has observed.
+            progress.kept.add(versions.class);
+        }
+    }
+    Ok(has_more)
 }
 
 /// Returns the keys to process in one step with their versions, and whether there are more. Keys
@@ -189,6 +215,7 @@ pub fn restore_key(
     let len =
         |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
     let bytes = key.len() + len(&found.then) + len(&found.now);
+
     match (found.then, found.now) {
         (Some(then), now) => {
             let value = then.value(batch.view(), &key)?;
@@ -206,18 +233,16 @@ pub fn restore_key(
 fn find_changed(
     batch: &mut ApplyBatch,
     at: Revision,
-    partial_entry: &mut PartialEntry,
+    progress: &mut PartialEntry,
 ) -> Result<bool, ApplyError> {
     if pin_exists(batch.view(), at, &KeyRange::all())? {
         return Ok(true);
     }
+
     let newer = pins(batch.view())?.of(b"").into_iter().find(|pin| *pin > at);
     let changed = at + 1..=newer.unwrap_or(batch.state.revision);
-    let from = if partial_entry.place.is_empty() {
-        log_key(at + 1, 0)
-    } else {
-        partial_entry.place.clone()
-    };
+    let from = if progress.place.is_empty() { log_key(at + 1, 0) } else { progress.place.clone() };
+
     let mut found: Vec<Bytes> = Vec::new();
     let mut bytes = 0;
     let mut next = None;
@@ -236,10 +261,11 @@ fn find_changed(
             found.push(changed_key(at, &change.key));
         }
     }
+
     for key in found {
         batch.overlay.put(Table::Changed, key, &());
     }
     let Some(next) = next else { return Ok(true) };
-    partial_entry.place = next;
+    progress.place = next;
     Ok(false)
 }

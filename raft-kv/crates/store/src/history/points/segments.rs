@@ -42,6 +42,9 @@ const SHORT_LIVED: u8 = b'd';
 /// that no step scans the keys that earlier steps removed.
 const SWEEP_MARKS: u8 = b'g';
 
+/// The length of the tag and the revision with which each record begins.
+const HEAD_BYTES: usize = 9;
+
 /// The key which records that the user key `key` changed after `pin`.
 pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
     record_key(KEYS, pin, key)
@@ -88,10 +91,19 @@ fn sweep_mark_key(pin: Revision) -> Bytes {
 
 /// Returns the revision of the segment that a key belongs to.
 fn segment_of(key: &[u8]) -> Result<Revision, StorageFailure> {
-    from_ordered(
-        Table::Changed,
-        key.get(1..9).ok_or_else(|| damaged(Table::Changed, "a key is too short"))?,
-    )
+    let revision =
+        key.get(1..HEAD_BYTES).ok_or_else(|| damaged(Table::Changed, "a key is too short"))?;
+    from_ordered(Table::Changed, revision)
+}
+
+/// The first possible key after `key`.
+fn successor(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
+
+/// The first mark for sweeping from the key `from` on, with its value.
+fn next_mark(view: &dyn StateView, from: &[u8]) -> Result<Option<(Bytes, Bytes)>, StorageFailure> {
+    view.scan(Table::Changed, from, Some(&[SWEEP_MARKS + 1])).next().transpose()
 }
 
 /// Marks the segment for sweeping, because no point at this revision keeps all keys any more.
@@ -142,10 +154,12 @@ impl<'a> ChangedSince<'a> {
         after: Option<&[u8]>,
     ) -> Result<Self, StorageFailure> {
         let from = match after {
-            Some(after) if after >= &range.key[..] => [after, b"\0"].concat(),
-            _ => range.key.to_vec(),
+            Some(after) if after >= &range.key[..] => successor(after),
+            _ => range.key.clone(),
         };
         let upper = range.upper();
+
+        // One scan for each segment from `pin` on. `next` merges them.
         let mut all = Self { segments: Vec::new(), heads: BinaryHeap::new(), last: None };
         for &tag in tags {
             let mut next = record_key(tag, pin, b"");
@@ -154,11 +168,8 @@ impl<'a> ChangedSince<'a> {
                 next = record_key(tag, segment + 1, b"");
                 let to =
                     upper.as_ref().map_or(next.clone(), |upper| record_key(tag, segment, upper));
-                all.segments.push(view.scan(
-                    Table::Changed,
-                    &record_key(tag, segment, &from),
-                    Some(&to),
-                ));
+                let from = record_key(tag, segment, &from);
+                all.segments.push(view.scan(Table::Changed, &from, Some(&to)));
                 all.advance(all.segments.len() - 1)?;
             }
         }
@@ -167,7 +178,7 @@ impl<'a> ChangedSince<'a> {
 
     fn advance(&mut self, segment: usize) -> Result<(), StorageFailure> {
         if let Some(pair) = self.segments[segment].next() {
-            self.heads.push(Reverse((pair?.0.slice(9..), segment)));
+            self.heads.push(Reverse((pair?.0.slice(HEAD_BYTES..), segment)));
         }
         Ok(())
     }
@@ -192,9 +203,7 @@ impl Iterator for ChangedSince<'_> {
 
 /// Whether there are segments to sweep.
 pub fn needs_sweep(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    let mark =
-        view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next().transpose()?;
-    Ok(mark.is_some() || kept_changes::needs_removal(view)?)
+    Ok(next_mark(view, &[SWEEP_MARKS])?.is_some() || kept_changes::needs_removal(view)?)
 }
 
 /// Returns the next batch of sweeping segments of removed points, and whether there are more.
@@ -204,49 +213,51 @@ pub fn sweep(
     compacted: Revision,
     points: &Pins,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
-    let marks = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next();
-    let Some((mark, swept)) = marks.transpose()? else {
-        return Ok(
-            kept_changes::remove_step(view, points)?.map(|writes| (StateBatch { writes }, true))
-        );
+    let Some((mark, swept)) = next_mark(view, &[SWEEP_MARKS])? else {
+        let writes = kept_changes::remove_step(view, points)?;
+        return Ok(writes.map(|writes| (StateBatch { writes }, true)));
     };
     let segment = segment_of(&mark)?;
     debug_assert!(
         !points.of(b"").contains(&segment),
         "a revision with a point for all keys is not marked for sweeping"
     );
+
+    // The records of the segment that earlier steps have left.
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
-    let mut writes = Vec::new();
-    let resumed =
-        Bytes::from(swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat()));
+    let resume_at = swept.as_deref().map(successor).unwrap_or_default();
     let spans = [SHORT_LIVED, KEYS].map(|tag| {
-        (record_key(tag, segment, b"").max(resumed.clone()), record_key(tag, segment + 1, b""))
+        let from = record_key(tag, segment, b"").max(resume_at.clone());
+        (from, record_key(tag, segment + 1, b""))
     });
     let spans = spans.iter().filter(|(from, to)| from < to);
-    for (count, pair) in
-        spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))).enumerate()
-    {
+    let records = spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to)));
+
+    let mut writes = Vec::new();
+    for (count, pair) in records.enumerate() {
         if writes.len().max(count) >= COMPACT_STEP_KEYS {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
         }
+
         let (record, _) = pair?;
-        let key = &record[9..];
+        let key = &record[HEAD_BYTES..];
         let own = points.of(key);
+        // A point for a prefix may remain at the same revision, and keep the key.
         if !own.contains(&segment) {
             sweep_key(view, compacted, &own, segment, key, &mut writes)?;
             writes.push((Table::Changed, record.clone(), None));
         }
         swept = Some(record);
     }
+
     writes.push((Table::Changed, mark.clone(), None));
     let was_last = points.of(b"").is_empty();
     if was_last {
         kept_changes::mark_for_removal(&mut writes);
     }
-    let another =
-        view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
-    Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || was_last)))
+    let has_more = next_mark(view, &successor(&mark))?.is_some() || was_last;
+    Ok(Some((StateBatch { writes }, has_more)))
 }
 
 /// Removes the version of `key` that only the removed point `segment` kept. The previous point
@@ -268,6 +279,7 @@ fn sweep_key(
         }
         writes.push((Table::Past, past, None));
     }
+
     let previous = period(pins, segment);
     if previous > 0 {
         let is_needed = rewritten(view, key, previous, None)?.is_some();
@@ -277,12 +289,10 @@ fn sweep_key(
             // Otherwise a later segment has the key.
             && period(pins, deleted) == previous
         {
-            writes.push((
-                Table::Changed,
-                record_key(SHORT_LIVED, previous, key),
-                Some(deleted.to_bytes()),
-            ));
+            let record = record_key(SHORT_LIVED, previous, key);
+            writes.push((Table::Changed, record, Some(deleted.to_bytes())));
         }
     }
+
     if pins.is_empty() { Ok(()) } else { kept_changes::regroup(view, pins, key, writes) }
 }

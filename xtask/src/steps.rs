@@ -15,7 +15,7 @@ use crate::setup::{
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
 use crate::tiers::{self, Tier};
-use crate::workspace::{self, Workspace};
+use crate::workspace::Workspace;
 use crate::{bench, check, deny, docs, files, package, pool, progress, sim, up};
 
 /// The result of a step. An error counts as one failed test.
@@ -261,8 +261,17 @@ pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 
 /// The number of tests that CI runs. Listing them would need its build.
 fn tests_in_sources(workspace: &Workspace) -> Result<u64, String> {
-    let words = ["grep", "-hE", r"^ *#\[(tokio::)?test\b", "--", "*.rs", ":!benches"];
-    Ok(workspace::run(workspace.program("git".as_ref()).args(words))?.lines().count() as u64)
+    let is_test = |line: &&str| {
+        ["#[test]", "#[tokio::test"].iter().any(|it| line.trim_start().starts_with(it))
+    };
+
+    let mut tests = 0;
+    for path in check::files(&workspace.root)? {
+        if path.ends_with(".rs") && !path.starts_with("benches/") {
+            tests += files::read(&workspace.root.join(path))?.lines().filter(is_test).count();
+        }
+    }
+    Ok(tests as u64)
 }
 
 fn is_success(total: TestSummary, tier: Tier) -> bool {

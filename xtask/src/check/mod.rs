@@ -12,7 +12,6 @@ mod tasks;
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use finding::Finding;
 
@@ -24,8 +23,8 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
     let mut findings = links::broken(&workspace.root, &files);
     let mut sources = vec![];
     for path in &files {
-        // Git still lists a deleted file until the deletion is committed.
-        let Ok(bytes) = fs::read(workspace.root.join(path)) else { continue };
+        let full_path = workspace.root.join(path);
+        let bytes = fs::read(&full_path).map_err(crate::files::at(&full_path))?;
         let Ok(text) = String::from_utf8(bytes) else { continue };
         if path.ends_with(".rs") || path.ends_with(".md") {
             findings.extend(paths::missing(path, &text, &files));
@@ -80,15 +79,40 @@ fn check_file(path: &str, text: &str) -> Vec<Finding> {
     findings
 }
 
-/// All tracked files, and untracked ones that are not ignored.
-fn files(root: &Path) -> Result<Vec<String>, String> {
-    let words = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
-    let list = output(Command::new("git").args(words).current_dir(root))?;
-    let mut files: Vec<String> =
-        list.split('\0').filter(|name| !name.is_empty()).map(str::to_owned).collect();
+/// The project's files, relative to `root`. They are not asked of git: an unpacked archive has
+/// none.
+pub fn files(root: &Path) -> Result<Vec<String>, String> {
+    let ignored = crate::files::read(&root.join(".gitignore"))?;
+    let ignored: Vec<&str> = ignored.lines().chain(["/.git"]).collect();
+
+    let mut files = Vec::new();
+    let mut folders = vec![String::new()];
+    while let Some(folder) = folders.pop() {
+        let full_path = root.join(&folder);
+        for entry in fs::read_dir(&full_path).map_err(crate::files::at(&full_path))? {
+            let entry = entry.map_err(crate::files::at(&full_path))?;
+            let path = format!("{folder}{}", entry.file_name().to_string_lossy());
+            if ignored.iter().any(|pattern| matches_pattern(pattern, &path)) {
+                continue;
+            }
+
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                folders.push(path + "/");
+            } else {
+                files.push(path);
+            }
+        }
+    }
     files.sort();
-    files.dedup();
     Ok(files)
+}
+
+/// Knows the two forms that `.gitignore` uses: `/NAME` in the root, and `*ENDING` anywhere.
+fn matches_pattern(pattern: &str, path: &str) -> bool {
+    match pattern.strip_prefix('*') {
+        Some(ending) => path.ends_with(ending),
+        None => pattern.trim_matches('/') == path,
+    }
 }
 
 #[cfg(test)]
@@ -106,6 +130,19 @@ mod tests {
                 .zip(expect)
                 .all(|(got, (line, part))| got.line == *line && got.text.contains(part));
         assert!(fits, "{path}\n{text}\ngot {got:#?}\nexpected {expect:?}");
+    }
+
+    #[test]
+    fn files_are_listed_without_git() {
+        let root = tempfile::tempdir().unwrap();
+        for path in ["a/target/b.rs", "a/c.profraw", "target/d", "packages/e"] {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        fs::write(root.path().join(".gitignore"), include_str!("../../../.gitignore")).unwrap();
+
+        assert_eq!(files(root.path()).unwrap(), [".gitignore", "a/target/b.rs"]);
     }
 
     #[test]

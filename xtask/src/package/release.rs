@@ -26,7 +26,10 @@ impl<'a> Release<'a> {
     pub fn new(workspace: &'a Workspace, binary: &Path, level: u8) -> Result<Self, String> {
         let version = run(workspace.program(binary).arg("--version"))?;
         let mut git = Command::new("git");
-        let commit = run(git.current_dir(&workspace.root).args(["log", "-1", "--format=%H %ct"]))?;
+        let commit = run(git.current_dir(&workspace.root).args(["log", "-1", "--format=%H %ct"]))
+            .map_err(|why| {
+            format!("packages name their commit, so they need a git clone: {why}")
+        })?;
         let (commit, time) = commit.split_once(' ').ok_or("git log prints no commit")?;
         let arch = match ARCH {
             "x86_64" => "amd64",

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use raft_kv::orchestration::{
-    Availability, Change, Clock, Kind, Leader, Next, Task, TaskState, WorkerState,
+    Availability, Change, Clock, Kind, Leader, Next, Task, TaskState, Typed, WorkerState,
 };
 use raft_kv::{Config, Error, Node};
 use raft_kv_server::listener::ClientListener;
@@ -20,99 +20,199 @@ impl Kind for Service {
     const NAME: &str = "service";
 }
 
+/// How long a task that has ended keeps its slot, so that a crash loop is slow.
 const RESTART_DELAY: Duration = Duration::from_secs(2);
+/// The most tasks that one call starts. That is a change, so there is another call for the rest.
+const MAX_NEW_TASKS: usize = 1000;
+/// The number of services that are reconciled at the same time.
+const CONCURRENCY: usize = 8;
 
 /// Runs on the leader whenever a service, its tasks or a worker has changed.
 async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
-    let state = leader.state();
-    let tasks = state.tasks_of(&id);
-    let delete = |task: &Task| Change::DeleteTask(task.id.clone());
-    let Some(service) = state.get::<Service>(&id)? else {
-        return leader.apply_all(tasks.into_iter().map(delete).collect()).await.map(|_| Next::Idle);
+    let tasks = leader.state().tasks_of(&id);
+    let Some(service) = leader.state().get::<Service>(&id)? else {
+        delete_tasks(&leader, &tasks).await?;
+        return Ok(Next::Idle);
     };
+
+    record_good_release(&leader, &service, &tasks).await?;
+    if roll_back_failed_release(&leader, &service, &tasks).await? {
+        return Ok(Next::Idle);
+    }
+
+    let tasks = remove_lost_tasks(&leader, &service.spec, tasks).await?;
+    replace_one_outdated_task(&leader, &service.spec, &tasks).await?;
+    fill_empty_slots(&leader, &service, &tasks).await?;
+    Ok(next_call(&service.spec, &tasks))
+}
+
+/// Keeps the last image that ran in all slots as the status of the service.
+async fn record_good_release(
+    leader: &Leader,
+    service: &Typed<Service>,
+    tasks: &[&Task],
+) -> Result<(), Error> {
+    if service.status != service.spec.image && runs_everywhere(&service.spec, tasks) {
+        leader.set_status(&service.key(), service.spec.image.clone().into()).await?;
+    }
+    Ok(())
+}
+
+/// Returns to the last good image if a task of a new one has failed. Returns whether that was so.
+async fn roll_back_failed_release(
+    leader: &Leader,
+    service: &Typed<Service>,
+    tasks: &[&Task],
+) -> Result<bool, Error> {
     let Service { image, replicas } = &service.spec;
-    let count = |wanted| {
-        tasks.iter().filter(|task| task.spec == image && task.status.state == wanted).count()
+    let is_new_release = !service.status.is_empty() && service.status != image;
+    let has_failed = |task: &&Task| {
+        task.spec == image && matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
     };
-    let has_failed = count(TaskState::Failed) + count(TaskState::Rejected) > 0;
-
-    // The status of a service is the last image that ran in all slots. Return to it if a new one
-    // fails.
-    if service.status != image && count(TaskState::Running) as u64 >= *replicas.max(&1) {
-        leader.set_status(&service.key(), image.clone().into()).await?;
-    } else if service.status != image && !service.status.is_empty() && has_failed {
-        let good =
-            Service { image: String::from_utf8_lossy(&service.status).into(), replicas: *replicas };
-        let roll_back =
-            leader.transact(async |tx| match tx.named::<Service>(&service.name).await? {
-                Some(now) if now.version == service.version => {
-                    tx.save(&service.name, &good).await.map(drop)
-                }
-                _ => Ok(()), // there is a newer deployment
-            });
-        return roll_back.await.map(|()| Next::Idle);
+    if !is_new_release || !tasks.iter().any(has_failed) || runs_everywhere(&service.spec, tasks) {
+        return Ok(false);
     }
 
-    // Delete the tasks that have ended, or whose worker is down or drained, and any second one in a
-    // slot.
-    let mut last_slot = None;
-    let (mut gone, kept): (Vec<&Task>, Vec<_>) = tasks.iter().partition(|task| {
-        let worker =
-            task.node.and_then(|id| state.worker(id)).filter(|it| it.state == WorkerState::Ready);
-        worker.is_none_or(|worker| worker.availability == Availability::Drain)
-            || task.slot > *replicas
-            || (task.spec != image && task.status.state != TaskState::Running)
-            || (task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now())
-            || last_slot.replace(task.slot) == Some(task.slot)
+    let good_image = String::from_utf8_lossy(&service.status).into_owned();
+    let good = Service { image: good_image, replicas: *replicas };
+    let roll_back = leader.transact(async |tx| {
+        // The user may have deployed another release in the meantime. That one stays.
+        let current = tx.named::<Service>(&service.name).await?;
+        if current.is_some_and(|current| current.version == service.version) {
+            tx.save(&service.name, &good).await?;
+        }
+        Ok(())
     });
+    roll_back.await?;
+    Ok(true)
+}
 
-    // Replace one outdated task at a time, while all others run.
-    let running = kept.iter().filter(|task| task.status.state == TaskState::Running).count() as u64;
-    let outdated = kept.iter().find(|task| task.spec != image);
-    gone.extend(outdated.filter(|_| running == *replicas && state.least_loaded().next().is_some()));
-    leader.apply_all(gone.into_iter().map(delete).collect()).await?;
-
-    // Fill empty slots. This is a change, so the function is called again for the rest.
-    let empty =
-        (1..=*replicas).filter(|slot| kept.binary_search_by_key(slot, |task| task.slot).is_err());
-    let start =
-        |(slot, to)| Change::CreateTask(Task::new(&id, slot, image.clone()).assigned(to), None);
-    leader.apply_all(empty.zip(leader.placements()).take(1000).map(start).collect()).await?;
-
-    if kept.iter().any(|task| task.status.state.is_final()) {
-        return Ok(Next::After(RESTART_DELAY));
+/// Deletes the tasks that no longer fill a slot. Returns the others, ordered by slot.
+async fn remove_lost_tasks<'a>(
+    leader: &Leader,
+    service: &Service,
+    tasks: Vec<&'a Task>,
+) -> Result<Vec<&'a Task>, Error> {
+    let mut kept: Vec<&Task> = Vec::new();
+    let mut lost = Vec::new();
+    for task in tasks {
+        // The tasks of a service come ordered by slot.
+        let is_second_in_slot = kept.last().is_some_and(|last| last.slot == task.slot);
+        if is_second_in_slot || is_lost(leader, service, task) {
+            lost.push(task);
+        } else {
+            kept.push(task);
+        }
     }
-    Ok(if kept.len() as u64 == *replicas && outdated.is_none() {
-        Next::Settled
-    } else {
-        Next::Idle
-    })
+
+    delete_tasks(leader, &lost).await?;
+    Ok(kept)
+}
+
+fn is_lost(leader: &Leader, service: &Service, task: &Task) -> bool {
+    let worker = task.node.and_then(|id| leader.state().worker(id));
+    let has_worker = worker.is_some_and(|worker| {
+        worker.state == WorkerState::Ready && worker.availability != Availability::Drain
+    });
+    let is_scaled_away = task.slot > service.replicas;
+    // An outdated task that runs is replaced in its turn.
+    let is_useless = task.spec != service.image && !is_running(task);
+    let may_restart =
+        task.status.state.is_final() && task.created + RESTART_DELAY < leader.clock().now();
+
+    !has_worker || is_scaled_away || is_useless || may_restart
+}
+
+/// Deletes one task of an earlier release, while all slots run and a worker can take the new one.
+async fn replace_one_outdated_task(
+    leader: &Leader,
+    service: &Service,
+    tasks: &[&Task],
+) -> Result<(), Error> {
+    let Some(outdated) = tasks.iter().find(|task| task.spec != service.image) else {
+        return Ok(());
+    };
+
+    let running = tasks.iter().filter(|task| is_running(task)).count() as u64;
+    let has_worker = leader.state().least_loaded().next().is_some();
+    if running == service.replicas && has_worker {
+        // This is a change, so the next call fills the slot.
+        delete_tasks(leader, &[outdated]).await?;
+    }
+    Ok(())
+}
+
+/// Starts a task in each slot that has none, on the workers with the fewest tasks.
+async fn fill_empty_slots(
+    leader: &Leader,
+    service: &Typed<Service>,
+    tasks: &[&Task],
+) -> Result<(), Error> {
+    let is_empty = |slot: &u64| tasks.binary_search_by_key(slot, |task| task.slot).is_err();
+    let empty_slots = (1..=service.spec.replicas).filter(is_empty);
+
+    let mut changes = Vec::new();
+    for (slot, worker) in empty_slots.zip(leader.placements()).take(MAX_NEW_TASKS) {
+        let task = Task::new(&service.id, slot, service.spec.image.clone()).assigned(worker);
+        changes.push(Change::CreateTask(task, None));
+    }
+    leader.apply_all(changes).await?;
+    Ok(())
+}
+
+/// When the service needs another call, even if it does not change.
+fn next_call(service: &Service, tasks: &[&Task]) -> Next {
+    if tasks.iter().any(|task| task.status.state.is_final()) {
+        return Next::After(RESTART_DELAY);
+    }
+
+    // A service that is not complete waits for workers, and is called when any of them changes.
+    let is_current = tasks.iter().all(|task| task.spec == service.image);
+    if is_current && tasks.len() as u64 == service.replicas { Next::Settled } else { Next::Idle }
+}
+
+fn runs_everywhere(service: &Service, tasks: &[&Task]) -> bool {
+    let running = tasks.iter().filter(|task| task.spec == service.image && is_running(task));
+    running.count() as u64 >= service.replicas.max(1)
+}
+
+fn is_running(task: &Task) -> bool {
+    task.status.state == TaskState::Running
+}
+
+async fn delete_tasks(leader: &Leader, tasks: &[&Task]) -> Result<(), Error> {
+    let changes = tasks.iter().map(|task| Change::DeleteTask(task.id.clone())).collect();
+    leader.apply_all(changes).await?;
+    Ok(())
 }
 
 /// Schedules tasks whenever this member leads.
 pub fn schedule(node: &Node) {
-    node.controller("scheduler")
-        .objects::<Service>()
-        .tasks()
-        .workers()
-        .concurrency(8)
-        .spawn(reconcile);
+    let controller = node.controller("scheduler").concurrency(CONCURRENCY);
+    controller.objects::<Service>().tasks().workers().spawn(reconcile);
 }
 
 /// Runs until the member stops.
 #[tokio::main]
 pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let _log = raft_kv::logging::init(); // also shows the errors of `reconcile`
+    // The log also shows the errors of `reconcile`.
+    let _log = raft_kv::logging::init();
+
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [name, member_addr, client_addr, join @ ..] = &args[..] else {
         return Err("usage: manager NAME IP:PORT IP:PORT [MEMBER]".into());
     };
-    let mut config = Config::new(format!("data/{name}"), name, member_addr.parse()?);
+    let mut config = Config::new(format!("data/{name}"), name, member_addr.parse()?)
+        .client_addr(Some(client_addr.parse()?));
     if !join.is_empty() {
         config = config.join(std::env::var("RAFT_KV_TOKEN").unwrap_or_default(), join);
     }
-    let node = Node::start(config.client_addr(Some(client_addr.parse()?))).await?; // creates, joins or restarts
-    let _listener = ClientListener::open(&node)?; // for workers and etcd clients
+
+    // Creates a cluster, joins one, or restarts the member. The listener serves workers and etcd
+    // clients.
+    let node = Node::start(config).await?;
+    let _listener = ClientListener::open(&node)?;
     schedule(&node);
+
     Err(node.stopped().await.into())
 }

@@ -15,24 +15,27 @@ use test_kit::{LIMIT, Process, free_addr, run, wait_for};
 
 const PAUSE: Duration = Duration::from_millis(50);
 
+const README: &str = include_str!("../../../../README.md");
+
 #[test]
 fn the_readme_quotes_the_programs() {
-    let blocks = include_str!("../../../../README.md").split("```rust\n").skip(1);
+    let blocks = README.split("```rust\n").skip(1);
     let blocks: Vec<&str> = blocks.filter_map(|rest| rest.split("```").next()).collect();
-    let [counter, manager] = blocks[..] else { panic!("it has {} programs", blocks.len()) };
-    assert!(include_str!("../src/bin/counter.rs").ends_with(counter));
-    for line in manager.lines().map(str::trim).filter(|line| !line.starts_with("// …")) {
-        assert!(include_str!("../src/main.rs").contains(line), "{line}");
-    }
+    let [embedded, reconcile] = blocks[..] else { panic!("it has {} programs", blocks.len()) };
+
+    assert!(include_str!("../src/bin/embedded.rs").ends_with(embedded));
+    assert!(reconcile.ends_with("\n}\n") && include_str!("../src/main.rs").contains(reconcile));
 }
 
 #[test]
-fn the_counter_survives_a_restart() {
+fn the_embedded_member_prints_what_the_readme_shows_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let mut counter = Command::new(env!("CARGO_BIN_EXE_counter"));
-    counter.current_dir(&dir).arg(free_addr().unwrap().to_string());
-    for expect in ["start number 1", "start number 2"] {
-        assert_eq!(run(&counter, &[]).unwrap().success().unwrap().trim(), expect);
+    let mut embedded = Command::new(env!("CARGO_BIN_EXE_embedded"));
+    embedded.current_dir(&dir).arg(free_addr().unwrap().to_string());
+
+    for _ in 0..2 {
+        let printed = run(&embedded, &[]).unwrap().success().unwrap();
+        assert!(README.contains(&format!("```text\n{}\n```", printed.trim())), "{printed}");
     }
 }
 

@@ -1,6 +1,8 @@
 //! Elections and locks, with the keys that etcd's clients use. Each candidate creates its own key
 //! under a prefix, attached to a lease. The one with the oldest key leads, or holds the lock. A
 //! candidate whose key no longer exists must never be reported as the leader.
+//!
+//! The protocol is that of the package `concurrency` in etcd's Go client.
 
 use std::convert::Infallible;
 use std::time::Duration;

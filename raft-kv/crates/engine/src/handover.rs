@@ -6,6 +6,9 @@
 //! delay.
 //!
 //! A planned handover also passes on the [times of leases](crate::lease_handover).
+//!
+//! The handover is Raft's leadership transfer (thesis, §3.10): the leader stops appending, brings
+//! its successor up to date, and tells it to campaign at once.
 
 use std::time::Duration;
 

@@ -1,9 +1,13 @@
 //! The leader's timers for leases. Granting and ending a lease are log entries. Only the leader
-//! decides when a lease expires, and its decision carries its term.
+//! decides when a lease expires, and its decision carries its term. Otherwise a deposed leader
+//! could end a lease that its successor has renewed (etcd #15247).
 //!
 //! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
 //! A new leader gives every lease its full time to live, unless `lease_handover` knows better. All
 //! times here are those of `lease_clock`.
+//!
+//! These are etcd's leases on keys, after Gray and Cheriton, "Leases" (SOSP 1989). They have
+//! nothing to do with a leader's lease for reads, which raft-kv does not use.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

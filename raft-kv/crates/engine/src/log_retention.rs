@@ -3,6 +3,8 @@
 //! No entry is removed before the state that contains it is flushed. A follower that responds gets
 //! the entries that it lacks from the log, up to a limit; beyond it, it gets a snapshot.
 //! [`LogRetention`] has the limits.
+//!
+//! This is log compaction for a state machine on disk (thesis, §5.2).
 
 use std::time::Duration;
 

@@ -1,6 +1,13 @@
 //! What members do for a witness: the leader reduces its entries and holds them back in the
 //! [gate](crate::witness_gate). The witness accepts no others, and no other member accepts reduced
 //! ones.
+//!
+//! This departs from Raft, in which every voter stores every entry; the thesis only mentions
+//! witnesses (§11.7.2). It is safe because:
+//! - the proof that a leader has all committed entries (paper, §5.4) compares only indexes and
+//!   terms, which the witness has;
+//! - the witness never leads, and all other members accept entries only with their content;
+//! - there is at most one witness, so every quorum includes a member with the content.
 
 use std::time::Duration;
 

@@ -7,6 +7,8 @@
 //! A `Durable` is never created for something that a crash could lose. A log that has lost
 //! something acknowledged is never opened as if it were complete. Nothing is written after a failed
 //! write or sync. The manual's page *Disk format* gives the reasons.
+//!
+//! What must be on disk, and when, is in the thesis, §3.8.
 
 mod format;
 mod inspect;

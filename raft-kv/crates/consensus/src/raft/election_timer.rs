@@ -3,6 +3,8 @@
 //! Raft draws them from the thread's random generator at every change of role or term. The value
 //! matters only during a tick. So replacing it after every input makes runs independent of Raft's
 //! generator.
+//!
+//! Timeouts are random so that candidates rarely split the vote (paper, §5.2).
 
 use std::ops::Range;
 

@@ -101,7 +101,8 @@ impl RootKey {
     }
 
     /// Issues a cross certificate for `other`, the certificate of another CA. Nodes that trust only
-    /// this root then accept leaves of `other`, if this certificate is in their chain.
+    /// this root then accept leaves of `other`, if this certificate is in their chain (RFC 5280,
+    /// §3.2).
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if `other` can't be read.

@@ -8,6 +8,8 @@
 //! excludes replayed proofs, and a man in the middle: its connections to the two ends have
 //! different IDs. Each [`TokenClaim`] has its own number, so that no proof can be sent back as the
 //! response to itself.
+//!
+//! This is channel binding (RFC 5056), with keying material exported from TLS (RFC 8446, §7.5).
 
 use aws_lc_rs::hmac;
 use bytes::{Bytes, BytesMut};

@@ -5,6 +5,8 @@
 //! request that its client believes to have failed. Only the newest response of each client is
 //! kept. If there are too many clients, the least recently used one is removed, which is the same
 //! one on every member.
+//!
+//! These are the client sessions of the thesis, §6.3, with one response in each.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;

@@ -4,6 +4,9 @@
 //! A step never changes what can be read or hashed, and it keeps the versions that rollback points
 //! need. Its cost is proportional to the versions that it removes, because it scans the revisions
 //! since the last step and not the keys.
+//!
+//! As in etcd, a delete at exactly the compacted revision is kept, because a watch that starts
+//! there must see it (etcd #19179).
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;

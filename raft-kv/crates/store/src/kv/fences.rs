@@ -3,6 +3,8 @@
 //! A fence only rises, until it is [`reset`]. That of the store's own loops never exceeds Raft's
 //! term, so the leader can always acquire it. No quota applies to fences and cursors, so their
 //! number is limited.
+//!
+//! A fence is a fencing token, like the sequencers of Chubby (Burrows, OSDI 2006, §2.4).
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;

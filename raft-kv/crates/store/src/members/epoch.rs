@@ -8,6 +8,9 @@
 //! No other node may act as a manager afterwards. The new epoch must not reuse a revision or a term
 //! of the previous one. No revision may stay readable for which the previous epoch may have had
 //! other data.
+//!
+//! This is outside of Raft, and so are its guarantees: writes that only the lost members had are
+//! gone. It corresponds to etcd's `--force-new-cluster`.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;

@@ -112,8 +112,8 @@ impl Client {
     /// Aborts a CA rotation and returns to the active root.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] if no rotation is in progress; and those of any [write](Self#errors).
-    /// If cancelled, it may still take effect.
+    /// [`Rejection::Invalid`] if no rotation is in progress, or if it replaces a stolen root; and
+    /// those of any [write](Self#errors). If cancelled, it may still take effect.
     pub async fn ca_abort(&self) -> Result<Header, Error> {
         self.change(CaRequest::Abort).await
     }

@@ -311,8 +311,8 @@ fn first_names(names: &[String]) -> String {
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
         "deadline exceeded, and the old root is still trusted: too few members are ready (after a \
-         compromise, a witness does not count); pending: {}; start these members, remove them with \
-         `raft-kv member rm`, or run `raft-kv ca abort`",
+         key compromise, a witness does not count); pending: {}; start these members, remove them \
+         with `raft-kv member rm`, or, unless a key was stolen, run `raft-kv ca abort`",
         first_names(&progress.pending)
     )
 }

@@ -199,7 +199,8 @@ impl Model {
             }
             TrustChange::Abort { deadline, .. } => {
                 let (deadline, target) = (*deadline, self.roots[0]);
-                let Some(moving) = self.moving.as_mut().filter(|moving| !moving.aborting) else {
+                let can_abort = |moving: &&mut ModelRotation| !moving.aborting && !moving.stolen;
+                let Some(moving) = self.moving.as_mut().filter(can_abort) else {
                     return false;
                 };
                 let id = moving.id + 1;
@@ -665,6 +666,16 @@ fn a_rotation_on_top_keeps_the_compromise() {
         TrustChange::Rotate { id, authority: authority(3), deadline: 50, stolen: false, now: 11 };
     bench.trust(rotate).unwrap();
     assert!(bench.trusted().rotation.unwrap().stolen);
+}
+
+#[test]
+fn no_abort_returns_to_a_stolen_root() {
+    let mut bench = three_voters();
+    begin(&mut bench, 2, true, 50);
+
+    let rejected = bench.trust(TrustChange::Abort { deadline: 60, now: 20 }).unwrap_err();
+    assert!(rejected.to_string().contains("stolen root"), "{rejected}");
+    assert!(bench.trusted().trusts_stolen_root());
 }
 
 #[test]

@@ -196,6 +196,12 @@ pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     if rotation.aborting {
         return Err(reject("it is being aborted already"));
     }
+    if rotation.stolen {
+        return Err(reject(
+            "it replaces a stolen root, which an abort would keep; start or remove the pending \
+             members, or start another rotation",
+        ));
+    }
 
     *rotation = CaRotation {
         // A new number prevents a leader that does not know of the abort from settling the old

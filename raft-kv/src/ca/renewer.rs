@@ -219,7 +219,8 @@ impl MemberRenewer {
 
     /// Issues a new certificate for this member's key if the current one is not valid now. It has
     /// expired, or the clock was ahead when it was issued. The other members reject it, so this
-    /// does not need a quorum. The new certificate is then renewed as usual.
+    /// member can't reach a quorum, and signs by itself. The new certificate is then renewed as
+    /// usual.
     async fn replace_invalid(&mut self) {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();

@@ -21,8 +21,8 @@ use super::custom_root::authority_of_custom_root;
 use super::issue::{Ca, authority_of, root_key};
 use crate::member::clock::now_seconds;
 
-/// Default number of seconds after which a rotation completes without the pending nodes. That takes
-/// nothing from them, unless a key was stolen. Nodes that renew automatically need less time.
+/// Default number of seconds after which a rotation completes without the pending nodes. Their
+/// certificates stay valid, unless a key was stolen. Nodes that renew automatically need less time.
 const DEFAULT_DEADLINE: u64 = 30;
 /// Maximum deadline in seconds. No certificate is valid for longer.
 const MAX_DEADLINE: u64 = 30 * 24 * 3600;
@@ -37,7 +37,7 @@ pub(super) fn check_deadline(seconds: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Rejects a root that shares a key with an earlier one, also in its intermediates.
+/// Rejects a root that shares a key with a trusted or revoked one, also in its intermediates.
 fn check_keys_are_new(trusted: &TrustState, authority: &CertificateAuthority) -> Result<(), Error> {
     let keys = pki::ca_key_digests(&authority.root, &authority.via)?;
     let mut old_keys: Vec<_> = trusted.revoked_keys.iter().map(|(key, _)| *key).collect();
@@ -76,8 +76,8 @@ impl Ca {
     }
 
     /// Starts a rotation that was requested in the state `trusted`. Every change of that state
-    /// voids the proposal. If it was only a step of an earlier rotation, which has few, the
-    /// proposal is made again.
+    /// voids the proposal. If the change was only a step of an earlier rotation, the proposal is
+    /// made again. That ends, because a rotation has few steps.
     pub(crate) async fn rotate_from(
         &self,
         mut trusted: TrustState,

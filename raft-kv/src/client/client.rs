@@ -87,7 +87,7 @@ pub(crate) enum ClientBackend {
 /// | [`Error::Stopped`] | any call | the member has failed | exit, or use another member |
 /// | [`Error::Unknown`] | reads | the response was lost or late | repeat it |
 /// | [`Rejection::ResponseTooLarge`] | reads | too much data | read in pages |
-/// | [`Error::Unknown`] | writes | the response was lost or late, or the leader has changed | read the state, or use [`txn_once`](Self::txn_once) |
+/// | [`Error::Unknown`] | writes | the response was lost or late, or the member has stopped | read the state, or use [`txn_once`](Self::txn_once) |
 /// | [`Rejection::QuotaExceeded`], [`Rejection::AlarmActive`] | writes | lack of space, or damage | delete keys, or end the alarm |
 /// | [`Rejection::RequestTooLarge`] | writes | too much data | divide it |
 ///

@@ -73,7 +73,7 @@ impl Client {
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If
+    /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
     pub async fn point_remove(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
@@ -100,7 +100,7 @@ impl Client {
     /// Removes a schedule. The points that it created are kept.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown name; and those of any [write](Self#errors). If
+    /// [`Rejection::ObjectNotFound`] for an unknown name; and those of any [write](Self#errors). If
     /// cancelled, it may still take effect.
     pub async fn point_unschedule(&self, name: &str) -> Result<Header, Error> {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await

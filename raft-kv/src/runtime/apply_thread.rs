@@ -364,7 +364,7 @@ impl ApplyStage {
         Ok(())
     }
 
-    /// Replaces the state with a snapshot that has arrived (thesis, §5.1).
+    /// Replaces the state with a snapshot that has arrived (thesis, §5.2).
     fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
         let folder = self.incoming.take(meta)?;
         tracing::info!(index = meta.index, "installing a snapshot");

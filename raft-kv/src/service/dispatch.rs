@@ -124,7 +124,7 @@ impl Service {
 
     /// Serves a request that was admitted.
     ///
-    /// A future is as large as its largest branch, and is moved with each request. So the two most
+    /// A future is as large as its largest branch, and is moved with each request. So the
     /// frequent requests have a short cut, and only the others pay for that of [`Self::dispatch`].
     async fn serve(
         &self,
@@ -137,11 +137,16 @@ impl Service {
             Request::Command { command, idempotency_key, .. } => {
                 self.command(origin, command, idempotency_key, timeout).await
             }
+            Request::ReadTxn(txn) => Box::pin(self.read_txn(origin, txn, timeout)).await,
+            Request::LeaseKeepAlive(id) => {
+                Box::pin(leases::keep_alive(&self.member, id, timeout)).await
+            }
             other => Box::pin(self.dispatch(origin, other, timeout)).await,
         }
     }
 
-    /// The handler of each request.
+    /// The handler of each request. The table is complete, although [`Self::serve`] takes some
+    /// short cuts.
     async fn dispatch(
         &self,
         origin: &RequestOrigin,
@@ -344,6 +349,7 @@ impl Service {
         mut timeout: Duration,
     ) -> ServiceResult {
         match &mut command {
+            // Only the leader expires points, by its own clock.
             Command::Point(change) if !matches!(change, PointChange::ExpirePoints { .. }) => {
                 // The state machine has no clock, so the command carries the time.
                 change.stamp(&origin.author(&self.member)?, now_millis());
@@ -368,7 +374,8 @@ impl Service {
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
         logged.validate()?;
 
-        // A repeated command gets the stored response, so the quota and disk space are not checked.
+        // A command with a key may be a repeat, which must get the stored response. So its quota is
+        // checked only when it is applied.
         if idempotency_key.is_none() {
             timeout = quota::check_space(&self.member, origin.node, &command, timeout).await?;
         }

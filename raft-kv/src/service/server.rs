@@ -165,8 +165,8 @@ async fn receive_request(
             .map_err(|error| Rejection::Malformed { what: error.what.into() })?;
         check_role(service, stream, &call)?;
 
-        // The port is open during the replay, because members need it to find a quorum. They ask no
-        // more for that than the witness may.
+        // The port is open during the replay, because members need it to find a quorum. So the
+        // requests that even the witness may send are served at once, and all others wait.
         if service.member.check_replayed().is_err() && !call.policy().from_witness {
             service.member.replayed().await?;
         }
@@ -184,7 +184,8 @@ fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Resu
     }
 
     let checked = match stream.identity {
-        // The witness itself has nothing to give away, and says what it lacks.
+        // A command on the witness's own machine uses its certificate. It is let through, and
+        // learns that this member has no keys.
         Some(Identity { role: role @ Role::Witness, node, .. })
             if !policy.from_witness && node != service.member.me =>
         {

@@ -64,6 +64,7 @@ impl<L: LogView> Engine<L> {
             self.leases.admit(origin.node, command)?;
         }
 
+        // A member with this many waiting reads is overloaded, and takes no request of any kind.
         let waiting = self.pending_reads.len() + self.transfers.len();
         if waiting >= limits::MAX_WAITING_REQUESTS {
             return Err(Error::NotDone(NotDone::Busy));

@@ -4,12 +4,12 @@
 //! An attempt is proposed in one term or never. If an entry of a later term is applied here and the
 //! attempt has no outcome, it was certainly not done. The request is then retried under a new ID.
 //! Within a term, the same holds once the leader has closed the attempt (see `forward_retry`). The
-//! outcome is unknown in two cases only: a snapshot skipped it, or the request timed out during an
-//! attempt.
+//! outcome is unknown if a snapshot skipped the entry, or if the request timed out or this member
+//! stopped during an attempt.
 //!
 //! So a request is applied at most once without the client sessions of the thesis (§6.3), which
-//! keep every response in the replicated state. Clients that repeat a request themselves give it an
-//! idempotency key, which is such a session for one request.
+//! keep each client's last response in the replicated state. Clients that repeat a request
+//! themselves give it an idempotency key, which is such a session for one request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

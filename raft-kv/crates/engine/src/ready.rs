@@ -352,9 +352,8 @@ impl<L: LogView> Engine<L> {
         kinds: MemberKinds,
         out: &mut EngineOutput<L::Write>,
     ) {
-        // A commit index alone is not synced. If all members crashed, they could forget that the
-        // change was committed. They would then use the old configuration and wait for a member
-        // that may be gone for good.
+        // A member starts with the configuration in its state. If all members crashed before a
+        // flush, they would use the old one, and could wait for a member that is gone for good.
         self.flushes.request();
         self.members = members.clone();
         self.kinds = kinds;

@@ -3,6 +3,12 @@
 //!
 //! Each handshake uses the current values. A change does not affect open connections: call
 //! [`Endpoint::recheck`](crate::Endpoint::recheck) to close those that are no longer admitted.
+//!
+//! Three things can be known of a peer's certificate:
+//! - it is *verified* once a member has seen it in a handshake. A rotation waits for that;
+//! - its key is *confirmed* once the log records its use. The node's previous key then expires;
+//! - a member is *vouched for* if this member's state is too old to know it, and another member
+//!   does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,7 +40,7 @@ pub(crate) const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const UNKNOWN_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of verified certificates that are stored until they are collected.
 const MAX_SEEN_CERTIFICATES: usize = 4096;
-/// How long another member's confirmation of a manager is valid. The local state includes the
+/// How long another member vouches for a manager. The local state includes the
 /// manager by then.
 const VOUCH_DURATION: Duration = Duration::from_secs(600);
 /// Maximum number of unknown managers that are checked with other members at a time.
@@ -83,7 +89,7 @@ struct UnknownManagers {
     /// Managers to check with other members.
     waiting: Mutex<BTreeSet<NodeId>>,
     added: Notify,
-    /// Managers that were confirmed, with their keys, and until when the confirmation is valid.
+    /// Managers that were vouched for, with their keys, and until when.
     vouched: Mutex<BTreeMap<NodeId, (KeyDigest, Instant)>>,
 }
 
@@ -238,7 +244,7 @@ impl LiveTrust {
     }
 
     /// Returns the status of a node with a valid chain, according to the local state or another
-    /// member's confirmation.
+    /// member that vouches for it.
     pub fn standing(&self, identity: &Identity) -> NodeStanding {
         match (self.standing.load())(identity) {
             NodeStanding::Unknown
@@ -251,7 +257,7 @@ impl LiveTrust {
     }
 
     /// Waits for managers that are not in the local state, or are there with another key, and
-    /// returns them. After one of them was confirmed, call [`vouch`](Self::vouch).
+    /// returns them. If another member knows one of them, call [`vouch`](Self::vouch).
     pub async fn unknown_managers(&self) -> BTreeSet<NodeId> {
         loop {
             let added = self.unknown_managers.added.notified();
@@ -272,7 +278,7 @@ impl LiveTrust {
         vouched.insert(node, (key, now + VOUCH_DURATION));
     }
 
-    /// Whether this manager was confirmed recently.
+    /// Whether this manager was vouched for recently.
     pub fn is_vouched(&self, node: NodeId) -> bool {
         self.vouched_key(node).is_some()
     }
@@ -345,7 +351,7 @@ impl LiveTrust {
             return Ok(Some(()));
         }
 
-        // No confirmation brings back a key that this member knows to be replaced.
+        // No other member can vouch for a key that this member knows to be replaced.
         if record.previous_key == Some(*key) {
             return Err(Rejection::CertificateRejected { why: NOT_NEWEST.into() });
         }

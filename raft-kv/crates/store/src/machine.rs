@@ -477,7 +477,7 @@ impl PreparedBatch {
         batch.write_log();
 
         // The index is in the same batch as the changes, so that no entry is applied twice (thesis,
-        // §5.2).
+        // §3.8).
         batch.state.applied.index = index;
         batch.state.applied.term = term;
         batch.overlay.put(Table::Meta, meta::APPLIED, &batch.state.applied);

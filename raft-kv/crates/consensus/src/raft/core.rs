@@ -516,8 +516,8 @@ impl<L: LogView> RaftCore<L> {
     /// pre-votes gives this reason. Members that miss the leader too accept it, and members that
     /// still hear the leader reject it. So false information deposes no leader.
     ///
-    /// This departs from Raft, in which only a timeout starts an election. Safety does not depend
-    /// on when elections start (thesis, §3.9).
+    /// This departs from Raft, in which only a timeout or a transfer starts an election. Safety
+    /// does not depend on when elections start (thesis, §3.9).
     fn on_leader_exit(&mut self, id: NodeId) {
         if self.silent_leader() != Some(id) {
             return;
@@ -742,7 +742,7 @@ impl<L: LogView> RaftCore<L> {
         }
     }
 
-    /// Drops the entries up to `meta`, which the state contains (thesis, §5.1). With `erase`, they
+    /// Drops the entries up to `meta`, which the state contains (thesis, §5.2). With `erase`, they
     /// are also removed from the disk.
     fn truncate(&mut self, meta: &SnapshotMeta, erase: bool, out: &mut RaftOutput<L::Write>) {
         let applied = self.raw.raft.raft_log.applied;
@@ -987,8 +987,9 @@ impl<L: LogView> RaftCore<L> {
     /// the same on every member, because all have the same configuration at this entry.
     ///
     /// In the thesis (§4.1), a change takes effect when it is appended. Like etcd, the crate `raft`
-    /// waits until it is committed. That is safe because a leader accepts no change, and no member
-    /// campaigns, while an earlier committed one is not applied.
+    /// waits until it is committed. That is safe because a leader accepts no change while its log
+    /// has one that is not applied, and no member campaigns while it has not applied a committed
+    /// one.
     fn apply_change(&mut self, change: &ConfChange) {
         assert!(
             !self.conf.voters.is_empty(),

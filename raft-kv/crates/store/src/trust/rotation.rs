@@ -48,7 +48,7 @@ const MAX_MISSED_COMPROMISES: usize = 3;
 pub enum RotationAction {
     /// Nothing, because no rotation is in progress.
     Stable,
-    /// A quorum trusts both roots, so certificates of the new root may be issued.
+    /// The new root is introduced, so it may issue certificates.
     Reissue {
         /// The number of the rotation.
         id: u64,
@@ -136,14 +136,16 @@ pub(super) fn rotate(
         ));
     }
 
-    // The number is derived from the trust revision that the leader read. If the trust state has
+    // The number is derived from the trust revision that the proposer read. If the trust state has
     // changed since, the new root may be cross-signed by a root that is no longer active. Nodes
     // that trust only the active root would then reject its certificates.
-    let overtaken = id <= trusted.trust_revision;
-    if overtaken || authority.cross.is_none() {
+    if id <= trusted.trust_revision {
         return Err(reject(
             "another rotation was started in the meantime; check its status and try again",
         ));
+    }
+    if authority.cross.is_none() {
+        return Err(reject("the active root has not cross-signed the new one"));
     }
 
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
@@ -175,8 +177,8 @@ fn rotation_with_id(trusted: &mut TrustState, id: u64) -> Result<&mut CaRotation
     }
 }
 
-/// Lets the new root issue certificates. The entry that introduced it is committed, so a quorum has
-/// it.
+/// Lets the new root issue certificates. Members that do not trust it yet accept them by the cross
+/// certificate.
 pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
     let mut trusted = trusted(batch.view())?;
     let rotation = rotation_with_id(&mut trusted, id)?;

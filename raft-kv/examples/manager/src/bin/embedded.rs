@@ -5,7 +5,7 @@ use raft_kv::{Client, Config, Node};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Creates a cluster in `data`, or restarts it. More members would add `.join(token, [addr])`.
+    // Creates a cluster in `data`, or restarts it. Others would add `.join(token, [member])`.
     let addr = std::env::args().nth(1).unwrap_or("127.0.0.1:2380".into());
     let node = Node::start(Config::new("data", "one", addr.parse()?)).await?;
     let client = node.client();

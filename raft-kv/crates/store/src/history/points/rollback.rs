@@ -1,8 +1,8 @@
 //! Commands that need several batches: rollbacks, and points at an older revision.
 //!
 //! A rollback does not rewind the log or the revision. It is one new revision, which gives each key
-//! that has changed since a point the value that it had then. So watchers see ordinary events, and
-//! the rollback can be undone like any other change.
+//! that has changed since a point the value that it had then. So watchers see ordinary events. It
+//! adds a point for the state before it, with which it can be undone for seven days.
 //!
 //! Both commands process keys in a fixed order and a limited number in each step, so memory use is
 //! bounded. Each step also writes its progress. After a crash, the command continues where the last
@@ -121,7 +121,7 @@ fn rollback_step(
         undo: None,
     };
     if progress.events == 0 {
-        // Nothing differed: there is no new revision, and nothing to undo.
+        // No key was restored: there is no new revision, and nothing to undo.
         batch.repin()?;
         return Ok(Some(result));
     }

@@ -244,60 +244,58 @@ impl<S: StateStore> Applier<S> {
         applied: raft_kv_store::ApplyOutput,
         bytes: usize,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
-        let members = if applied.members_changed {
-            Some(self.store.view(raft_kv_store::read::members)?)
-        } else {
-            None
-        };
-        let kinds = if applied.members_changed {
-            self.store.view(raft_kv_store::read::kinds)?
-        } else {
-            MemberKinds::new()
-        };
-        let trust_or_members_changed = applied.members_changed || applied.trust_changed;
-        let stranded = if trust_or_members_changed {
-            Some(self.store.view(raft_kv_store::read::stranded)?)
-        } else {
-            None
-        };
-        let auth = if applied.auth_changed.is_some() { Some(self.auth()?) } else { None };
-        let incarnations = if applied.incarnations_changed {
-            Some(self.store.view(raft_kv_store::read::incarnations)?)
-        } else {
-            None
-        };
-        if applied.alarms_changed {
-            self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
-        }
-        let trust = applied.trust_changed;
-        let erase_to =
-            if applied.forget_log { self.store.view(raft_kv_store::read::erase_to)? } else { 0 };
+        let changed = self.read_changed_records(&applied)?;
+
         let machine = self.machine.as_ref().expect("it has just applied");
-        let me = self.me;
-        let boot = self.boot;
-        let ours =
-            |outcome: &ProposalResult| outcome.request.member == me && outcome.request.boot == boot;
+        // The clients of an earlier boot no longer wait.
+        let is_awaited = |outcome: &ProposalResult| {
+            outcome.request.member == self.me && outcome.request.boot == self.boot
+        };
         let report = ApplyReport {
             applied: machine.applied(),
             revision: machine.revision(),
             cluster_version: machine.cluster_version(),
-            outcomes: applied.outcomes.into_iter().filter(ours).collect(),
+            outcomes: applied.outcomes.into_iter().filter(is_awaited).collect(),
             leases: applied.leases,
             large: applied.large,
-            members,
-            kinds,
-            stranded,
-            incarnations,
-            auth,
-            trust,
+            trust: applied.trust_changed,
             revoked: applied.revoked,
-            erase_to,
             space: self.space(machine),
             audit: applied.audit,
             bytes,
-            ..ApplyReport::default()
+            ..changed
         };
         Ok((report, applied.changes))
+    }
+
+    /// Returns a report with only the records that the entries have changed, and updates
+    /// `space_low`. Most entries change only keys, and nothing is read for them.
+    fn read_changed_records(
+        &mut self,
+        applied: &raft_kv_store::ApplyOutput,
+    ) -> Result<ApplyReport, StorageFailure> {
+        let mut report = ApplyReport::default();
+
+        if applied.members_changed {
+            report.members = Some(self.store.view(raft_kv_store::read::members)?);
+            report.kinds = self.store.view(raft_kv_store::read::kinds)?;
+        }
+        if applied.members_changed || applied.trust_changed {
+            report.stranded = Some(self.store.view(raft_kv_store::read::stranded)?);
+        }
+        if applied.auth_changed.is_some() {
+            report.auth = Some(self.auth()?);
+        }
+        if applied.incarnations_changed {
+            report.incarnations = Some(self.store.view(raft_kv_store::read::incarnations)?);
+        }
+        if applied.alarms_changed {
+            self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
+        }
+        if applied.forget_log {
+            report.erase_to = self.store.view(raft_kv_store::read::erase_to)?;
+        }
+        Ok(report)
     }
 
     /// Opens the state again after a received snapshot that ends at `meta` has replaced it.

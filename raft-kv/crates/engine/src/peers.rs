@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use raft_kv_consensus::raft::{LogView, RaftInput};
+use raft_kv_consensus::raft::{LogView, PeerMessage, RaftInput, ReadContext};
 use raft_kv_store::Proposal;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{ConfProposal, LeaseId, LeaseStatus, NodeId, RequestId, Term};
+use raft_kv_types::{ConfProposal, Index, LeaseId, LeaseStatus, NodeId, RequestId, Term};
 
 use crate::engine::{Engine, EngineOutput};
 use crate::reads::{IndexWaiter, LeaseCaller};
@@ -27,91 +27,128 @@ impl<L: LogView> Engine<L> {
         let mut messages = Vec::new();
         for (from, frame) in frames {
             if from == self.me {
-                static OWN_ID: LogLimit = LogLimit::new();
-                // Only a copy of this member's own data directory has the key for its ID.
-                if let Some(omitted) = OWN_ID.admit() {
-                    tracing::warn!(
-                        omitted,
-                        "dropped a frame from a node that has this member's id"
-                    );
-                }
+                warn_of_own_id();
                 continue;
             }
-            match frame {
-                PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
-                    let Some(message) =
-                        self.raft_message(frame).filter(|_| self.accepts_raft(from, out))
-                    else {
-                        continue;
-                    };
-                    if let Some(promise) = message.promise() {
-                        self.directory_check.note_promise(from, promise);
-                    }
-                    messages.push((from, message));
-                }
-                PeerFrame::LastPromise { term, index } => {
-                    self.directory_check.note_promise(from, (term, index))
-                }
-                PeerFrame::AnnounceIncarnation { incarnation, end } => {
-                    self.handle_incarnation(now, from, incarnation, end, out)
-                }
-                PeerFrame::IncarnationReply { incarnation, stale, leads, conf, applied } => {
-                    self.directory_check.note_conf(conf, applied, self.applied.index);
-                    self.handle_incarnation_reply(now, from, (incarnation, stale, leads), out)
-                }
-                PeerFrame::Forward { term, proposals } => {
-                    self.handle_forwarded(from, term, proposals, out)
-                }
-                PeerFrame::ForwardConf { term, proposal } => {
-                    self.handle_forwarded_conf(now, from, term, proposal, out)?
-                }
-                PeerFrame::Declined { requests, why } => {
-                    for request in requests {
-                        self.handle_declined(&request, &why, out);
-                    }
-                }
-                PeerFrame::ReadIndex { context } => {
-                    if self.leads() {
-                        self.reads.add(IndexWaiter::Remote { from, context });
-                    } else {
-                        out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
-                    }
-                }
-                PeerFrame::ReadConfirmed { context, index: Some(index) } => {
-                    for (to, context) in self.reads.confirm(from, context, index) {
-                        out.frames
-                            .push((to, PeerFrame::ReadConfirmed { context, index: Some(index) }));
-                    }
-                }
-                PeerFrame::ReadConfirmed { .. } => {} // repeated at a later tick
-                PeerFrame::LeaseCall { request, id, renew } => {
-                    self.handle_lease_call(from, request, id, renew, out)
-                }
-                PeerFrame::LeaseReply { request, result } => {
-                    self.handle_lease_reply(&request, result, out)
-                }
-                PeerFrame::CloseRequests { term, boot, up_to } => {
-                    self.handle_close(from, (term, boot, up_to))
-                }
-                PeerFrame::RequestsClosed { term, boot, up_to, index } => {
-                    self.handle_closed((term, boot, up_to), index);
-                }
-                PeerFrame::SupportedVersion { incarnation, version } => {
-                    self.note_supported_version(now, from, incarnation, version)
-                }
-                PeerFrame::Transfer { to } => self.transfer_to(now, to, out)?,
-                PeerFrame::Health(health) => self.handle_health(now, from, health),
-                PeerFrame::LeaseTimes(times) => self.lease_handover.receive(times),
-            }
+            self.handle_frame(now, from, frame, &mut messages, out)?;
         }
-        if !messages.is_empty() {
-            let has_heartbeat = messages.iter().any(|(_, message)| message.is_heartbeat());
-            self.step(now, RaftInput::Messages(messages), out)?;
-            if has_heartbeat {
-                self.report_health(now, out);
-            }
+        if messages.is_empty() {
+            return Ok(());
+        }
+
+        let has_heartbeat = messages.iter().any(|(_, message)| message.is_heartbeat());
+        self.step(now, RaftInput::Messages(messages), out)?;
+        if has_heartbeat {
+            self.report_health(now, out);
         }
         Ok(())
+    }
+
+    /// Handles one frame. A message of Raft is only added to `messages`.
+    fn handle_frame(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        frame: PeerFrame,
+        messages: &mut Vec<(NodeId, PeerMessage)>,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        match frame {
+            PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
+                if let Some(message) = self.accept_raft_frame(from, frame, out) {
+                    messages.push((from, message));
+                }
+            }
+            PeerFrame::LastPromise { term, index } => {
+                self.directory_check.note_promise(from, (term, index))
+            }
+            PeerFrame::AnnounceIncarnation { incarnation, end } => {
+                self.handle_incarnation(now, from, incarnation, end, out)
+            }
+            PeerFrame::IncarnationReply { incarnation, stale, leads, conf, applied } => {
+                self.directory_check.note_conf(conf, applied, self.applied.index);
+                self.handle_incarnation_reply(now, from, (incarnation, stale, leads), out)
+            }
+            PeerFrame::Forward { term, proposals } => {
+                self.handle_forwarded(from, term, proposals, out)
+            }
+            PeerFrame::ForwardConf { term, proposal } => {
+                self.handle_forwarded_conf(now, from, term, proposal, out)?
+            }
+            PeerFrame::Declined { requests, why } => {
+                for request in requests {
+                    self.handle_declined(&request, &why, out);
+                }
+            }
+            PeerFrame::ReadIndex { context } => self.handle_read_index(from, context, out),
+            PeerFrame::ReadConfirmed { context, index: Some(index) } => {
+                self.handle_read_confirmed(from, context, index, out)
+            }
+            PeerFrame::ReadConfirmed { .. } => {} // repeated at a later tick
+            PeerFrame::LeaseCall { request, id, renew } => {
+                self.handle_lease_call(from, request, id, renew, out)
+            }
+            PeerFrame::LeaseReply { request, result } => {
+                self.handle_lease_reply(&request, result, out)
+            }
+            PeerFrame::CloseRequests { term, boot, up_to } => {
+                self.handle_close(from, (term, boot, up_to))
+            }
+            PeerFrame::RequestsClosed { term, boot, up_to, index } => {
+                self.handle_closed((term, boot, up_to), index);
+            }
+            PeerFrame::SupportedVersion { incarnation, version } => {
+                self.note_supported_version(now, from, incarnation, version)
+            }
+            PeerFrame::Transfer { to } => self.transfer_to(now, to, out)?,
+            PeerFrame::Health(health) => self.handle_health(now, from, health),
+            PeerFrame::LeaseTimes(times) => self.lease_handover.receive(times),
+        }
+        Ok(())
+    }
+
+    /// Returns the message in a frame if Raft may get it, and notes the sender's promise in it.
+    fn accept_raft_frame(
+        &mut self,
+        from: NodeId,
+        frame: PeerFrame,
+        out: &mut EngineOutput<L::Write>,
+    ) -> Option<PeerMessage> {
+        let message = self.raft_message(frame)?;
+        if !self.accepts_raft(from, out) {
+            return None;
+        }
+
+        if let Some(promise) = message.promise() {
+            self.directory_check.note_promise(from, promise);
+        }
+        Some(message)
+    }
+
+    fn handle_read_index(
+        &mut self,
+        from: NodeId,
+        context: ReadContext,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        if self.leads() {
+            self.reads.add(IndexWaiter::Remote { from, context });
+        } else {
+            // Without an index, the sender asks again.
+            out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
+        }
+    }
+
+    fn handle_read_confirmed(
+        &mut self,
+        from: NodeId,
+        context: ReadContext,
+        index: Index,
+        out: &mut EngineOutput<L::Write>,
+    ) {
+        for (to, context) in self.reads.confirm(from, context, index) {
+            out.frames.push((to, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+        }
     }
 
     fn handle_forwarded(
@@ -246,5 +283,13 @@ fn warn_of_foreign_origin(from: NodeId, what: &str) {
     static DROPPED: LogLimit = LogLimit::new();
     if let Some(omitted) = DROPPED.admit() {
         tracing::warn!(%from, omitted, "dropped {what} that claims another origin");
+    }
+}
+
+/// Only a copy of this member's own data directory has the key for its ID.
+fn warn_of_own_id() {
+    static OWN_ID: LogLimit = LogLimit::new();
+    if let Some(omitted) = OWN_ID.admit() {
+        tracing::warn!(omitted, "dropped a frame from a node that has this member's id");
     }
 }

@@ -462,7 +462,8 @@ impl ConnectionAcceptor {
         });
     }
 
-    /// `changed` was subscribed before the handshake started.
+    /// Verifies and registers a connection, and passes it on. `changed` was subscribed before the
+    /// handshake started.
     async fn admit(
         &self,
         connection: quinn::Connection,
@@ -478,6 +479,7 @@ impl ConnectionAcceptor {
                 return refuse(&connection, &rejection);
             }
         };
+
         let role = peer.as_ref().map(|peer| peer.identity().role);
         let Some(slot) = self.slots.try_take(from, role) else {
             if let Some(omitted) = REFUSED.admit() {
@@ -491,33 +493,26 @@ impl ConnectionAcceptor {
             ConnectionShares { _slot: slot, _window: share, requests: self.requests.clone() };
         let connection =
             register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
+
         // The connection is registered now and can be closed from outside. Check again, because the
         // peer may have been removed in the meantime.
         if let Some(peer) = &connection.info.peer {
-            let admitted =
-                self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await;
-            // The handshake has verified the chain. It is verified again only if credentials or
-            // trusted roots have changed since.
-            let again = || match changed.has_changed() {
-                Ok(false) => self.live.admitted(&peer.identity()).map(drop),
-                _ => peer.verify_again(&self.live, false),
-            };
-            if let Err(rejection) = admitted.and_then(|()| again()) {
-                tracing::debug!(remote = %connection.info.remote, %rejection, "rejected a connection");
+            if let Err(rejection) = self.check_again(peer, &changed).await {
+                let remote = connection.info.remote;
+                tracing::debug!(%remote, %rejection, "rejected a connection");
                 return connection.refuse(&rejection);
             }
             peer.record_certificate(&self.live);
             self.known.insert(from);
         }
+
         open_limits(&connection, window);
-        let say = async {
-            let mut stream = connection.quic.open_uni().await.ok()?;
-            stream.write_all(&[ADMITTED]).await.ok()?;
-            stream.finish().ok()
-        };
-        if !matches!(tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, say).await, Ok(Some(()))) {
+        let confirmation = confirm_admission(&connection.quic);
+        let Ok(Some(())) = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, confirmation).await
+        else {
             return;
-        }
+        };
+
         let accepted = match purpose {
             ConnectionPurpose::Peer => AcceptedConnection::Peer(PeerConn(connection)),
             ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
@@ -531,6 +526,22 @@ impl ConnectionAcceptor {
             }
         };
         let _ = self.accepted.send(accepted).await;
+    }
+
+    /// Checks that a peer is still admitted after its handshake.
+    async fn check_again(
+        &self,
+        peer: &VerifiedPeer,
+        changed: &watch::Receiver<u64>,
+    ) -> Result<(), Rejection> {
+        self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await?;
+
+        // The handshake has verified the chain. It is verified again only if credentials or trusted
+        // roots have changed since.
+        match changed.has_changed() {
+            Ok(false) => self.live.admitted(&peer.identity()).map(drop),
+            _ => peer.verify_again(&self.live, false),
+        }
     }
 
     /// The receive window of a new connection, in bytes, and its part of the budget. A peer can
@@ -548,6 +559,13 @@ impl ConnectionAcceptor {
             _ => (smallest, None),
         }
     }
+}
+
+/// Tells the peer that it is admitted. Returns `None` if that fails.
+async fn confirm_admission(connection: &quinn::Connection) -> Option<()> {
+    let mut stream = connection.open_uni().await.ok()?;
+    stream.write_all(&[ADMITTED]).await.ok()?;
+    stream.finish().ok()
 }
 
 /// Closes a connection that is still open after `time`. Requests in progress are completed, but

@@ -332,59 +332,79 @@ impl RejectionWarning {
     }
 }
 
+/// The result if nobody receives the events of a link any more. The link then ends.
+struct EventsClosed;
+
+/// Connects to the peer again and again, with pauses that grow while the attempts fail.
 async fn run_link(link: PeerSender) {
     let mut pause = MIN_DIAL_PAUSE;
     let mut rejections = RejectionWarning::default();
-    let mut changes = link.addresses.changes();
+    let mut address_changes = link.addresses.changes();
+
     loop {
-        changes.mark_unchanged();
-        let since = Instant::now();
-        let mut connected = false;
-        loop {
-            match link.connect().await {
-                Ok(connection) => {
-                    rejections = RejectionWarning::default();
-                    link.outbox.open();
-                    if !connected
-                        && link.events.send(PeerEvent::Connected(link.node)).await.is_err()
-                    {
-                        return;
-                    }
-                    connected = true;
-                    let Some(why) = link.serve(&connection).await else {
-                        tracing::debug!(peer = %link.node, "reconnecting to a peer after a certificate \
-                                                            change");
-                        continue;
-                    };
-                    tracing::debug!(peer = %link.node, %why, "lost the connection to a peer");
-                }
-                Err(error) => {
-                    tracing::debug!(peer = %link.node, %error, "failed to connect to a peer");
-                    rejections.note(link.node, &error);
-                }
-            }
-            break;
-        }
-        if connected {
-            if link.outbox.close() {
+        // An address that changes from here on ends the pause below.
+        address_changes.mark_unchanged();
+        let began = Instant::now();
+        let Ok(was_connected) = link.connect_and_serve(&mut rejections).await else { return };
+
+        if was_connected {
+            let has_dropped_frames = link.outbox.close();
+            if has_dropped_frames {
                 link.report_dropped();
             }
             if link.events.send(PeerEvent::Disconnected(link.node)).await.is_err() {
                 return;
             }
-            if since.elapsed() > MAX_DIAL_PAUSE {
+
+            // A connection that breaks at once counts as a failed attempt.
+            if began.elapsed() > MAX_DIAL_PAUSE {
                 pause = MIN_DIAL_PAUSE;
             }
         }
+
         // Random delay, so that members that lost each other at the same time do not all reconnect
         // at once.
         let jitter = pause.mul_f64(rand::rng().random_range(0.5..1.0));
-        let _ = tokio::time::timeout(jitter, changes.changed()).await;
+        let _ = tokio::time::timeout(jitter, address_changes.changed()).await;
         pause = (pause * 2).min(MAX_DIAL_PAUSE);
     }
 }
 
 impl PeerSender {
+    /// Sends frames until the peer is lost. Returns whether it was connected at all. A connection
+    /// that is renewed after a certificate change counts as the same one, and causes no events.
+    async fn connect_and_serve(
+        &self,
+        rejections: &mut RejectionWarning,
+    ) -> Result<bool, EventsClosed> {
+        let peer = self.node;
+        let mut was_connected = false;
+
+        loop {
+            let connection = match self.connect().await {
+                Ok(connection) => connection,
+                Err(error) => {
+                    tracing::debug!(%peer, %error, "failed to connect to a peer");
+                    rejections.note(peer, &error);
+                    return Ok(was_connected);
+                }
+            };
+
+            *rejections = RejectionWarning::default();
+            self.outbox.open();
+            if !was_connected {
+                self.events.send(PeerEvent::Connected(peer)).await.map_err(|_| EventsClosed)?;
+                was_connected = true;
+            }
+
+            if let Some(why) = self.serve(&connection).await {
+                tracing::debug!(%peer, %why, "lost the connection to a peer");
+                return Ok(true);
+            }
+            tracing::debug!(%peer, "reconnecting to a peer after a certificate change");
+        }
+    }
+
     /// Reports that frames were dropped.
     fn report_dropped(&self) {
         self.sent.add_failure();

@@ -242,54 +242,83 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         at: Revision,
         ids: &BTreeSet<String>,
     ) -> Result<(ChangeStep, usize), Error> {
-        let mut followed = ChangeStep::default();
         let store = self.orchestrator.store();
+        let mut step = ChangeStep::default();
+
         let count = match &self.subject {
-            FollowTarget::Objects(kind) => {
-                let of = |id: &String| ObjectKey { kind: kind.clone(), id: id.clone() };
-                let both = |id| [layout::object(&of(id)), layout::object_status(&of(id))];
-                let keys: Vec<_> = ids.iter().map(both).collect();
-                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
-                for (id, pair) in ids.iter().zip(&found) {
-                    match pair {
-                        [Some(kv), status] => followed
-                            .objects
-                            .push(opened(store, object_of(kv, status.as_ref())?).await?),
-                        _ => followed.removed_objects.push(of(id)),
-                    }
-                }
-                found.len()
-            }
-            FollowTarget::Tasks => {
-                let both = |id: &String| [layout::task(id), layout::task_status(id)];
-                let keys: Vec<_> = ids.iter().map(both).collect();
-                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
-                for (id, pair) in ids.iter().zip(&found) {
-                    match pair {
-                        [Some(kv), status] => followed.tasks.push(task_of(kv, status.as_ref())?),
-                        _ => followed.removed_tasks.push(id.clone()),
-                    }
-                }
-                found.len()
-            }
-            FollowTarget::Workers => {
-                let ids: Vec<_> = ids
-                    .iter()
-                    .filter_map(|id| u64::from_str_radix(id, 16).ok())
-                    .map(NodeId)
-                    .collect();
-                let keys: Vec<_> = ids.iter().map(|id| [layout::node(*id)]).collect();
-                let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
-                for (id, [kv]) in ids.into_iter().zip(&found) {
-                    match kv {
-                        Some(kv) => followed.workers.push(node_of(kv)?),
-                        None => followed.removed_workers.push(id),
-                    }
-                }
-                found.len()
-            }
+            FollowTarget::Objects(kind) => step.read_objects(store, kind, ids, at).await?,
+            FollowTarget::Tasks => step.read_tasks(store, ids, at).await?,
+            FollowTarget::Workers => step.read_workers(store, ids, at).await?,
         };
-        Ok((followed, count))
+        Ok((step, count))
+    }
+}
+
+// Each of these adds as many of the first `ids` as fit, and returns their number. An item that does
+// not exist at the revision `at` is added as removed.
+impl ChangeStep {
+    async fn read_objects(
+        &mut self,
+        store: &impl KeyValueStore,
+        kind: &str,
+        ids: &BTreeSet<String>,
+        at: Revision,
+    ) -> Result<usize, Error> {
+        let key_of = |id: &String| ObjectKey { kind: kind.to_owned(), id: id.clone() };
+        let records_of = |id| [layout::object(&key_of(id)), layout::object_status(&key_of(id))];
+        let keys: Vec<_> = ids.iter().map(records_of).collect();
+        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+
+        for (id, [record, status]) in ids.iter().zip(&found) {
+            match record {
+                Some(record) => {
+                    let object = object_of(record, status.as_ref())?;
+                    self.objects.push(opened(store, object).await?);
+                }
+                None => self.removed_objects.push(key_of(id)),
+            }
+        }
+        Ok(found.len())
+    }
+
+    async fn read_tasks(
+        &mut self,
+        store: &impl KeyValueStore,
+        ids: &BTreeSet<String>,
+        at: Revision,
+    ) -> Result<usize, Error> {
+        let keys: Vec<_> =
+            ids.iter().map(|id| [layout::task(id), layout::task_status(id)]).collect();
+        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+
+        for (id, [record, status]) in ids.iter().zip(&found) {
+            match record {
+                Some(record) => self.tasks.push(task_of(record, status.as_ref())?),
+                None => self.removed_tasks.push(id.clone()),
+            }
+        }
+        Ok(found.len())
+    }
+
+    async fn read_workers(
+        &mut self,
+        store: &impl KeyValueStore,
+        ids: &BTreeSet<String>,
+        at: Revision,
+    ) -> Result<usize, Error> {
+        // `id_of` accepts only hexadecimal IDs, so none is skipped and the count stays right.
+        let parse = |id: &String| u64::from_str_radix(id, 16).ok().map(NodeId);
+        let ids: Vec<NodeId> = ids.iter().filter_map(parse).collect();
+        let keys: Vec<_> = ids.iter().map(|id| [layout::node(*id)]).collect();
+        let found = page::read_within(store, &keys, at, MAX_PAGE_BYTES).await?;
+
+        for (id, [record]) in ids.into_iter().zip(&found) {
+            match record {
+                Some(record) => self.workers.push(node_of(record)?),
+                None => self.removed_workers.push(id),
+            }
+        }
+        Ok(found.len())
     }
 }
 

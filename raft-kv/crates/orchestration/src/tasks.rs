@@ -151,43 +151,25 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         Ok(answers)
     }
 
+    /// Stores reports in one transaction, which is repeated if another writer interferes.
     async fn report_some(&self, reports: &[NodeReport]) -> Result<Vec<Reported>, Error> {
-        // An invalid ID can't be a key, and the store would reject it with another error.
-        let possible = |id: &str| rules::check_name("task ID", id).is_ok();
         for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
             // The first attempt reads the local state, which may be out of date; the commit detects
-            // this. If everything is already stored, nothing is written. Reports that would be
-            // rejected are checked again with current data.
-            let local = attempt == 0;
-            let mut txn =
-                if local { TxnBuilder::local(&self.store) } else { TxnBuilder::new(&self.store) };
-            let ids = reports.iter().map(|report| report.id.as_str()).filter(|id| possible(id));
-            txn.fetch(ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect())
-                .await?;
-            let mut answers = Vec::with_capacity(reports.len());
-            let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
-            for NodeReport { node, id, status } in reports {
-                let task = if possible(id) { read(&mut txn, id).await? } else { None };
-                let Some(task) = task.filter(|task| task.node == Some(*node)) else {
-                    answers.push(Reported::NotAssigned);
-                    continue;
-                };
-                let known = newest.entry(id).or_insert_with(|| task.status.clone());
-                if status.state < TaskState::Accepted
-                    || !rules::may_follow(known.state, status.state)
-                {
-                    answers.push(Reported::Outdated);
-                    continue;
-                }
-                answers.push(Reported::Committed);
-                if *known != *status {
-                    set_status(&mut txn, task, status.clone()).await?;
-                    *known = status.clone();
-                }
-            }
-            if local && answers.iter().any(|one| *one != Reported::Committed) {
+            // this. If everything is already stored, nothing is written.
+            let is_local = attempt == 0;
+            let mut txn = if is_local {
+                TxnBuilder::local(&self.store)
+            } else {
+                TxnBuilder::new(&self.store)
+            };
+            let answers = add_reports(&mut txn, reports).await?;
+
+            // Reports that would be rejected are checked again with current data.
+            let has_rejections = answers.iter().any(|answer| *answer != Reported::Committed);
+            if is_local && has_rejections {
                 continue;
             }
+
             if self.commit(txn, OnUnknown::Fail).await?.is_some() {
                 return Ok(answers);
             }
@@ -212,4 +194,42 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             }
         }
     }
+}
+
+/// Adds the writes for `reports` to `txn`. Returns the result that each has if `txn` is committed.
+async fn add_reports<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    reports: &[NodeReport],
+) -> Result<Vec<Reported>, Error> {
+    // An invalid ID can't be a key, and the store would reject it with another error.
+    let is_valid = |id: &str| rules::check_name("task ID", id).is_ok();
+    let ids = reports.iter().map(|report| report.id.as_str()).filter(|id| is_valid(id));
+    let keys = ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
+    txn.fetch(keys).await?;
+
+    let mut answers = Vec::with_capacity(reports.len());
+    // A task can have several reports, and each must follow the one before it.
+    let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
+    for NodeReport { node, id, status } in reports {
+        let task = if is_valid(id) { read(txn, id).await? } else { None };
+        let Some(task) = task.filter(|task| task.node == Some(*node)) else {
+            answers.push(Reported::NotAssigned);
+            continue;
+        };
+
+        let known = newest.entry(id).or_insert_with(|| task.status.clone());
+        let is_outdated =
+            status.state < TaskState::Accepted || !rules::may_follow(known.state, status.state);
+        if is_outdated {
+            answers.push(Reported::Outdated);
+            continue;
+        }
+
+        answers.push(Reported::Committed);
+        if *known != *status {
+            set_status(txn, task, status.clone()).await?;
+            *known = status.clone();
+        }
+    }
+    Ok(answers)
 }

@@ -21,6 +21,8 @@ use super::{LogIdentity, LogOptions, LogPosition, sectors};
 use crate::check::{CheckAborted, Problem, ReadThrottle, Severity};
 use crate::files::{File, Files};
 
+const DAMAGED_OR_MISSING: &str = "the record that begins here is damaged or missing";
+
 /// A summary of an undamaged log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogSummary {
@@ -193,63 +195,85 @@ fn follow(
     problems: &mut Vec<Problem>,
 ) -> Option<SegmentEnd> {
     let path = dir.join(segment_name(sequence));
-    let mut damaged = |file: &Path, offset: u64, description: &str| {
-        problems.push(Problem::damage(file, offset, description));
-        None
-    };
-    let header = match SegmentHeader::decode(&bytes) {
+    let header = match check_header(&path, sequence, &bytes, marker) {
         Ok(header) => header,
-        Err(_) => return damaged(&path, 0, "the header is damaged"),
+        Err(problem) => {
+            problems.push(problem);
+            return None;
+        }
     };
-    if header.identity != marker.identity || header.sequence != sequence {
-        return damaged(&path, 0, "the header belongs to another segment");
-    }
-    if header.length != bytes.len() as u64 {
-        let description =
-            format!("it has {} bytes, but its header says {}", bytes.len(), header.length);
-        return damaged(&path, header.length.min(bytes.len() as u64), &description);
-    }
-    let last = sequence == marker.sequence;
+
+    let is_last_segment = sequence == marker.sequence;
     let (bytes, tags) = sectors::open(bytes);
     let bytes = bytes.freeze();
     let mut at = SEGMENT_HEADER_BYTES;
-    let mut chain = None;
+    let mut last_checksum = None;
     while let Some(record) = take_record(&bytes, at, header.salt) {
-        let first = at == SEGMENT_HEADER_BYTES;
-        if first != (record.kind == RecordKind::Start) {
+        // The first record is a start record, and no other one is.
+        let is_first = at == SEGMENT_HEADER_BYTES;
+        if is_first != (record.kind == RecordKind::Start) {
             break;
         }
-        match (chain, before) {
-            (Some(chain), _) if record.previous != chain => break,
+
+        match (last_checksum, before) {
+            (Some(checksum), _) if record.previous != checksum => break,
+            // This segment continues a record that was not found, so the previous one ends early.
             (None, Some(before)) if record.previous != before.checksum => {
                 let file = dir.join(segment_name(sequence - 1));
-                damaged(&file, before.offset, "the record that begins here is damaged or missing");
+                problems.push(Problem::damage(&file, before.offset, DAMAGED_OR_MISSING));
             }
             _ => {}
         }
+
         at += record.size();
-        chain = Some(record.checksum);
-        if last && at as u64 >= marker.offset {
+        last_checksum = Some(record.checksum);
+        // The marker guarantees only the records up to its offset.
+        if is_last_segment && at as u64 >= marker.offset {
             break;
         }
     }
+
+    let used_sectors = at.div_ceil(sectors::SECTOR_DATA_BYTES);
+    for (number, tag) in tags.iter().enumerate().take(used_sectors) {
+        if tag.is_none() {
+            let begin = sectors::file_offset((number * sectors::SECTOR_DATA_BYTES) as u64);
+            problems.push(Problem::damage(&path, begin, "the sector that begins here is damaged"));
+        }
+    }
+
     let end = sectors::file_offset(at as u64);
-    for (number, _) in tags
-        .iter()
-        .enumerate()
-        .take(at.div_ceil(sectors::SECTOR_DATA_BYTES))
-        .filter(|(_, tag)| tag.is_none())
-    {
-        let begin = sectors::file_offset((number * sectors::SECTOR_DATA_BYTES) as u64);
-        damaged(&path, begin, "the sector that begins here is damaged");
-    }
-    let Some(chain) = chain else {
-        return damaged(&path, end, "the record that begins here is damaged");
+    let Some(checksum) = last_checksum else {
+        problems.push(Problem::damage(&path, end, "the record that begins here is damaged"));
+        return None;
     };
-    if last && (at as u64, chain) != (marker.offset, marker.chain) {
-        return damaged(&path, end, "the record that begins here is damaged or missing");
+    let ends_at_marker = at as u64 == marker.offset && checksum == marker.chain;
+    if is_last_segment && !ends_at_marker {
+        problems.push(Problem::damage(&path, end, DAMAGED_OR_MISSING));
+        return None;
     }
-    Some(SegmentEnd { offset: end, checksum: chain })
+    Some(SegmentEnd { offset: end, checksum })
+}
+
+/// Returns the header of a segment, if it matches the file and the log.
+fn check_header(
+    path: &Path,
+    sequence: u64,
+    bytes: &[u8],
+    marker: &Marker,
+) -> Result<SegmentHeader, Problem> {
+    let Ok(header) = SegmentHeader::decode(bytes) else {
+        return Err(Problem::damage(path, 0, "the header is damaged"));
+    };
+    if header.identity != marker.identity || header.sequence != sequence {
+        return Err(Problem::damage(path, 0, "the header belongs to another segment"));
+    }
+
+    let length = bytes.len() as u64;
+    if header.length != length {
+        let description = format!("it has {length} bytes, but its header says {}", header.length);
+        return Err(Problem::damage(path, header.length.min(length), description));
+    }
+    Ok(header)
 }
 
 /// Reports files that are not needed.

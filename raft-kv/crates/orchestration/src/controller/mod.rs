@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Leadership, NodeId, RangeRequest};
+use raft_kv_types::{Leadership, NodeId, RangeRequest, Revision};
 pub use retry_queue::Next;
 use retry_queue::RetryQueue;
 pub use status::ControllerStatus;
@@ -332,6 +332,7 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
         std::future::pending().await
     }
 
+    /// Reconciles keys until the fence is lost or the cache fails.
     async fn lead<F, Fut, E>(
         &self,
         fence: Fence,
@@ -346,18 +347,20 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
     {
         let orchestrator =
             Orchestrator { always_resolves: true, ..self.orchestrator.fenced(fence.clone()) };
+
         // Earlier leaders have written only before the fence was acquired.
-        let (_, acquired) =
-            orchestrator.store().range(RangeRequest::key(crate::layout::fence(&self.name))).await?;
+        let fence_key = RangeRequest::key(crate::layout::fence(&self.name));
+        let (_, acquired) = orchestrator.store().range(fence_key).await?;
         for kv in &acquired.kvs {
             orchestrator.commits.changed_reserved_keys(kv.mod_revision);
         }
         cache.catch_up().await?;
+
         let mut queue = RetryQueue::new(orchestrator.clock().clone());
         queue.extend(self.all_keys(cache.state()));
         loop {
             reporter.0.lock().queue_depth = queue.depth();
-            let keys = Vec::from_iter(std::iter::from_fn(|| queue.pop()).take(self.concurrency));
+            let keys = self.take_due_keys(&mut queue);
             if keys.is_empty() {
                 tokio::select! {
                     biased;
@@ -365,61 +368,88 @@ impl<S: KeyValueStore, C: Clock> Controller<S, C> {
                     () = queue.wait() => {}
                 }
             }
-            let seen = Vec::from_iter(
-                keys.iter().map(|key| Some(self.object_of(key, cache.state())?.version)),
-            );
-            let state = cache.state().clone();
+
+            let version_of = |key: &String| Some(self.object_of(key, cache.state())?.version);
+            let versions_before = Vec::from_iter(keys.iter().map(version_of));
             let leader = Leader {
                 orchestrator: orchestrator.clone(),
                 fence: fence.clone(),
-                state,
+                state: cache.state().clone(),
                 placed: Arc::default(),
             };
             let results = self.call(leader, &keys, reporter, reconcile).await;
+
             // After a reset, the fence must be acquired again.
             if results.iter().any(Result::is_err)
                 && let Err(lost @ Error::Rejected(_)) = fence.check(orchestrator.store()).await
             {
                 return Err(lost);
             }
+
             let changed = cache.catch_up().await?;
-            for ((key, seen), result) in keys.into_iter().zip(seen).zip(results) {
+            for ((key, version_before), result) in
+                keys.into_iter().zip(versions_before).zip(results)
+            {
                 let object = self.object_of(&key, cache.state());
                 match result {
-                    Ok(next) => {
-                        reporter.set_problem(&key, None);
-                        // Nothing is remembered about a deleted object.
-                        queue.succeeded(
-                            key,
-                            if next == Next::Settled && object.is_none() {
-                                Next::Idle
-                            } else {
-                                next
-                            },
-                        );
-                    }
+                    Ok(next) => Self::note_success(&mut queue, reporter, key, object, next),
                     Err(error) => {
-                        tracing::warn!(
-                            controller = self.name,
-                            key,
-                            error,
-                            "a key has failed and is repeated"
-                        );
                         // The call may have written the object.
-                        let written = object.filter(|object| {
-                            object.version <= orchestrator.commits.last_revision()
-                        });
-                        let times = queue
-                            .failed(key.clone(), written.map(|object| object.version).or(seen));
-                        let what = object.map_or(key.clone(), |object| {
-                            format!("{} {}", object.key.kind, object.name)
-                        });
-                        reporter.failed(&key, &what, &error, times);
+                        let last_commit = orchestrator.commits.last_revision();
+                        let written = object.map(|it| it.version).filter(|it| *it <= last_commit);
+                        let version = written.or(version_before);
+                        self.note_failure(&mut queue, reporter, &key, object, version, &error);
                     }
                 }
             }
             self.enqueue(&mut queue, changed, cache.state());
         }
+    }
+
+    /// Takes as many due keys from the queue as may be reconciled at once.
+    fn take_due_keys(&self, queue: &mut RetryQueue<C>) -> Vec<String> {
+        let mut keys = Vec::new();
+        while keys.len() < self.concurrency
+            && let Some(key) = queue.pop()
+        {
+            keys.push(key);
+        }
+        keys
+    }
+
+    fn note_success(
+        queue: &mut RetryQueue<C>,
+        reporter: &Reporter,
+        key: String,
+        object: Option<&Object>,
+        next: Next,
+    ) {
+        reporter.set_problem(&key, None);
+
+        // Nothing is remembered about a deleted object.
+        let next = if next == Next::Settled && object.is_none() { Next::Idle } else { next };
+        queue.succeeded(key, next);
+    }
+
+    /// Repeats `key` after a pause, which ends early if its object gets another version than
+    /// `version`.
+    fn note_failure(
+        &self,
+        queue: &mut RetryQueue<C>,
+        reporter: &Reporter,
+        key: &str,
+        object: Option<&Object>,
+        version: Option<Revision>,
+        error: &str,
+    ) {
+        tracing::warn!(controller = self.name, key, error, "a key has failed and is repeated");
+        let times = queue.failed(key.to_owned(), version);
+
+        let what = match object {
+            Some(object) => format!("{} {}", object.key.kind, object.name),
+            None => key.to_owned(),
+        };
+        reporter.failed(key, &what, error, times);
     }
 
     /// Calls the manager's function for all `keys` at once.

@@ -21,7 +21,7 @@ use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::tables::format::{
-    LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key,
+    ChangeRecord, LogRecord, damaged, load_meta, log_key, meta, past_key, split_log, value_key,
 };
 use crate::tables::{StateBatch, StateView, Table};
 
@@ -99,76 +99,100 @@ fn collect_revisions(
     pins: &Pins,
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
-    let mut mark = start.clone();
-    let mut writes: Vec<(Table, Bytes, Option<Bytes>)> = Vec::new();
+    let mut progress = start.clone();
+    let mut batch = StateBatch { writes: Vec::new() };
     let mut more = false;
+
     for pair in view.scan(Table::Log, &log_key(start.revision, start.part), None) {
-        if writes.len() >= COMPACT_STEP_KEYS {
+        if is_full(&batch) {
             more = true;
             break;
         }
+
         let (key, value) = pair?;
         let (revision, part) = split_log(&key)?;
-        let done =
-            if (revision, part) == (start.revision, start.part) { start.done as usize } else { 0 };
         let record = LogRecord::decode(&key, value)?;
-        let logged = &record.changes;
-        let due = logged.partition_point(|(changed, _)| *changed <= compacted);
+        // A record can hold several revisions, and the later ones may not be compacted yet.
+        let due = record.changes.partition_point(|(changed, _)| *changed <= compacted);
         if due == 0 {
             break;
         }
-        let Some(rest) = logged.get(done..due) else {
-            return Err(damaged(
-                Table::Meta,
-                "the compaction progress exceeds the compacted changes",
-            ));
+
+        let is_resumed = (revision, part) == (start.revision, start.part);
+        let mut done = if is_resumed { start.done as usize } else { 0 };
+        let Some(remaining) = record.changes.get(done..due) else {
+            let why = "the compaction progress exceeds the compacted changes";
+            return Err(damaged(Table::Meta, why));
         };
-        let mut at = done;
-        for (changed, change) in rest {
-            if writes.len() >= COMPACT_STEP_KEYS {
+        for (changed, change) in remaining {
+            if is_full(&batch) {
                 break;
             }
-            at += 1;
-            let pins = &pins.of(&change.key);
-            if change.superseded != 0 && !pinned(pins, change.superseded, *changed) {
-                writes.push((Table::Past, past_key(&change.key, change.superseded), None));
-                if !change.inline {
-                    writes.push((Table::Values, value_key(&change.key, change.superseded), None));
-                }
-            }
-            if !pins.is_empty()
-                && let Some(by) = record.attribution(*changed)
-            {
-                let kept = KeptChange {
-                    revision: *changed,
-                    is_delete: change.kind == EventKind::Delete,
-                    by,
-                };
-                keep(view, pins, &change.key, &kept, &mut writes)?;
-            }
-            if !pins.is_empty() && change.kind == EventKind::Delete {
-                forget_delete(view, pins, &change.key, *changed, &mut writes)?;
-            }
+            collect_change(view, pins, &record, *changed, change, &mut batch)?;
+            done += 1;
         }
-        if at < due {
-            mark = CompactionProgress { revision, part, done: at as u32 };
+
+        progress = CompactionProgress { revision, part, done: done as u32 };
+        if done < due {
             more = true;
             break;
         }
         // Keep the record of the compacted revision itself, because it can still be watched.
         if revision < compacted {
-            writes.push((Table::Log, key, None));
-            mark = CompactionProgress { revision, part: part + 1, done: 0 };
-        } else {
-            mark = CompactionProgress { revision, part, done: at as u32 };
+            batch.writes.push((Table::Log, key, None));
+            progress = CompactionProgress { revision, part: part + 1, done: 0 };
         }
     }
-    if mark.revision < compacted && !more {
-        mark = CompactionProgress { revision: compacted, part: 0, done: 0 };
+
+    // The compacted revision may have no record, but `is_collected` waits for it.
+    if progress.revision < compacted && !more {
+        progress = CompactionProgress { revision: compacted, part: 0, done: 0 };
     }
-    if mark == start {
+    if progress == start {
         return Ok(None);
     }
-    writes.push((Table::Meta, Bytes::from_static(meta::COLLECTED), Some(mark.to_bytes())));
-    Ok(Some((StateBatch { writes }, more)))
+    batch.writes.push((
+        Table::Meta,
+        Bytes::from_static(meta::COLLECTED),
+        Some(progress.to_bytes()),
+    ));
+    Ok(Some((batch, more)))
+}
+
+fn is_full(batch: &StateBatch) -> bool {
+    batch.writes.len() >= COMPACT_STEP_KEYS
+}
+
+/// Removes the version that a change in `record` has superseded, and keeps what rollback points
+/// need of the change.
+fn collect_change(
+    view: &dyn StateView,
+    pins: &Pins,
+    record: &LogRecord,
+    revision: Revision,
+    change: &ChangeRecord,
+    batch: &mut StateBatch,
+) -> Result<(), StorageFailure> {
+    let key = &change.key;
+    let pins = &pins.of(key);
+
+    let has_superseded = change.superseded != 0;
+    if has_superseded && !pinned(pins, change.superseded, revision) {
+        batch.writes.push((Table::Past, past_key(key, change.superseded), None));
+        if !change.inline {
+            batch.writes.push((Table::Values, value_key(key, change.superseded), None));
+        }
+    }
+    if pins.is_empty() {
+        return Ok(());
+    }
+
+    let is_delete = change.kind == EventKind::Delete;
+    if let Some(by) = record.attribution(revision) {
+        keep(view, pins, key, &KeptChange { revision, is_delete, by }, &mut batch.writes)?;
+    }
+    if is_delete {
+        forget_delete(view, pins, key, revision, &mut batch.writes)?;
+    }
+    Ok(())
 }

@@ -93,17 +93,9 @@ fn plan(
     request: &UndoRequest,
     is_limited: bool,
 ) -> Result<UndoPlan, ApplyError> {
-    let &UndoRequest { revision, overwrite_until, .. } = request;
-    if revision > current {
-        return Err(Rejection::FutureRevision { requested: revision, current }.into());
-    }
-    if revision <= compacted {
-        let why = format!(
-            "the changes up to revision {compacted} were compacted; roll back to a rollback point \
-             instead"
-        );
-        return Err(Rejection::invalid("revision", why).into());
-    }
+    let revision = request.revision;
+    check_revision(revision, compacted, current)?;
+
     let (keys, search_cost) = changed_keys(view, request, is_limited)?;
     if keys.is_empty() {
         let what = format!(
@@ -111,59 +103,30 @@ fn plan(
         );
         return Err(Rejection::ObjectNotFound { what }.into());
     }
+
     let mut steps = Vec::new();
     let mut kept = Vec::new();
     let mut kept_keys = KeptCounts::default();
-    let mut bytes = 0;
-    let mut cost = 0;
+    let mut budget = UndoBudget { is_limited, cost: 0, bytes: 0 };
     for key in keys {
-        let len = |at| {
-            Ok::<_, StorageFailure>(
-                version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()),
-            )
-        };
-        let values = len(revision - 1)? + len(current)?;
-        cost += 1 + (values / VALUE_READ_BYTES) as u64;
-        if is_limited && cost > MAX_CLIENT_CHANGED_KEYS {
-            return Err(too_many_changes("undo", "undo it in parts, by prefix").into());
-        }
-        bytes += key.len() + values + DELETE_KEY_BYTES;
-        if bytes > MAX_DELETE_BYTES {
-            let why = format!(
-                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
-                 {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix"
-            );
-            return Err(Rejection::invalid("revision", why).into());
-        }
+        // The limits are checked before the values are read.
+        let value_bytes = value_len(view, &key, revision - 1)? + value_len(view, &key, current)?;
+        budget.add_key(key.len(), value_bytes)?;
+
         let Some(versions) = differing(view, &key, revision - 1, Some(current))? else { continue };
         match versions.effect(Operation::Undo) {
-            Effect::Reverted => {}
-            Effect::Rejected => {
-                let why = format!(
-                    "it changed objects, which depend on each other; undo other keys with \
-                     --prefix, and roll back the prefix {DESIRED_PREFIX} to a point from `raft-kv \
-                     rollback point create NAME --rev {}`",
-                    revision - 1
-                );
-                return Err(Rejection::invalid("revision", why).into());
+            Effect::Reverted => {
+                let conflict = conflicting_change(view, &key, request, current)?;
+                steps.push(UndoStep { key, versions, conflict });
             }
+            Effect::Rejected => return Err(changes_objects(revision).into()),
             _ => {
                 kept_keys.add(versions.class);
                 kept.push(KeptKey { key, class: versions.class });
-                continue;
             }
         }
-        // Later changes that have canceled each other out are no conflict.
-        let later = match differing(view, &key, revision, Some(current))? {
-            Some(_) => last_change(view, &key, revision.max(overwrite_until), current)?,
-            None => None,
-        };
-        steps.push(UndoStep {
-            key,
-            versions,
-            conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)),
-        });
     }
+
     if steps.is_empty() && !kept.is_empty() {
         let why = format!(
             "nothing of it can be undone, because an undo restores only data ({kept_keys}); write \
@@ -171,7 +134,87 @@ fn plan(
         );
         return Err(Rejection::invalid("revision", why).into());
     }
-    Ok(UndoPlan { steps, kept, kept_keys, cost: cost + search_cost })
+    Ok(UndoPlan { steps, kept, kept_keys, cost: budget.cost + search_cost })
+}
+
+/// Rejects a revision that does not exist yet, or whose preceding state can't be read any more.
+fn check_revision(
+    revision: Revision,
+    compacted: Revision,
+    current: Revision,
+) -> Result<(), Rejection> {
+    if revision > current {
+        return Err(Rejection::FutureRevision { requested: revision, current });
+    }
+    if revision <= compacted {
+        let why = format!(
+            "the changes up to revision {compacted} were compacted; roll back to a rollback point \
+             instead"
+        );
+        return Err(Rejection::invalid("revision", why));
+    }
+    Ok(())
+}
+
+/// What the keys of an undo have used of its limits.
+struct UndoBudget {
+    /// Whether the cost is limited. The bytes always are.
+    is_limited: bool,
+    /// See [`UndoPlan::cost`].
+    cost: u64,
+    bytes: usize,
+}
+
+impl UndoBudget {
+    /// Counts a key, and rejects the undo if it exceeds a limit.
+    fn add_key(&mut self, key_bytes: usize, value_bytes: usize) -> Result<(), ApplyError> {
+        self.cost += 1 + (value_bytes / VALUE_READ_BYTES) as u64;
+        if self.is_limited && self.cost > MAX_CLIENT_CHANGED_KEYS {
+            return Err(too_many_changes("undo", "undo it in parts, by prefix").into());
+        }
+
+        self.bytes += key_bytes + value_bytes + DELETE_KEY_BYTES;
+        if self.bytes > MAX_DELETE_BYTES {
+            let why = format!(
+                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including \
+                 {DELETE_KEY_BYTES} for each key; undo it in parts, by prefix"
+            );
+            return Err(Rejection::invalid("revision", why).into());
+        }
+        Ok(())
+    }
+}
+
+/// The length of a key's value at the revision `at`; 0 if the key did not exist.
+fn value_len(view: &dyn StateView, key: &[u8], at: Revision) -> Result<usize, StorageFailure> {
+    Ok(version_at(view, key, Some(at))?.map_or(0, |version| version.value_len()))
+}
+
+/// The revision of a later change of `key` that the request does not allow to be overwritten.
+fn conflicting_change(
+    view: &dyn StateView,
+    key: &[u8],
+    request: &UndoRequest,
+    current: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
+    // Later changes that have canceled each other out are no conflict.
+    if differing(view, key, request.revision, Some(current))?.is_none() {
+        return Ok(None);
+    }
+
+    let allowed_until = request.revision.max(request.overwrite_until);
+    let later = last_change(view, key, allowed_until, current)?;
+    Ok(later.filter(|_| !mutation!(UndoIgnoresConflicts)))
+}
+
+fn changes_objects(revision: Revision) -> Rejection {
+    let why = format!(
+        "it changed objects, which depend on each other; undo other keys with --prefix, and roll \
+         back the prefix {DESIRED_PREFIX} to a point from `raft-kv rollback point create NAME \
+         --rev {}`",
+        revision - 1
+    );
+    Rejection::invalid("revision", why)
 }
 
 /// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as

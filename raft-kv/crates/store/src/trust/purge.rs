@@ -108,69 +108,103 @@ fn plan(
     former: Option<NodeId>,
 ) -> Result<PurgeReport, ApplyError> {
     validate(purge)?;
+
     let mut report = PurgeReport {
         tokens: tokens(view)?.into_iter().map(|(id, _)| id).collect(),
         authentication: auth::status(view)?.enabled,
         autolock: sealing::sealing(view)?.unlock.is_some(),
         ..Default::default()
     };
+
     plan_users(view, purge, &mut report)?;
     if let Some(since) = purge.since {
         (report.tasks, report.task_count) = written_since(view, KeyFamily::Task, since)?;
         (report.fences, _) = written_since(view, KeyFamily::Fence, since)?;
     }
+
+    plan_nodes(view, purge, (sender, former), &mut report)?;
+    Ok(report)
+}
+
+/// Adds the nodes that are removed and those that are kept to `report`.
+fn plan_nodes(
+    view: &dyn StateView,
+    purge: &Purge,
+    (sender, former): (NodeId, Option<NodeId>),
+    report: &mut PurgeReport,
+) -> Result<(), ApplyError> {
+    // A member is selected and reported by its name in the member list.
     let mut all = nodes(view)?;
-    let names: BTreeMap<_, _> =
+    let member_names: BTreeMap<_, _> =
         members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
     for node in &mut all {
-        if let Some(name) = names.get(&node.id) {
+        if let Some(name) = member_names.get(&node.id) {
             node.name.clone_from(name);
         }
     }
+
     let mut suspects = Suspects::new(view, purge, (sender, former), &all)?;
     suspects.find(&all)?;
     suspects.check_trusted(&all)?;
-    // Nothing says which key such a member has, or since when it is there.
-    for (id, name) in &names {
-        if node(view, *id)?.is_none() && revocation(view, *id)?.is_none() {
-            report.removed.push(ReportedNode::new(
-                *id,
-                name,
-                Role::Manager,
-                "has no recorded certificate",
-            ));
+
+    for (&id, name) in &member_names {
+        // Nothing says which key such a member has, or since when it is there.
+        let is_unrecorded = node(view, id)?.is_none() && revocation(view, id)?.is_none();
+        if is_unrecorded {
+            let reason = "has no recorded certificate";
+            report.removed.push(ReportedNode::new(id, name, Role::Manager, reason));
         }
     }
+
     for node in &all {
         let reported = |reason: &str| ReportedNode::new(node.id, &node.name, node.role, reason);
-        // The time of a certificate has whole seconds.
-        let is_renewed =
-            purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
-        let orchestrates = node.issued_for == IssuedFor::Orchestrator;
-        if orchestrates && !suspects.removed.contains_key(&node.id) {
+        if let Some(reason) = suspects.removed.get(&node.id) {
+            report.removed.push(reported(reason));
+            continue;
+        }
+
+        if node.issued_for == IssuedFor::Orchestrator {
             report.orchestrators.push(node.name.clone());
         }
-        match suspects.removed.get(&node.id) {
-            Some(reason) => report.removed.push(reported(reason)),
-            None if node.id == sender => report.kept.push(reported("runs this command")),
-            None if suspects.trusted.contains(&node.id) => {
-                let doubt = suspects
-                    .suspicion(node)?
-                    .map_or(String::new(), |why| format!("; otherwise removed: {why}"));
-                report.kept.push(reported(&format!("named{doubt}")));
-            }
-            None if names.contains_key(&node.id) => report.kept.push(reported("member")),
-            None if auth::administers(view, &node.issued_for)? => {
-                report.kept.push(reported("its user is kept"))
-            }
-            None if is_renewed => {
-                report.kept.push(reported("renewed its certificate since the compromise"))
-            }
-            None if orchestrates => report.kept.push(reported("orchestrator")),
+        let is_member = member_names.contains_key(&node.id);
+        match reason_to_list(&suspects, node, sender, is_member)? {
+            Some(reason) => report.kept.push(reported(&reason)),
             None => report.other_nodes += 1,
         }
     }
-    Ok(report)
+    Ok(())
+}
+
+/// Why the report lists a node that is kept; `None` if the node is only counted.
+fn reason_to_list(
+    suspects: &Suspects,
+    node: &CertifiedNode,
+    sender: NodeId,
+    is_member: bool,
+) -> Result<Option<String>, StorageFailure> {
+    // The time of a certificate has whole seconds.
+    let is_renewed =
+        suspects.purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
+
+    let reason = if node.id == sender {
+        "runs this command"
+    } else if suspects.trusted.contains(&node.id) {
+        match suspects.suspicion(node)? {
+            Some(why) => return Ok(Some(format!("named; otherwise removed: {why}"))),
+            None => "named",
+        }
+    } else if is_member {
+        "member"
+    } else if auth::administers(suspects.view, &node.issued_for)? {
+        "its user is kept"
+    } else if is_renewed {
+        "renewed its certificate since the compromise"
+    } else if node.issued_for == IssuedFor::Orchestrator {
+        "orchestrator"
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(reason.to_owned()))
 }
 
 /// The first names of the keys that may have been written since a time, and the number of all. The

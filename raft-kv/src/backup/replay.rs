@@ -43,6 +43,27 @@ pub(crate) struct Replayed {
     pub(crate) keys: Vec<DataKey>,
 }
 
+/// Finds the change in a file from which on nothing is applied.
+struct Cutoff {
+    to: RestoreTo,
+    /// See [`SelectedFiles::certain`].
+    certain: Position,
+    /// After a change that is too late, none is applied, even if clocks have gone back.
+    is_passed: bool,
+}
+
+impl Cutoff {
+    fn note_revision(&mut self, revision: Revision, time: i64) {
+        let is_included = revision <= self.certain.revision || self.to.includes(revision, time);
+        self.is_passed |= !is_included;
+    }
+
+    fn note_records(&mut self, position: Position, time: i64) {
+        let is_included = position <= self.certain || self.to.includes(position.revision, time);
+        self.is_passed |= !is_included;
+    }
+}
+
 impl Replayed {
     /// Applies the incremental backups to `state`, which is that of the full backup `base`.
     pub(crate) fn new(
@@ -97,6 +118,7 @@ impl Replayed {
         Ok(this)
     }
 
+    /// Reads one incremental backup to its end, and applies its changes up to `to`.
     fn apply(
         &mut self,
         file: &Location,
@@ -110,53 +132,68 @@ impl Replayed {
         if files.is_chain {
             check_chain(file, &info, &self.last_digest)?;
         }
-        let unfit = |failed: StorageFailure| {
-            let why = format!("its changes do not match the backup: {}", failed.why);
-            backup_error(BackupError::Damaged { offset: 0, why }, file)
-        };
-        // After a change that is too late, none is applied, even if clocks have gone back.
-        let mut applies = info.start() <= self.applied;
-        let is_new = applies && info.position() > self.applied;
+
+        let continues_state = info.start() <= self.applied;
+        let is_new = continues_state && info.position() > self.applied;
         if is_new && info.is_approximate {
             self.records_time.get_or_insert(self.ends);
         }
-        if applies {
+        if continues_state {
             self.ends = self.ends.max(to_millis(info.made));
         }
+
+        let mismatch = |failed: StorageFailure| {
+            let why = format!("its changes do not match the backup: {}", failed.why);
+            backup_error(BackupError::Damaged { offset: 0, why }, file)
+        };
+        let mut cutoff = Cutoff { to, certain: files.certain, is_passed: !continues_state };
         while let Some(change) = reader.next()? {
-            let has = self.replay.position();
-            match change {
-                StoredChange::Keys(keys) => self.keys.extend(keys.keys),
-                StoredChange::Ended(_) => {}
-                StoredChange::Revision { at, events } if events.revision > has.revision => {
-                    applies &= events.revision <= files.certain.revision
-                        || to.includes(events.revision, at);
-                    if applies {
-                        self.replay.revision(&events).map_err(unfit)?;
-                        self.time = self.time.max(at);
-                    }
-                }
-                StoredChange::Records(changes) if changes.position.index > has.index => {
-                    let position = changes.position;
-                    applies &=
-                        position <= files.certain || to.includes(position.revision, changes.time);
-                    if applies {
-                        self.replay.records(&changes).map_err(unfit)?;
-                        self.time = self.time.max(changes.time);
-                        self.records_time = self.records_time.filter(|_| !changes.is_complete);
-                    } else {
-                        self.replay.learn_leases(&changes).map_err(unfit)?;
-                    }
-                }
-                // The full backup or the file of another archiver had it.
-                StoredChange::Revision { .. } | StoredChange::Records(_) => {}
-            }
+            self.apply_change(change, &mut cutoff).map_err(mismatch)?;
         }
+
         self.read = self.read.max(info.position());
         self.last_digest = reader.finish()?.digest;
-        if is_new && applies {
+        if is_new && !cutoff.is_passed {
             self.applied = info.position();
-            self.records_time = self.records_time.filter(|_| info.is_approximate);
+            if !info.is_approximate {
+                self.records_time = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies one change of a file, unless the state has it already or it is past the cutoff.
+    fn apply_change(
+        &mut self,
+        change: StoredChange,
+        cutoff: &mut Cutoff,
+    ) -> Result<(), StorageFailure> {
+        let current = self.replay.position();
+
+        match change {
+            StoredChange::Keys(keys) => self.keys.extend(keys.keys),
+            StoredChange::Ended(_) => {}
+            StoredChange::Revision { at, events } if events.revision > current.revision => {
+                cutoff.note_revision(events.revision, at);
+                if !cutoff.is_passed {
+                    self.replay.revision(&events)?;
+                    self.time = self.time.max(at);
+                }
+            }
+            StoredChange::Records(changes) if changes.position.index > current.index => {
+                cutoff.note_records(changes.position, changes.time);
+                if cutoff.is_passed {
+                    return self.replay.learn_leases(&changes);
+                }
+
+                self.replay.records(&changes)?;
+                self.time = self.time.max(changes.time);
+                if changes.is_complete {
+                    self.records_time = None;
+                }
+            }
+            // The full backup or the file of another archiver had it.
+            StoredChange::Revision { .. } | StoredChange::Records(_) => {}
         }
         Ok(())
     }

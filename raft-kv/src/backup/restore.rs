@@ -17,7 +17,7 @@ use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_net::pki::{
-    BackupKey, ClusterToken, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
+    BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, RootKey, UnlockKey,
 };
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
@@ -27,8 +27,8 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, NodeId, Revision, Role, SealingKeys,
-    SealingState, Term, TrustState, setters,
+    CertificateAuthority, CertifiedNode, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId,
+    Revision, Role, SealingKeys, SealingState, Term, TrustState, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -217,6 +217,7 @@ struct NewCluster {
     fresh: Option<(CertificateAuthority, DataKeyId)>,
 }
 
+/// Writes the files of the new member into `dir`.
 async fn make(
     dir: &DataDir,
     config: &Config,
@@ -225,83 +226,58 @@ async fn make(
 ) -> Result<RestoredCluster, StartError> {
     let root = dir.join("state");
     let tuning = config.tuning.clone();
-    let owned = plan.clone();
-    let Rebuilt {
-        backup,
-        state,
-        keys,
-        mut object_keys,
-        time,
-        records_time,
-        revocations,
-        end: (last_revision, last_term),
-    } = blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
+    let owned_plan = plan.clone();
+    let Rebuilt { backup, state, keys, mut object_keys, time, records_time, revocations, end } =
+        blocking(move || rebuild(&root, &tuning, &files, &owned_plan)).await?;
+
+    // Read what is needed of the old cluster, before the restore changes the state.
     let removed = plan.without.iter().map(|given| find_node(&state, given));
     let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
-    // These nodes have no access, whatever happened to them later.
-    let revocations =
-        revocations.into_iter().filter(|it| it.node().is_none_or(|id| !removed.contains_key(&id)));
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
-    let OldCluster { revision, term, .. } = &old_cluster;
     let now = SystemTime::now();
-    let raise = plan
-        .raise
-        .unwrap_or_else(|| unused_revision(last_revision.max(*revision), now) - *revision);
-    let raise_term = unused_term(last_term.max(*term), now) - *term;
-    check_raise(*revision, raise)?;
-    let cluster = ClusterId(random());
-    let node = NodeId(random());
+    let (raise, raise_term) = raises(plan, &old_cluster, end, now)?;
+
     let lost_secrets = state.view(|view| object_keys.try_on(view))?;
-    if !lost_secrets.is_empty() && !plan.allow_loss {
-        let why = format!(
-            "the backup has no key for these secret objects: {}. Use a backup that was made with \
-             --key-file, or add --allow-loss and write them again",
-            lost_secrets.join(", ")
-        );
-        return Err(Rejection::invalid("restore", why).into());
-    }
+    check_loss(plan, &lost_secrets)?;
     let lost_passwords =
         if keys.is_none() { state.view(users_with_passwords)? } else { Vec::new() };
+
+    let cluster = ClusterId(random());
+    let node = NodeId(random());
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
-    let member = provisional::record(node);
-    // The real root may need an external signer, which only the start has.
     let keyring = &new_cluster.keyring;
-    let stand_in = authority_of(&RootKey::generate(cluster, now), keyring)?;
-    let signer = LeafSigner { keyring, external: None, validity: config.tuning.leaf_validity };
-    let roots = [stand_in.root.clone()];
-    let (credentials, record) = signer
-        .first_member(&stand_in, &roots, (cluster, &[]), &member, NodeKey::generate())
-        .await?;
-    let token =
-        plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
+    let member = provisional::record(node);
+    let (credentials, record) =
+        provisional_credentials(config, cluster, keyring, &member, now).await?;
+
+    let token = plan.cluster_token.as_ref().map(|token| cluster_token_record(token, keyring));
     let restore = RestoreOptions {
         cluster,
         member,
         node: record,
-        token_key: new_cluster.keyring.seal(TOKEN_KEY, new_token_key().as_ref()),
+        token_key: keyring.seal(TOKEN_KEY, new_token_key().as_ref()),
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
-        object_keys: object_keys.sealed_with(&new_cluster.keyring),
+        object_keys: object_keys.sealed_with(keyring),
         without: removed.keys().copied().collect(),
         raise,
         raise_term,
     };
     let RestoreResult { applied, revision, before: from, .. } =
         StateMachine::restore(&state, &restore)??;
-    // Its start decides how many.
+    // The first start of the member decides how many members the cluster waits for.
     raft_kv_store::await_members(&state, u64::MAX)?;
     drop(state);
+
+    // The configuration comes last: with it, the directory holds a member.
     create_log(dir.path(), &config.tuning, log::LogIdentity { cluster, node }, applied)?;
     let locked = new_cluster.keys.unlock.is_some();
     let keystore = Keystore::create(dir.path(), new_cluster.keys, &credentials.key)?;
     save_credentials(dir, &keystore, &credentials)?;
     dir.write_config(&provisional::node_config(config, cluster, node, plan.new_secrets))?;
-    let kept_root = new_cluster.fresh.is_none();
-    let (kept_revocations, undone_revocations) = match plan.undo_revocations {
-        true => (Vec::new(), revocations.map(|revocation| revocation.what).collect()),
-        false => (revocations.map(|revocation| revocation.when_kept()).collect(), Vec::new()),
-    };
+
+    let (kept_revocations, undone_revocations) = describe_revocations(plan, revocations, &removed);
     Ok(RestoredCluster {
         backup,
         cluster,
@@ -314,11 +290,74 @@ async fn make(
         removed_nodes: removed.into_values().collect(),
         closed_fences,
         revision,
-        kept_root,
+        kept_root: new_cluster.fresh.is_none(),
         lost_secrets,
         lost_passwords,
         locked,
     })
+}
+
+/// By how much the revision and the term are raised. The backups may know of later ones than the
+/// restored state has.
+fn raises(
+    plan: &RestorePlan,
+    old: &OldCluster,
+    (last_revision, last_term): (Revision, Term),
+    now: SystemTime,
+) -> Result<(Revision, Term), StartError> {
+    let raise = match plan.raise {
+        Some(raise) => raise,
+        None => unused_revision(last_revision.max(old.revision), now) - old.revision,
+    };
+    let raise_term = unused_term(last_term.max(old.term), now) - old.term;
+
+    check_raise(old.revision, raise)?;
+    Ok((raise, raise_term))
+}
+
+/// Rejects the loss of secret objects, unless the plan allows it.
+fn check_loss(plan: &RestorePlan, lost_secrets: &[String]) -> Result<(), Rejection> {
+    if lost_secrets.is_empty() || plan.allow_loss {
+        return Ok(());
+    }
+
+    let why = format!(
+        "the backup has no key for these secret objects: {}. Use a backup that was made with \
+         --key-file, or add --allow-loss and write them again",
+        lost_secrets.join(", ")
+    );
+    Err(Rejection::invalid("restore", why))
+}
+
+/// Credentials for the first member, from a temporary root. The real root may need an external
+/// signer, which only the start has.
+async fn provisional_credentials(
+    config: &Config,
+    cluster: ClusterId,
+    keyring: &Keyring,
+    member: &MemberRecord,
+    now: SystemTime,
+) -> Result<(Credentials, CertifiedNode), StartError> {
+    let stand_in = authority_of(&RootKey::generate(cluster, now), keyring)?;
+    let signer = LeafSigner { keyring, external: None, validity: config.tuning.leaf_validity };
+    let roots = [stand_in.root.clone()];
+    Ok(signer.first_member(&stand_in, &roots, (cluster, &[]), member, NodeKey::generate()).await?)
+}
+
+/// The texts of the revocations that were kept, and of those that were undone.
+fn describe_revocations(
+    plan: &RestorePlan,
+    mut revocations: Vec<LaterRevocation>,
+    removed: &BTreeMap<NodeId, String>,
+) -> (Vec<String>, Vec<String>) {
+    // The removed nodes have no access, whatever happened to them later.
+    revocations.retain(|revocation| revocation.node().is_none_or(|id| !removed.contains_key(&id)));
+
+    if plan.undo_revocations {
+        (Vec::new(), revocations.into_iter().map(|revocation| revocation.what).collect())
+    } else {
+        (revocations.iter().map(LaterRevocation::when_kept).collect(), Vec::new())
+    }
 }
 
 /// Returns the ID and a description of the only node with this ID, name, or beginning of an ID.

@@ -7,7 +7,6 @@
 //! after a revision that can't be restored from the files, and never write keys without first
 //! asking for the other changes up to them: a revocation would be missing that came before them.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -78,6 +77,13 @@ struct ArchiveProgress {
 }
 
 impl ArchiveProgress {
+    /// Notes that the archiver has a file to continue, which ends at the revision `archived`.
+    fn continue_after(&mut self, archived: Revision, cluster_revision: Revision) {
+        self.has_begun = true;
+        self.archived = archived;
+        self.revision = cluster_revision.max(archived);
+    }
+
     fn status(&self) -> ArchiveEvent {
         let Self { archived, revision, complete_at, .. } = *self;
         ArchiveEvent::Status(ArchiveStatus { archived, revision, lag: complete_at.elapsed() })
@@ -90,7 +96,8 @@ enum StopReason {
     /// The next revisions were compacted or are too large.
     Gap {
         why: String,
-        whole: bool,
+        /// Whether the archiver makes a full backup even if the archive has a later one.
+        needs_new_full: bool,
     },
 }
 
@@ -138,16 +145,8 @@ impl Client {
     ) -> Result<(), StartError> {
         let mut stop = std::pin::pin!(stop);
         let folder = folder.into();
-        check_encrypted(&folder, plan.key.as_ref())?;
-        if folder.is_in_object_storage() && !folder.is_folder().await? {
-            return Err(invalid_backup(
-                &folder,
-                "it is a single backup; choose another prefix for the archive",
-            ));
-        }
-        if plan.key.is_none() {
-            Encryption::new(None, plan.allow_loss).check(self.keyed_content().await?)?;
-        }
+        self.check_archive_plan(&folder, plan).await?;
+
         let mut archive = ArchiveFolder::open(folder)?;
         let mut pause = PAUSE;
         let mut progress = ArchiveProgress {
@@ -156,8 +155,9 @@ impl Client {
             revision: 0,
             complete_at: Instant::now(),
         };
+
         loop {
-            let before = archive.catalog.last();
+            let last_before = archive.catalog.last();
             let result = self
                 .archive_until_failure(
                     &mut archive,
@@ -167,55 +167,40 @@ impl Client {
                     &mut on_event,
                 )
                 .await;
-            if let Err(StartError::Rejected(rejection)) = &result
-                && let Some(end) = ArchiveEnd::of(rejection).filter(|_| progress.has_begun)
-                && let Err(error) = archive.record_end(end, plan.key.as_ref()).await
-            {
-                on_event(&ArchiveEvent::Failed {
-                    why: format!("{end}, and that could not be recorded in it: {error}"),
-                });
-            }
+            let Err(error) = result else { return Ok(()) };
 
-            match result {
-                Ok(()) => return Ok(()),
-                Err(error @ StartError::Rejected(Rejection::BackupKeyOutdated)) => {
-                    return Err(error);
-                }
-                Err(error @ StartError::Rejected(Rejection::HandshakeFailed { .. }))
-                    if progress.has_begun =>
-                {
-                    on_event(&ArchiveEvent::Failed { why: error.to_string() });
-                }
-                // After a key compromise, this can come before the rejection of the key.
-                Err(StartError::Rejected(
-                    why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
-                )) if plan.key.is_some() && matches!(archive.folder, Location::Path(_)) => {
-                    let why = format!(
-                        "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup \
-                         key FILE`, and start a new archive with that"
-                    );
-                    return Err(Rejection::invalid("archiver", why).into());
-                }
-                // Object storage also denies access for a while, for example if a clock is wrong.
-                Err(error @ StartError::Rejected(_))
-                    if matches!(archive.folder, Location::Path(_)) =>
-                {
-                    return Err(error);
-                }
-                Err(error) if !progress.has_begun => return Err(error),
-                Err(error) => on_event(&ArchiveEvent::Failed { why: error.to_string() }),
+            if progress.has_begun {
+                record_if_shut_out(&archive, plan, &error, &mut on_event).await;
             }
+            let why = retry_or_give_up(error, &archive.folder, plan, progress.has_begun)?;
+            on_event(&ArchiveEvent::Failed { why });
             on_event(&progress.status());
-            pause = if archive.catalog.last() == before {
-                (pause * 2).min(LONGEST_PAUSE)
-            } else {
-                PAUSE
-            };
+
+            let has_new_file = archive.catalog.last() != last_before;
+            pause = if has_new_file { PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
                 () = sleep(pause) => {}
             }
         }
+    }
+
+    /// Rejects a location that is no archive, and a missing key where one is needed.
+    async fn check_archive_plan(
+        &self,
+        folder: &Location,
+        plan: &ArchivePlan,
+    ) -> Result<(), StartError> {
+        check_encrypted(folder, plan.key.as_ref())?;
+        if folder.is_in_object_storage() && !folder.is_folder().await? {
+            let why = "it is a single backup; choose another prefix for the archive";
+            return Err(invalid_backup(folder, why));
+        }
+
+        if plan.key.is_none() {
+            Encryption::new(None, plan.allow_loss).check(self.keyed_content().await?)?;
+        }
+        Ok(())
     }
 
     /// Archives until it is stopped or a failure occurs.
@@ -234,10 +219,12 @@ impl Client {
         }
         let (header, _) = self.range(current_revision_request()).await?;
         archive.set_clock(self.agreed_time().await?)?;
-        let mut choices: VecDeque<ArchiveFile> = archive.catalog.last().into_iter().collect();
+
+        // The file to continue. Without one, the archiver makes a full backup.
+        let mut candidate = archive.catalog.last();
         let mut reason = FullReason::First;
         loop {
-            let mut tail = match choices.pop_front() {
+            let mut tail = match candidate.take() {
                 Some(entry) => match archive.tail(entry, plan.key.as_ref(), header.cluster).await {
                     Ok(tail) => tail,
                     Err(StartError::Storage(failed)) => {
@@ -246,7 +233,7 @@ impl Client {
                         let why = "the last file is damaged and can't be continued".into();
                         on_event(&ArchiveEvent::Gap { after: entry.to.revision, why });
                         reason = FullReason::Gap;
-                        choices.extend(archive.catalog.next_full(entry));
+                        candidate = archive.catalog.next_full(entry);
                         continue;
                     }
                     Err(error) => return Err(error),
@@ -256,41 +243,32 @@ impl Client {
                     full = self.full(archive, plan, reason, on_event) => full?,
                 },
             };
+
             if !progress.has_begun
                 && let Some(why) = archive.lost_end(plan.key.as_ref()).await?
             {
-                on_event(&ArchiveEvent::Failed {
-                    why: format!("the archive was shortened: {why}"),
-                });
+                let why = format!("the archive was shortened: {why}");
+                on_event(&ArchiveEvent::Failed { why });
             }
-            progress.has_begun = true;
-            progress.archived = tail.entry.to.revision;
-            progress.revision = header.revision.max(progress.archived);
+            progress.continue_after(tail.entry.to.revision, header.revision);
+
             if let Some(after) = archive.catalog.broken_after(tail.entry.to) {
                 let why = "files were removed, so the changes after them can't be restored".into();
                 on_event(&ArchiveEvent::Gap { after, why });
                 reason = FullReason::Gap;
                 continue;
             }
-            match self
-                .follow(
-                    archive,
-                    plan,
-                    (header.cluster, &mut tail),
-                    progress,
-                    stop.as_mut(),
-                    on_event,
-                )
-                .await?
-            {
-                StopReason::Stopped => return Ok(()),
-                StopReason::Gap { why, whole } => {
-                    let next = archive.catalog.next_full(tail.entry).filter(|_| !whole);
-                    on_event(&ArchiveEvent::Gap { after: tail.entry.to.revision, why });
-                    reason = FullReason::Gap;
-                    choices.extend(next);
-                }
+
+            let start = (header.cluster, &mut tail);
+            let ended =
+                self.follow(archive, plan, start, progress, stop.as_mut(), on_event).await?;
+            let StopReason::Gap { why, needs_new_full } = ended else { return Ok(()) };
+
+            if !needs_new_full {
+                candidate = archive.catalog.next_full(tail.entry);
             }
+            on_event(&ArchiveEvent::Gap { after: tail.entry.to.revision, why });
+            reason = FullReason::Gap;
         }
     }
 
@@ -338,15 +316,19 @@ impl Client {
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
         let mut watch = self.open_watch(request, true).await?;
+
         let every = plan.every.max(SHORTEST);
         let mut tick = interval_at(Instant::now() + every / 2, every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        // Full backups and the check for removed files run while changes are archived.
         let folder = archive.folder.clone();
-        let mut making: Option<Task<'_, WrittenFull>> = None;
-        let mut retry = Instant::now();
+        let mut full_backup: Option<Task<'_, WrittenFull>> = None;
+        let mut earliest_full = Instant::now();
         let check_pause = every.saturating_mul(CHECK_FACTOR).min(LONGEST_CHECK_PAUSE);
-        let mut checking: Option<Task<'_, ()>> = None;
+        let mut file_check: Option<Task<'_, ()>> = None;
         let mut next_check = Instant::now() + check_pause;
+
         let mut session = ArchiveSession {
             client: self,
             cluster,
@@ -361,6 +343,7 @@ impl Client {
             has_reported_clock: false,
             on_event,
         };
+
         loop {
             tokio::select! {
                 () = stop.as_mut() => break,
@@ -371,52 +354,92 @@ impl Client {
                         return Ok(gap);
                     }
                 }
-                full = finished(&mut making) => {
-                    making = None;
+                full = finished(&mut full_backup) => {
+                    full_backup = None;
                     match full {
                         Ok(written) => {
                             session.full = Some(written);
                             session.look().await?;
                         }
                         Err(error) => {
-                            (session.on_event)(&ArchiveEvent::Failed { why: format!("the full backup failed: {error}") });
-                            retry = Instant::now() + LONGEST_PAUSE;
+                            session.report_failure(format!("the full backup failed: {error}"));
+                            earliest_full = Instant::now() + LONGEST_PAUSE;
                         }
                     }
                 }
-                checked = finished(&mut checking) => {
+                checked = finished(&mut file_check) => {
                     checked?;
-                    checking = None;
+                    file_check = None;
                     next_check = Instant::now() + check_pause;
                 }
                 _ = tick.tick() => {
                     session.look().await?;
                     session.report().await;
-                    if checking.is_none() && Instant::now() >= next_check {
-                        checking = Some(Box::pin(session.archive.check_files(session.tail.entry.to)));
+
+                    let written = session.tail.entry.to;
+                    if file_check.is_none() && Instant::now() >= next_check {
+                        file_check = Some(Box::pin(session.archive.check_files(written)));
                     }
-                    if making.is_none()
-                        && session.full.is_none()
-                        && Instant::now() >= retry
-                        && session.archive.full_is_due(plan, session.tail.entry.to).await?
-                    {
-                        making = Some(Box::pin(self.write_full(&folder, plan.key.as_ref())));
+
+                    let is_making_full = full_backup.is_some() || session.full.is_some();
+                    let may_begin_full = !is_making_full && Instant::now() >= earliest_full;
+                    if may_begin_full && session.archive.full_is_due(plan, written).await? {
+                        full_backup = Some(Box::pin(self.write_full(&folder, plan.key.as_ref())));
                     }
                 }
             }
         }
-        let why = match timeout(STOP_TIMEOUT, session.catch_up(&mut watch)).await {
-            Ok(Ok(())) => return Ok(StopReason::Stopped),
-            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => {
-                return Err(why.into());
-            }
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("that took more than {} s", STOP_TIMEOUT.as_secs()),
-        };
-        (session.on_event)(&ArchiveEvent::Failed {
-            why: format!("the last changes were not archived: {why}"),
-        });
+
+        session.archive_last_changes(&mut watch).await?;
         Ok(StopReason::Stopped)
+    }
+}
+
+/// Records the end of the archive if `error` means that the cluster has shut out the archiver.
+async fn record_if_shut_out(
+    archive: &ArchiveFolder,
+    plan: &ArchivePlan,
+    error: &StartError,
+    on_event: &mut impl FnMut(&ArchiveEvent),
+) {
+    let StartError::Rejected(rejection) = error else { return };
+    let Some(end) = ArchiveEnd::of(rejection) else { return };
+
+    if let Err(error) = archive.record_end(end, plan.key.as_ref()).await {
+        let why = format!("{end}, and that could not be recorded in it: {error}");
+        on_event(&ArchiveEvent::Failed { why });
+    }
+}
+
+/// Returns the text to report if the archiver tries again after `error`, or else the error with
+/// which it ends.
+fn retry_or_give_up(
+    error: StartError,
+    folder: &Location,
+    plan: &ArchivePlan,
+    has_begun: bool,
+) -> Result<String, StartError> {
+    let is_local = matches!(folder, Location::Path(_));
+
+    match error {
+        StartError::Rejected(Rejection::BackupKeyOutdated) => Err(error),
+        StartError::Rejected(Rejection::HandshakeFailed { .. }) if has_begun => {
+            Ok(error.to_string())
+        }
+        // After a key compromise, this can come before the rejection of the key.
+        StartError::Rejected(
+            why @ (Rejection::CertificateRejected { .. } | Rejection::NodeRemoved),
+        ) if plan.key.is_some() && is_local => {
+            let why = format!(
+                "{why}. After `ca rotate --stolen`, also create a key with `raft-kv backup key \
+                 FILE`, and start a new archive with that"
+            );
+            Err(Rejection::invalid("archiver", why).into())
+        }
+        // Object storage also denies access for a while, for example if a clock is wrong.
+        StartError::Rejected(_) if is_local => Err(error),
+        _ if has_begun => Ok(error.to_string()),
+        _ => Err(error),
     }
 }
 
@@ -487,48 +510,70 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         Ok(())
     }
 
+    /// Catches up before the archiver stops. A failure is only reported, unless the cluster has
+    /// shut out the archiver, which must be recorded.
+    async fn archive_last_changes(&mut self, watch: &mut Watch) -> Result<(), StartError> {
+        let why = match timeout(STOP_TIMEOUT, self.catch_up(watch)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(StartError::Rejected(why))) if ArchiveEnd::of(&why).is_some() => {
+                return Err(why.into());
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("that took more than {} s", STOP_TIMEOUT.as_secs()),
+        };
+
+        self.report_failure(format!("the last changes were not archived: {why}"));
+        Ok(())
+    }
+
     /// Writes the waiting revisions to a file, with the other changes among them. Without any
     /// changes, it only records that the archiver is alive.
     async fn close(&mut self) -> Result<(), StartError> {
         let mut target = self.take_target().await?;
-        let revision = self.last_revision();
-        let at = self.earliest_time();
+        let last_revision = self.last_revision();
+        let last_time = self.earliest_time();
         let since = self.tail.entry.to;
         let key = self.plan.key.as_ref();
         let revisions = std::mem::take(&mut self.waiting).revisions;
+
         let has_changes = !revisions.is_empty() || target.has_records();
         if has_changes
             && let Err(loss) = Encryption::new(key, self.plan.allow_loss).check(target.needs_key)
         {
-            (self.on_event)(&ArchiveEvent::Failed { why: loss.to_string() });
+            self.report_failure(loss.to_string());
         }
+
         let mut blocks = Vec::from_iter(target.keys());
         for PendingRevision { revision, at, block } in revisions {
             blocks.extend(target.records_before(revision, at));
             blocks.push(block);
         }
-        if revision < target.position.revision {
-            let info = target.info(since, Position { revision, index: target.taken }, at);
+
+        // If revisions of the target are still missing, the file ends early and the target stays.
+        if last_revision < target.position.revision {
+            let end = Position { revision: last_revision, index: target.taken };
+            let info = target.info(since, end, last_time);
             self.target = Some(target);
-            return match revision > since.revision {
-                true => self.archive.close(self.tail, (info, blocks), key, self.on_event).await,
-                false => Ok(()),
-            };
+            if last_revision > since.revision {
+                self.archive.close(self.tail, (info, blocks), key, self.on_event).await?;
+            }
+            return Ok(());
         }
+
         blocks.extend(target.last_records());
-        let full = self.full.take_if(|full| full.entry.to <= target.position);
-        if has_changes || full.as_ref().is_some_and(|full| full.entry.to > since) {
+        let reached_full = self.full.take_if(|full| full.entry.to <= target.position);
+        let leads_to_full = reached_full.as_ref().is_some_and(|full| full.entry.to > since);
+        if has_changes || leads_to_full {
             let info = target.info(since, target.position, target.time);
             self.archive.close(self.tail, (info, blocks), key, self.on_event).await?;
         } else {
-            let last = BackupInfo {
-                follows: self.tail.digest.clone(),
-                ..target.info(since, since, target.time)
-            };
+            let follows = self.tail.digest.clone();
+            let last = BackupInfo { follows, ..target.info(since, since, target.time) };
             self.archive.record_alive(last, key).await?;
         }
         self.progress.complete_at = target.requested;
-        if let Some(full) = full {
+
+        if let Some(full) = reached_full {
             self.archive.name_full(full, (FullReason::Due, key), self.on_event).await?;
         }
         Ok(())
@@ -559,7 +604,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             let at = time.min(latest).min(self.archive.now()).max(self.earliest_time());
             if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
                 self.has_reported_clock = true;
-                (self.on_event)(&ArchiveEvent::Failed { why });
+                self.report_failure(why);
             }
             let block = StoredChange::Revision { at, events }.block();
             self.waiting.bytes += block.len() as u64;
@@ -569,6 +614,10 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             }
         }
         Ok(None)
+    }
+
+    fn report_failure(&mut self, why: String) {
+        (self.on_event)(&ArchiveEvent::Failed { why });
     }
 
     /// Reports the progress and removes obsolete files.
@@ -584,8 +633,8 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
 /// Work that goes on while changes are archived.
 type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, StartError>> + Send + 'a>>;
 
-fn gap(why: &str, whole: bool) -> StopReason {
-    StopReason::Gap { why: why.into(), whole }
+fn gap(why: &str, needs_new_full: bool) -> StopReason {
+    StopReason::Gap { why: why.into(), needs_new_full }
 }
 
 async fn finished<T>(task: &mut Option<Task<'_, T>>) -> Result<T, StartError> {

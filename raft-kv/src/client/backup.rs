@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
-use raft_kv_types::{KeyRange, Revision, WatchRequest};
+use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchRequest};
 use tokio::sync::mpsc;
 
 use super::backup_changes::Target;
@@ -101,11 +101,11 @@ impl Client {
         Ok(summary)
     }
 
-    /// Sends the changes from the revision `at` of the backup `base` to `target`.
+    /// Sends the changes from the revision `since` of the backup `base` to `target`.
     async fn changes(
         &self,
         mut target: Target,
-        (mut at, base): (Revision, &Location),
+        (since, base): (Revision, &Location),
         blocks: mpsc::Sender<Bytes>,
     ) -> Result<(), StartError> {
         // If the writer has ended, it returns the reason.
@@ -113,40 +113,48 @@ impl Client {
         if let Some(keys) = target.keys() {
             send(keys).await;
         }
-        let last = target.position.revision;
-        let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(KeyRange::all()) };
+
+        let request =
+            WatchRequest { start_revision: since + 1, ..WatchRequest::new(KeyRange::all()) };
         let mut watch = self.open_watch(request, true).await?;
         let mut assembler = RevisionAssembler::default();
-        while at < last && !blocks.is_closed() {
-            let whole = match assembler.take(watch.next_with_authors().await?, target.time) {
-                Assembled::Whole(whole) => whole,
-                Assembled::Gone => {
-                    return Err(invalid_backup(
-                        base,
-                        "the changes since then were compacted; make a full backup",
-                    ));
-                }
-                Assembled::TooLarge => {
-                    return Err(invalid_backup(
-                        base,
-                        "a later revision has too many changes; make a full backup",
-                    ));
-                }
-            };
-            for (events, time) in whole.into_iter().filter(|(events, _)| events.revision <= last) {
-                at = events.revision;
-                let time = time.min(target.time);
-                for block in target.records_before(at, time) {
+
+        let last = target.position.revision;
+        let mut reached = since;
+        while reached < last && !blocks.is_closed() {
+            let batch = watch.next_with_authors().await?;
+            let revisions = whole_revisions(assembler.take(batch, target.time), base)?;
+
+            // The watch goes on with changes that came after the target.
+            let wanted = revisions.into_iter().filter(|(events, _)| events.revision <= last);
+            for (events, time) in wanted {
+                reached = events.revision;
+                let at = time.min(target.time);
+                for block in target.records_before(reached, at) {
                     send(block).await;
                 }
-                send(StoredChange::Revision { at: time, events }.block()).await;
+                send(StoredChange::Revision { at, events }.block()).await;
             }
         }
+
         for block in target.last_records() {
             send(block).await;
         }
         Ok(())
     }
+}
+
+/// The revisions with their times, or else why no incremental backup can continue `base`.
+fn whole_revisions(
+    assembled: Assembled,
+    base: &Location,
+) -> Result<Vec<(RevisionEvents, i64)>, StartError> {
+    let why = match assembled {
+        Assembled::Whole(revisions) => return Ok(revisions),
+        Assembled::Gone => "the changes since then were compacted; make a full backup",
+        Assembled::TooLarge => "a later revision has too many changes; make a full backup",
+    };
+    Err(invalid_backup(base, why))
 }
 
 async fn create(

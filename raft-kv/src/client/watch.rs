@@ -179,6 +179,7 @@ impl RemoteWatch {
                 self.resume().await?;
                 continue;
             };
+
             let frame = tokio::select! {
                 // Reconnect, because the cluster waits until the old certificate is no longer in
                 // use.
@@ -189,50 +190,42 @@ impl RemoteWatch {
                 frame = opened.stream.next() => frame,
                 () = opened.dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
             };
-            let answered = match frame {
+            let response = match frame {
                 Ok(Some(frame)) => decode_response(frame),
                 // The member reports an error when it ends a watch. Anything else is a broken
                 // connection.
                 Ok(None) | Err(_) => Err(Error::Unknown(Unknown::ConnectionLost)),
             };
-            match answered {
+
+            match response {
                 Ok((_, Response::Watch(AuthoredBatch { batch, authors }))) => {
                     self.outage = Outage::default();
-                    let Some(batch) =
-                        remove_delivered(batch, self.partial_revision, &mut self.duplicates)
-                    else {
-                        continue;
-                    };
-                    let ends_parts = self.partial_revision == self.request.start_revision;
-                    self.note(&batch);
-                    if self.request.progress_notify
-                        || ends_parts
-                        || !matches!(batch, WatchBatch::Progress(_))
-                    {
+                    if let Some(batch) = self.accept(batch) {
                         return Ok(AuthoredBatch { batch, authors });
                     }
                 }
                 Ok((_, other)) => return Err(unexpected(&other)),
                 Err(error) if error.is_transient() => {
-                    static LAGGING: LogLimit = LogLimit::new();
-                    if let Error::NotDone(NotDone::Lagging { max_lag }) = error
-                        && let Some(omitted) = LAGGING.admit()
-                    {
-                        let endpoint = opened.dialer.endpoint();
-                        tracing::warn!(
-                            endpoint,
-                            ?max_lag,
-                            omitted,
-                            "the member of a watch lags; trying the next endpoint"
-                        );
-                    }
-                    let dialer: Arc<MemberConnection> = opened.dialer.clone();
-                    self.remote.discard(&dialer);
+                    warn_if_lagging(&error, &opened.dialer);
+                    self.remote.discard(&opened.dialer);
                     self.stream = None;
                 }
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Moves the position past a received batch. Returns the part that the caller gets, if any.
+    fn accept(&mut self, batch: WatchBatch) -> Option<WatchBatch> {
+        let batch = remove_delivered(batch, self.partial_revision, &mut self.duplicates)?;
+        let follows_part = self.partial_revision == self.request.start_revision;
+        self.note(&batch);
+
+        // The member always sends progress. After a part, the caller needs it to learn that the
+        // revision is complete.
+        let wants_progress = self.request.progress_notify || follows_part;
+        let is_progress = matches!(batch, WatchBatch::Progress(_));
+        (wants_progress || !is_progress).then_some(batch)
     }
 
     /// Updates the position after a delivered batch.
@@ -253,6 +246,21 @@ impl RemoteWatch {
             }
         };
         self.request.start_revision = self.request.start_revision.max(last + 1);
+    }
+}
+
+fn warn_if_lagging(error: &Error, member: &MemberConnection) {
+    static LAGGING: LogLimit = LogLimit::new();
+    if let Error::NotDone(NotDone::Lagging { max_lag }) = error
+        && let Some(omitted) = LAGGING.admit()
+    {
+        let endpoint = member.endpoint();
+        tracing::warn!(
+            endpoint,
+            ?max_lag,
+            omitted,
+            "the member of a watch lags; trying the next endpoint"
+        );
     }
 }
 

@@ -108,43 +108,25 @@ impl AlertReconciler {
 
     /// All alerts except those about workers.
     async fn cluster_alerts(&mut self) -> Result<ActiveAlerts, Error> {
+        // It takes two looks to know that a follower is down: see `SILENCE`.
         let before = self.leader.info().await?.1.followers;
         if before.iter().any(|follower| !follower.active) {
             tokio::time::sleep(SILENCE).await;
         }
-        let info = self.leader.info().await?.1;
-        let members = self.leader.members().await?.1;
-        let is_down = |follower: &Follower| {
-            !follower.active && before.iter().any(|it| it.member == follower.member && !it.active)
-        };
+        let (_, info) = self.leader.info().await?;
+        let (_, members) = self.leader.members().await?;
+
+        let was_inactive = |id| before.iter().any(|it| it.member == id && !it.active);
+        let is_down = |follower: &Follower| !follower.active && was_inactive(follower.member);
         let (down, up): (Vec<Follower>, Vec<Follower>) =
             info.followers.iter().copied().partition(is_down);
         let mut active = member_alerts(&info, &members, &down, &up);
+
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
-        let failing = self
-            .leader
-            .controllers()?
-            .into_iter()
-            .flat_map(|controller| controller.failing)
-            .collect();
-        active.extend(first_few(AlertKind::ControllerFailing, failing));
-        let mut differing = self.leader.differing_members();
-        differing.retain(|id, _| members.iter().any(|member| member.record.id == *id));
-        active.extend(
-            differing
-                .into_iter()
-                .map(|(id, text)| ((AlertKind::DataDiffers, id.to_string()), text)),
-        );
-        if let Some(limit) = self.leader.points_near_limit() {
-            let text = format!(
-                "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest \
-                 ones are removed; remove some with `raft-kv rollback point rm`, or raise the \
-                 quota",
-                limit >> 20
-            );
-            active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
-        }
+        active.extend(self.controller_alerts()?);
+        active.extend(self.data_alerts(&members));
+
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
         active.extend(expiring_ca(&status));
@@ -155,6 +137,35 @@ impl AlertReconciler {
             active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
         }
         Ok(active)
+    }
+
+    fn controller_alerts(&self) -> Result<ActiveAlerts, Error> {
+        let controllers = self.leader.controllers()?;
+        let failing = controllers.into_iter().flat_map(|controller| controller.failing);
+        Ok(first_few(AlertKind::ControllerFailing, failing.collect()))
+    }
+
+    /// The alerts for members whose data differs, and for rollback points that keep too much.
+    fn data_alerts(&self, members: &[Member]) -> ActiveAlerts {
+        let mut active = ActiveAlerts::new();
+
+        for (id, text) in self.leader.differing_members() {
+            let is_still_member = members.iter().any(|member| member.record.id == id);
+            if is_still_member {
+                active.insert((AlertKind::DataDiffers, id.to_string()), text);
+            }
+        }
+
+        if let Some(limit) = self.leader.points_near_limit() {
+            let mebibytes = limit >> 20;
+            let text = format!(
+                "rollback points keep more than 80 % of their limit of {mebibytes} MiB, at which \
+                 the oldest ones are removed; remove some with `raft-kv rollback point rm`, or \
+                 raise the quota"
+            );
+            active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
+        }
+        active
     }
 
     /// Updates the reports of the followers that are up. Without a response, the last report

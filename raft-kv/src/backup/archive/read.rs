@@ -17,6 +17,7 @@ use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
 use crate::backup::incremental::{ArchiveEnd, RestoreTo, time_text};
 use crate::backup::location::{Location, blocking};
+use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
 
@@ -168,78 +169,105 @@ pub fn verify_archive(
     }
 }
 
+/// Verifies the files of an archive one by one, and collects what they have in common.
+struct FileVerifier<'a> {
+    folder: &'a Location,
+    key: Option<&'a BackupKey>,
+    /// The cluster of the first file.
+    cluster: Option<ClusterId>,
+    file_bytes: u64,
+    /// The end of the newest file, and what needs a key there.
+    newest: Position,
+    needs_key: KeyedContent,
+}
+
+impl<'a> FileVerifier<'a> {
+    fn new(folder: &'a Location, key: Option<&'a BackupKey>) -> Self {
+        Self {
+            folder,
+            key,
+            cluster: None,
+            file_bytes: 0,
+            newest: Position::default(),
+            needs_key: KeyedContent::default(),
+        }
+    }
+
+    fn verify(&mut self, entry: ArchiveFile) -> Result<BackupSummary, StartError> {
+        let found = verify_backup(Catalog::file(self.folder, entry), self.key)?;
+        let info = &found.info;
+        if ArchiveFile::of(info, entry.tag) != entry {
+            return Err(damaged(self.folder, entry, "its header does not match its name"));
+        }
+        let cluster = *self.cluster.get_or_insert(info.cluster);
+        if info.cluster != cluster {
+            let why = format!("it belongs to another cluster, {}", info.cluster);
+            return Err(damaged(self.folder, entry, why));
+        }
+
+        self.file_bytes += found.file_bytes;
+        if entry.to >= self.newest {
+            self.newest = entry.to;
+            self.needs_key = info.needs_key;
+        }
+        Ok(found)
+    }
+}
+
+/// The digests of files by their ends. Several files can end at the same position.
+type DigestsByEnd = BTreeMap<Position, Vec<Bytes>>;
+
+/// Why the incremental backup `entry` continues none of the `earlier` files, if that is so.
+/// `follows` is the digest that it names as its predecessor.
+fn break_before(entry: ArchiveFile, follows: &Bytes, earlier: &DigestsByEnd) -> Option<String> {
+    match earlier.range(..=entry.since).next_back() {
+        Some((last, _)) if *last < entry.since => Some(missing_file(*last, entry.since)),
+        Some((_, digests)) if digests.contains(follows) => None,
+        _ => Some(format!(
+            "{} does not continue the previous file, which is missing or was replaced",
+            entry.name()
+        )),
+    }
+}
+
 fn verified(
     folder: &Location,
     Listing { catalog, end, ended }: &Listing,
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, StartError> {
     let Some(first) = catalog.fulls.first().copied() else {
-        return Err(refused(
-            folder,
-            "it contains no full backup, and incremental ones alone can't be restored",
-        ));
+        let why = "it contains no full backup, and incremental ones alone can't be restored";
+        return Err(refused(folder, why));
     };
-    let mut cluster = None;
-    let mut file_bytes = 0;
-    let mut newest_content = (Position::default(), KeyedContent::default());
-    // The digests of the files by their ends.
-    let mut ends: BTreeMap<Position, Vec<Bytes>> = BTreeMap::new();
-    let mut look = |entry: ArchiveFile| {
-        let found = verify_backup(Catalog::file(folder, entry), key)?;
-        let info = &found.info;
-        if ArchiveFile::of(info, entry.tag) != entry {
-            return Err(damaged(folder, entry, "its header does not match its name"));
-        }
-        if *cluster.get_or_insert(info.cluster) != info.cluster {
-            return Err(damaged(
-                folder,
-                entry,
-                format!("it belongs to another cluster, {}", info.cluster),
-            ));
-        }
-        file_bytes += found.file_bytes;
-        if entry.to >= newest_content.0 {
-            newest_content = (entry.to, info.needs_key);
-        }
-        Ok::<_, StartError>(found)
-    };
-    for entry in &catalog.fulls {
-        ends.entry(entry.to).or_default().push(look(*entry)?.digest);
+
+    let mut files = FileVerifier::new(folder, key);
+    let mut digests = DigestsByEnd::new();
+    for &entry in &catalog.fulls {
+        let found = files.verify(entry)?;
+        digests.entry(entry.to).or_default().push(found.digest);
     }
+
     let mut breaks = Vec::new();
     let mut last_break = None::<Position>;
-    for entry in &catalog.changes {
-        let found = look(*entry)?;
+    for &entry in &catalog.changes {
+        let found = files.verify(entry)?;
         // The files that lead to the first full backup were removed as obsolete.
-        if entry.since > first.to {
-            let why = match ends.range(..=entry.since).next_back() {
-                Some((last, _)) if *last < entry.since => Some(missing_file(*last, entry.since)),
-                Some((_, digests)) if digests.contains(&found.info.follows) => None,
-                _ => Some(format!(
-                    "{} does not continue the previous file, which is missing or was replaced",
-                    entry.name()
-                )),
-            };
-            if let Some(why) = why {
-                breaks.push(why);
-                last_break = last_break.max(Some(entry.since));
-            }
+        let needs_predecessor = entry.since > first.to;
+        if needs_predecessor && let Some(why) = break_before(entry, &found.info.follows, &digests) {
+            breaks.push(why);
+            last_break = last_break.max(Some(entry.since));
         }
-        ends.entry(entry.to).or_default().push(found.digest);
+        digests.entry(entry.to).or_default().push(found.digest);
     }
+
+    // A missing end comes first, because the error for a break says that the end can be restored.
     let newest = catalog.newest_full().unwrap_or(first);
     let alive = end.as_ref().map_err(|why| shortened(folder, why, catalog.reach(newest)))?;
     if let Some(last) = last_break {
         return Err(interrupted(folder, catalog, &breaks, last));
     }
-    let last = catalog
-        .changes
-        .last()
-        .into_iter()
-        .chain(catalog.fulls.last())
-        .max()
-        .copied()
-        .unwrap_or(first);
+
+    let last = catalog.changes.last().max(catalog.fulls.last()).copied().unwrap_or(first);
     let gap = |(after, before): (ArchiveFile, ArchiveFile)| ArchiveGap {
         after: after.to.revision,
         after_made: from_seconds(after.made),
@@ -247,10 +275,10 @@ fn verified(
         before_made: from_seconds(before.made),
     };
     Ok(ArchiveSummary {
-        cluster: cluster.expect("the archive has a file"),
+        cluster: files.cluster.expect("the archive has a file"),
         fulls: catalog.fulls.len() as u64,
         changes: catalog.changes.len() as u64,
-        file_bytes,
+        file_bytes: files.file_bytes,
         from: first.to.revision,
         to: last.to.revision,
         begins: from_seconds(first.made),
@@ -259,7 +287,7 @@ fn verified(
         ends: from_seconds(last.made.max(first.made)).max(alive.made),
         gaps: catalog.gaps().into_iter().map(gap).collect(),
         encrypted: key.is_some(),
-        needs_key: newest_content.1,
+        needs_key: files.needs_key,
         ended: *ended,
     })
 }

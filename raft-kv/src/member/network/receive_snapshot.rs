@@ -6,13 +6,12 @@ use std::sync::{Arc, Weak};
 use raft_kv_consensus::check::{Problem, Severity};
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_engine::wire::PeerFrame;
-use raft_kv_net::{BulkConn, PeerEvent};
+use raft_kv_net::{BulkConn, BulkError, BulkIncoming, PeerEvent};
 use raft_kv_rocks::check::check_files;
-use raft_kv_types::NodeId;
-use raft_kv_types::Role;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{Index, NodeId, Role};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
@@ -74,10 +73,10 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
     let message =
         PeerMessage::from_bytes(incoming.header.clone()).ok().filter(PeerMessage::is_snapshot);
     let Some(message) = message else {
-        return incoming
-            .refuse(Rejection::invalid("header", "it is not a snapshot message").into())
-            .await;
+        let rejection = Rejection::invalid("header", "it is not a snapshot message");
+        return incoming.refuse(rejection.into()).await;
     };
+
     let Some(folder) = member.runtime.incoming().start() else {
         return incoming.refuse(Error::NotDone(NotDone::Busy)).await;
     };
@@ -85,55 +84,81 @@ pub(crate) async fn receive_snapshot(member: Arc<MemberContext>, connection: Bul
     if let Err(rejection) = check_disk_space(&member, incoming.bytes, folder.clone()).await {
         tracing::warn!(%from, index, bytes = incoming.bytes, %rejection, "rejected a snapshot");
         // Files of an earlier attempt are kept, so that the next one transfers less.
-        let forget = remove_partial_snapshot_later(
-            member.runtime.incoming(),
-            member.runtime.incoming().broken(true),
-        );
+        let cleanup = end_broken_transfer(&member, true);
         incoming.refuse(rejection.into()).await;
         drop(member);
-        return forget.await;
+        return cleanup.await;
     }
-    tracing::info!(%from, index, bytes = incoming.bytes, "receiving a snapshot");
-    let transfer = member.transfers.receive(from);
-    let mut ended = member.runtime.ended();
+
     // Each file is verified while the next one is transferred.
     let mut checks = SstChecks::default();
+    if let Err(error) = receive_files(&member, incoming, index, &folder, &mut checks).await {
+        let cleanup = end_broken_transfer(&member, error.is_resumable());
+        drop(member);
+        return cleanup.await;
+    }
+
+    if let Some(damage) = checks.found().await {
+        // Raft sends another snapshot, because this member's progress is unchanged. The sender's
+        // scrub will find the damage there.
+        tracing::error!(
+            %from, index, %damage,
+            "rejected a damaged snapshot; the sender's disk is damaged"
+        );
+        member.runtime.incoming().broken(false);
+        return;
+    }
+    member.runtime.snapshot_arrived(from, message, folder);
+}
+
+/// Receives the files of the snapshot that ends at `index`, starts their checks, and logs the
+/// outcome.
+async fn receive_files(
+    member: &MemberContext,
+    incoming: BulkIncoming,
+    index: Index,
+    folder: &Path,
+    checks: &mut SstChecks,
+) -> Result<(), BulkError> {
+    let from = incoming.from;
+    tracing::info!(%from, index, bytes = incoming.bytes, "receiving a snapshot");
+
+    let transfer = member.transfers.receive(from);
+    let mut ended = member.runtime.ended();
     let mut check_file = |file: &Path| checks.at(file);
+    let receive = incoming.receive_into(folder, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file);
     let received = tokio::select! {
-        received = incoming.receive_into(&folder, MAX_SNAPSHOT_BYTES, &transfer, &mut check_file) => received,
+        received = receive => received,
         // The member has ended and can't install the snapshot. Dropping the connection stops the
         // transfer.
         _ = ended.wait_for(Option::is_some) => Err(Error::NotDone(NotDone::ShuttingDown).into()),
     };
+
     let (bytes, reused, took) = transfer.totals();
     drop(transfer);
     if let Some(others) = member.others.upgrade() {
         others.peers.count_received(from, bytes);
     }
-    match received {
-        Ok(()) => {
-            tracing::info!(%from, index, bytes, reused, ?took, "received a snapshot");
-            if let Some(damage) = checks.found().await {
-                // Raft sends another snapshot, because this member's progress is unchanged. The
-                // sender's scrub will find the damage there.
-                tracing::error!(
-                    %from, index, %damage,
-                    "rejected a damaged snapshot; the sender's disk is damaged"
-                );
-                member.runtime.incoming().broken(false);
-                return;
-            }
-            member.runtime.snapshot_arrived(from, message, folder);
-        }
-        Err(error) => {
-            tracing::warn!(%from, index, bytes, reused, ?took, %error, "failed to receive a snapshot");
-            let incoming = member.runtime.incoming();
-            let counter = incoming.broken(error.is_resumable());
-            let forget = remove_partial_snapshot_later(incoming, counter);
-            drop(member);
-            forget.await;
-        }
+
+    match &received {
+        Ok(()) => tracing::info!(%from, index, bytes, reused, ?took, "received a snapshot"),
+        Err(error) => tracing::warn!(
+            %from, index, bytes, reused, ?took, %error,
+            "failed to receive a snapshot"
+        ),
     }
+    received
+}
+
+/// Makes room for the next transfer at once. The returned future removes the kept files much later,
+/// so the caller must not hold the member while it waits.
+fn end_broken_transfer(
+    member: &MemberContext,
+    keep_files: bool,
+) -> impl Future<Output = ()> + use<> {
+    let incoming = member.runtime.incoming();
+    let counter = incoming.broken(keep_files);
+    remove_partial_snapshot_later(incoming, counter)
 }
 
 /// Whether a snapshot of `bytes` fits on the disk, given the part that an earlier attempt has left

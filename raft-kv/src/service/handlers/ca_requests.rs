@@ -22,10 +22,13 @@ impl Service {
         call: CaRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        // The requesting member may be unable to reach a quorum until it gets that response.
-        if !matches!(call, CaRequest::FindMember(_)) {
+        // A member that looks for another one may be unable to reach a quorum until it gets the
+        // response.
+        let needs_current_state = !matches!(call, CaRequest::FindMember(_));
+        if needs_current_state {
             self.member.barrier(timeout).await?;
         }
+
         let ca = self.ca_for(origin);
         let reply = match call {
             CaRequest::Status => CaResponse::Status(self.ca_status()?),
@@ -37,15 +40,18 @@ impl Service {
                 ca.abort_rotation().await?;
                 CaResponse::Done
             }
+
             CaRequest::AutolockStatus => ca.lock_status(false)?,
             CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
             CaRequest::UnlockKey => ca.lock_status(true)?,
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
+
             CaRequest::PurgePlan { purge, root } => {
                 CaResponse::Purge(ca.purge_plan(&purge, root).await?.into())
             }
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
             CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
+
             CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
                 ca.token_create(role, issued_for, label, ttl, uses).await?
@@ -54,9 +60,11 @@ impl Service {
             CaRequest::TokenRotate(id) => ca.token_rotate(id).await?,
             CaRequest::TokenRevoke(id) => ca.token_revoke(id).await?,
             CaRequest::Token(id) => ca.with_text(id)?,
+
             CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
             CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
             CaRequest::FindMember(id) => CaResponse::Member(self.member.find_member(id)?),
+
             CaRequest::Renew { .. } | CaRequest::Watch { .. } => return Err(needs_connection()),
         };
         self.ca.response(reply)

@@ -7,8 +7,8 @@ use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::{RequestStream, pki};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{CaResponse, NodeId, Role};
-use tokio::sync::Semaphore;
+use raft_kv_types::{CaResponse, Header, ManagerAddress, NodeId, Role};
+use tokio::sync::{Semaphore, watch};
 
 use crate::ca::issue::Ca;
 use crate::limits::MAX_CA_WATCHES_PER_CONNECTION;
@@ -102,66 +102,107 @@ pub(crate) async fn follow(
     connection_limits: &ConnectionLimits,
     endpoints: Vec<String>,
 ) {
+    let member = &service.member;
     let permit = connection_limits.follows.try_acquire();
     let _renewing = stream.identity.map(|identity| RenewingNode::new(service, identity.node));
-    let mut changes = service.member.runtime.trust_changes();
-    let mut ended = service.member.runtime.ended();
-    let begun = async {
-        permit.as_ref().map_err(|_| Error::NotDone(NotDone::Busy))?;
+    let mut changes = member.runtime.trust_changes();
+    let mut ended = member.runtime.ended();
+
+    let begun = match &permit {
         // Start with an up-to-date state, so that the client does not return to outdated roots.
-        service.member.barrier(service.member.runtime.request_timeout()).await
+        Ok(_) => member.barrier(member.runtime.request_timeout()).await,
+        Err(_) => Err(Error::NotDone(NotDone::Busy)),
     };
-    let mut begun = begun.await;
-    let mut last = None;
-    let shows_managers = begun.is_ok() && is_direct(&service.member, endpoints).await;
-    let mut last_managers = Vec::new();
+    if let Err(error) = begun {
+        return end_with_error(service, &mut stream, error).await;
+    }
+
+    let shows_managers = is_direct(member, endpoints).await;
+    let mut sent = SentTrust { shows_managers, roots: None, managers: Vec::new() };
     let stopped = stream.stopped();
-    let lagging = service.member.freshness.lagging();
+    let lagging = member.freshness.lagging();
     tokio::pin!(stopped, lagging);
+
     loop {
+        // This comes before the state is read, so that no later change is missed.
         changes.mark_unchanged();
-        let roots = std::mem::replace(&mut begun, Ok(()))
-            .and_then(|()| Ok((service.member.now()?, service.ca.trusted_roots()?)));
-        let managers = shows_managers.then(|| managers(&service.member)).transpose();
-        let answered: ServiceResult =
-            match roots.and_then(|(header, roots)| Ok((header, roots, managers?))) {
-                Ok((header, roots, _)) if last.as_ref() != Some(&roots) => {
-                    last = Some(roots.clone());
-                    Ok((header, Response::Trust(roots)))
-                }
-                Ok((header, _, Some(managers))) if managers != last_managers => {
-                    last_managers.clone_from(&managers);
-                    Ok((header, Response::Trust(CaResponse::Managers(managers))))
-                }
-                Ok(_) => {
-                    let changed = async {
-                        changes.changed().await.ok()?;
-                        let spread =
-                            BATCH_PERIOD_PER_STREAM * service.member.renewing.lock().len() as u32;
-                        tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
-                        Some(())
-                    };
-                    tokio::select! {
-                        () = &mut stopped => return,
-                        // The next stream begins with a barrier, which sends the client to another
-                        // member.
-                        _ = &mut lagging => return stream.finish(),
-                        _ = ended.wait_for(Option::is_some) => return stream.finish(),
-                        changed = changed => if changed.is_none() { return stream.finish() },
-                    }
-                    continue;
-                }
-                Err(error) => Err(error),
-            };
-        let last_one = answered.is_err();
-        let filtered = filter_response(stream.identity, answered);
-        if stream.send(filtered.to_bytes()).await.is_err() {
-            return;
+        let update = match sent.next_update(service) {
+            Ok(update) => update,
+            Err(error) => return end_with_error(service, &mut stream, error).await,
+        };
+
+        if let Some((header, update)) = update {
+            let response = filter_response(stream.identity, Ok((header, Response::Trust(update))));
+            if stream.send(response.to_bytes()).await.is_err() {
+                return;
+            }
+            // If the roots were sent, the managers may have changed, too.
+            continue;
         }
-        if last_one {
-            stream.finish();
-            let _ = tokio::time::timeout(service.member.runtime.request_timeout(), stopped).await;
-            return;
+
+        tokio::select! {
+            () = &mut stopped => return,
+            // The next stream begins with a barrier, which sends the client to another member.
+            _ = &mut lagging => return stream.finish(),
+            _ = ended.wait_for(Option::is_some) => return stream.finish(),
+            changed = wait_for_changes(service, &mut changes) => {
+                if changed.is_err() {
+                    return stream.finish();
+                }
+            }
         }
     }
+}
+
+/// What the client of one stream has been told.
+struct SentTrust {
+    /// Whether the client may learn where the managers are.
+    shows_managers: bool,
+    roots: Option<CaResponse>,
+    managers: Vec<ManagerAddress>,
+}
+
+impl SentTrust {
+    /// Returns the roots if they have changed, or else the managers if they have. The result counts
+    /// as sent.
+    fn next_update(&mut self, service: &Service) -> Result<Option<(Header, CaResponse)>, Error> {
+        let header = service.member.now()?;
+        let roots = service.ca.trusted_roots()?;
+        let managers = if self.shows_managers { managers(&service.member)? } else { Vec::new() };
+
+        if self.roots.as_ref() != Some(&roots) {
+            self.roots = Some(roots.clone());
+            return Ok(Some((header, roots)));
+        }
+        if managers != self.managers {
+            self.managers.clone_from(&managers);
+            return Ok(Some((header, CaResponse::Managers(managers))));
+        }
+        Ok(None)
+    }
+}
+
+/// Waits for a change, and then for others that are reported with it.
+async fn wait_for_changes(
+    service: &Service,
+    changes: &mut watch::Receiver<u64>,
+) -> Result<(), watch::error::RecvError> {
+    changes.changed().await?;
+
+    let streams = service.member.renewing.lock().len() as u32;
+    let spread = BATCH_PERIOD_PER_STREAM * streams;
+    tokio::time::sleep(BATCH_PERIOD + spread.mul_f64(rand::random())).await;
+    Ok(())
+}
+
+/// Sends `error` as the last response, and gives the client time to receive it.
+async fn end_with_error(service: &Service, stream: &mut RequestStream, error: Error) {
+    let stopped = stream.stopped();
+    let response = filter_response(stream.identity, Err(error));
+    if stream.send(response.to_bytes()).await.is_err() {
+        return;
+    }
+
+    stream.finish();
+    let _ = tokio::time::timeout(service.member.runtime.request_timeout(), stopped).await;
 }

@@ -94,6 +94,13 @@ fn listed(config: &Config) -> &[String] {
     }
 }
 
+/// Sets [`EtcdDirectory::is_ready`] in the responses to the other members.
+fn set_ready(formation: &Formation, is_ready: bool) {
+    if let Some(own) = formation.converting.lock().as_mut() {
+        own.is_ready = is_ready;
+    }
+}
+
 struct Conversion {
     config: Config,
     addr: String,
@@ -161,71 +168,78 @@ impl Conversion {
         })
     }
 
+    /// Asks all members in rounds, and takes the steps that the head of this file lists.
     async fn run(
         &self,
         formation: &Formation,
         listener: &FormingListener,
         database: EtcdSnapshot,
     ) -> Result<(), StartError> {
-        let set_ready = |is_ready| {
-            formation.converting.lock().iter_mut().for_each(|own| own.is_ready = is_ready)
-        };
-        let mut database = Some(database);
+        let mut unconverted = Some(database);
         let mut log = WaitLog::new();
+
         loop {
             let Round { directories, running, missing } = self.ask_all(formation).await;
-            match running {
-                Some(_) if self.folders.is_decided() => return Ok(()),
-                Some(addr) => {
-                    // It may have lost its disk, and begun an empty cluster.
-                    listener.call(addr).await;
-                    return Err(self.other_cluster(addr));
+            if let Some(addr) = running {
+                if self.folders.is_decided() {
+                    return Ok(());
                 }
-                None if missing.is_empty() => {}
-                None => {
-                    log.write(|| self.describe_wait(&missing));
-                    tokio::time::sleep(PAUSE).await;
-                    continue;
-                }
+                // It may have lost its disk, and begun an empty cluster.
+                listener.call(addr).await;
+                return Err(self.other_cluster(addr));
             }
+            if !missing.is_empty() {
+                log.write(|| self.describe_wait(&missing));
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+
             let all =
                 Vec::from_iter(directories.iter().map(|(addr, directory)| (*addr, directory)));
             let chosen = choose_directory(&all).map_err(|why| self.refusal(&why))?;
-            let unready =
-                Vec::from_iter(all.iter().filter(|(_, it)| !it.is_ready).map(|(addr, _)| *addr));
-            if chosen != self.addr && database.is_none() {
-                set_ready(false);
-                let why = format!(
-                    "{chosen} has got other data during the conversion. Nothing was changed; start \
-                     again"
-                );
-                return Err(StartError::data_dir(&self.config.data_dir, why));
-            } else if chosen != self.addr {
-                if !unready.contains(&chosen) && !self.folders.is_decided() {
+
+            if chosen != self.addr {
+                // This member was the chosen one in an earlier round.
+                if unconverted.is_none() {
+                    set_ready(formation, false);
+                    return Err(self.choice_changed(chosen));
+                }
+
+                let is_converted = all.iter().all(|(addr, it)| *addr != chosen || it.is_ready);
+                if is_converted && !self.folders.is_decided() {
                     self.folders.decide(&formation.endpoints)?;
-                    set_ready(true);
+                    set_ready(formation, true);
                 }
                 log.write(|| format!("{chosen}, which converts the data of etcd"));
-            } else if self.folders.is_decided() {
+                tokio::time::sleep(PAUSE).await;
+                continue;
+            }
+
+            if self.folders.is_decided() {
                 return Err(self.refusal(
                     "it was put aside for a cluster of raft-kv, which may have had newer data",
                 ));
-            } else if let Some(database) = database.take() {
-                let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
-                continue_from_etcd(
-                    &config,
-                    database,
-                    voters_of_new_cluster(formation.endpoints.len()),
-                )
-                .await?;
-                self.folders.new_files()?;
-                set_ready(true);
+            }
+            if let Some(database) = unconverted.take() {
+                self.convert(database, formation.endpoints.len()).await?;
+                set_ready(formation, true);
                 continue;
-            } else if unready.is_empty() {
+            }
+            if all.iter().all(|(_, directory)| directory.is_ready) {
                 return self.folders.decide(&formation.endpoints);
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Builds the first member of a cluster of `members`, beside the data of etcd.
+    async fn convert(&self, database: EtcdSnapshot, members: usize) -> Result<(), StartError> {
+        let config = Config { data_dir: self.folders.building(), ..self.config.clone() };
+        continue_from_etcd(&config, database, voters_of_new_cluster(members)).await?;
+
+        // If a new file would replace other data, fail before any member puts its data aside.
+        self.folders.new_files()?;
+        Ok(())
     }
 
     async fn ask_all<'a>(&self, formation: &'a Formation) -> Round<'a> {
@@ -260,6 +274,13 @@ impl Conversion {
             self.config.tuning.list_option,
             missing.join("; ")
         )
+    }
+
+    fn choice_changed(&self, chosen: &str) -> StartError {
+        let why = format!(
+            "{chosen} has got other data during the conversion. Nothing was changed; start again"
+        );
+        StartError::data_dir(&self.config.data_dir, why)
     }
 
     fn other_cluster(&self, addr: &str) -> StartError {
